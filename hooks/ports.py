@@ -37,7 +37,36 @@ class ClientFactory(NamedTuple):
     arguments: dict[str, object]  # plain values that msgpack can encode
 
 
-class ClusterPort(Protocol):
+class StoredKey(Protocol):
+    """A key in the node's applied state."""
+
+    @property
+    def value(self) -> bytes | None: ...
+    @property
+    def create_revision(self) -> int: ...
+    @property
+    def mod_revision(self) -> int: ...
+
+
+class Keys(Protocol):
+    """The part of a node's view that transactions need."""
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether every node validates the reads of effects."""
+
+    @property
+    def revision(self) -> int:
+        """The revision of the newest event that this node has applied."""
+
+    def read_key(self, key: str) -> StoredKey | None:
+        """Read a key from the applied state, without waiting."""
+
+    def may_read_key(self, key: str) -> bool:
+        """Return whether the handlers may learn the value of a key."""
+
+
+class ClusterPort(Keys, Protocol):
     """A node's view of its cluster."""
 
     is_upgraded: bool
@@ -75,10 +104,6 @@ class ClusterPort(Protocol):
     @property
     def connection(self) -> apsw.Connection:
         """The node's applied state, only for reading, through `pubsub.groups` and `pubsub.log`."""
-
-    @property
-    def revision(self) -> int:
-        """The revision of the newest event that this node has applied."""
 
     @property
     def log(self) -> Log: ...

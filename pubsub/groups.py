@@ -26,6 +26,7 @@ from pubsub.group_state import (
     job_tables,
     leasing_groups,
     rates,
+    reservations,
 )
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import Settings
@@ -52,6 +53,7 @@ SCHEMA: Final = (
     + replays.SCHEMA
     + losses.SCHEMA
     + inheritance.SCHEMA
+    + reservations.SCHEMA
     + sleeping.SCHEMA
     + job_tables.SCHEMA
     + backoff.SCHEMA

@@ -67,7 +67,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports sending verification",
     "hooks/workers": "service",
     "tremula": "lazy_imports pytest_plugin",
-    "tremula/runtime/api": "context decorators",
+    "tremula/runtime/api": "context decorators store",
     "tremula/runtime/loading": "loop_choice saved_code shared_state worker_modules",
     "tremula/jobs": "arguments definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",

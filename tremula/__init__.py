@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from tremula.runtime.api.context import HookContext
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
     from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
+    from tremula.runtime.api.store import Store
     from tremula.runtime.calls.context import JobContext
     from tremula.runtime.calls.middleware import hook_middleware, job_middleware
     from tremula.version import VERSION as __version__
@@ -159,6 +160,7 @@ __all__ = [
     "StepFailed",
     "Stopped",
     "Stopping",
+    "Store",
     "Subspace",
     "Timeout",
     "TremulaError",
@@ -217,6 +219,7 @@ _NAMES_BY_MODULE = {
         "Effect compare delete increment publish publish_later put respond submit txn"
     ),
     "tremula.runtime.api.context": "HookContext",
+    "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
     "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",
     "tremula.net.identity": "CertificateError",

@@ -12,6 +12,7 @@ _GRANTS: Final = {
     "pattern()": "topics.read:PATTERN",
     "counter()": "keys.read:KEY and keys.write:KEY",
     "txn()": "keys.read and keys.write for the keys of both branches",
+    "read_set()": "keys.read for each key, or keys.write where a revision is expected",
     "etcd.txn()": "keys.read and keys.write for the ranges of all branches",
     "etcd.range()": "keys.read:PREFIX",
     "all_keys()": "keys.write:",

@@ -154,6 +154,10 @@ ROUTES: Final = (
           description="Delete the key named in the query.", request_name="delete",
           parameters=t.KeyQuery,
           headers="If-Match If-None-Match", response_type=t.Deleted, errors="412"),
+    Route("POST", "/increment", keys.increment,
+          '-d \'{"key": "visits", "amount": 2}\' $api/increment',
+          description="Add to the integer in a key. A missing key counts as 0.",
+          request_name="increment", body=t.Increment, response_type=t.Incremented, errors="409"),
     Route("POST", "/txn", keys.transact,
           '-d \'{"if": [{"key": "stock", "revision": 0}], "then": [{"put": {"key": "stock", '
           '"value": "9"}}]}\' $api/txn',

@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field
 from typing_extensions import TypedDict
 
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
-from tremula.requests.types import groups, handlers, jobs, locks, nodes, workflows
+from tremula.requests.types import groups, handlers, jobs, keys, locks, nodes, workflows
 from tremula.requests.types.base import (
     AfterId,
     AfterName,
@@ -226,6 +226,11 @@ class Condition(TypedDict, total=False):
     value_encoding: Encoding
 
 
+class Increment(TypedDict):
+    key: str
+    amount: NotRequired[keys.Amount]
+
+
 Transaction = TypedDict(
     "Transaction",
     {"if": list[Annotated[Condition, Check.FIELDS]], "then": Effects, "else": Effects},
@@ -332,6 +337,11 @@ class Written(TypedDict):
 class Deleted(TypedDict):
     revision: int | None
     existed: bool
+
+
+class Incremented(TypedDict):
+    value: Annotated[int, Doc("The sum.")]
+    revision: int
 
 
 class Transacted(TypedDict):

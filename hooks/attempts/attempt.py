@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from hooks.configuration.definition import HandlerDefinition
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.calls.outcomes import Outcome
 
 
@@ -26,9 +27,9 @@ class JobOutput(Protocol):
         """Append `text` to the job's log and report its progress."""
 
 
-Follower = tuple[Delivery, int, bool]
-"""An event in a series, its fencing token, and whether it repeats a key: the earlier attempts must
-then be reported before it starts."""
+Follower = tuple[Delivery, int, bool, int]
+"""An event in a series, its fencing token, whether it repeats a key, and the event that it follows
+(`Earlier.follows`). The earlier attempts must be reported before a key repeats."""
 
 
 class Series(Protocol):
@@ -61,6 +62,7 @@ class Attempt:
     cluster_id: str
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
     traceparent: str | None = None  # the trace context for the work that the attempt causes
+    earlier: Earlier = NOTHING_EARLIER
     series: Series | None = None
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only

@@ -23,6 +23,7 @@ DONE: Final = "done"
 CANCELLED: Final = "cancelled"  # stopped because its partition or the session was lost
 POSTPONED: Final = "not_yet"  # the job was postponed
 EFFECTS_REFUSED: Final = "effects_refused"  # it succeeded, but its effects were rejected
+CONFLICT: Final = "conflict"  # what it had read was changed, so it did not count
 
 
 @dataclass(slots=True)
@@ -33,7 +34,7 @@ class PastAttempt:
     attempt: int  # starts at 1
     started_ms: int  # wall-clock time
     duration_ms: int
-    outcome: str  # DONE, CANCELLED, NOT_YET, EFFECTS_REFUSED, or a FailureKind
+    outcome: str  # DONE, CANCELLED, NOT_YET, EFFECTS_REFUSED, CONFLICT, or a FailureKind
     error: str | None
     output: str  # the tail of a command's output
 
@@ -124,14 +125,24 @@ class History:
 
     def record_refused(self, handler: str, revision: int, reason: str) -> None:
         """Record that the cluster rejected the effects of the latest attempt for an event."""
-        past = self._past.get(handler, deque())
-        for index in range(len(past) - 1, -1, -1):
-            if revision in past[index].revisions:
-                if past[index].outcome == DONE:
-                    error = keep_tail(reason, self._limits.error_bytes_max)
-                    past[index] = replace(past[index], outcome=EFFECTS_REFUSED, error=error)
-                    self._count_failure(past[index].started_ms + past[index].duration_ms)
-                return
+        if attempt := self._revoke_success(handler, revision, EFFECTS_REFUSED, reason):
+            self._count_failure(attempt.started_ms + attempt.duration_ms)
+
+    def record_conflict(self, handler: str, revision: int, reason: str) -> None:
+        """Record that the latest attempt for an event has conflicted."""
+        self._revoke_success(handler, revision, CONFLICT, reason)
+
+    def _revoke_success(
+        self, handler: str, revision: int, outcome: str, reason: str
+    ) -> PastAttempt | None:
+        for attempt in reversed(self._past.get(handler, ())):
+            if revision in attempt.revisions:
+                if attempt.outcome != DONE:
+                    return None
+                attempt.outcome = outcome
+                attempt.error = keep_tail(reason, self._limits.error_bytes_max)
+                return attempt
+        return None
 
     def record_coalesced(self, handler: str, revision: int, newer: int) -> None:
         """Record that an event was checkpointed without running, because `newer` replaced it."""

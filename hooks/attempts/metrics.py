@@ -30,6 +30,7 @@ class HandlerMetrics:
     coalesced: int = 0  # events replaced by a newer one of their key; also counted as completed
     dead_letters: int = 0  # dead-lettered events, including those with rejected effects
     effects_refused: int = 0  # events whose effects the state machine rejected
+    conflicts: int = 0  # times an event had to run again because of another writer
     checkpoints: int = 0  # confirmed
     checkpoints_fenced: int = 0  # rejected because a partition had another owner
     checkpoints_refused: int = 0  # rejected for another reason, and retried

@@ -34,4 +34,6 @@ def request_of(attempt: Attempt) -> Request:
         settings=settings,
         following=() if attempt.series is None else attempt.series.following,
         is_batch=handler.batch_max > 1,
+        follows=attempt.earlier.follows,
+        values=attempt.earlier.values,
     )

@@ -17,6 +17,7 @@ _HOLD_REASONS = {
     HoldReason.KEY_RATE: "rate_per_key is used up for its key",
     HoldReason.BATCH: "batch_wait: its batch waits for more",
     HoldReason.AFTER: "after: another handler is not done with it",
+    HoldReason.COMMIT: "the effects of an earlier event of its key are being committed",
     HoldReason.RATE: "rate is used up",
     HoldReason.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }
@@ -39,6 +40,8 @@ def in_flight_state(
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
+    if item.conflict is not None:
+        because = f"{because}; conflicts: {item.conflicts + item.waits}, last: {item.conflict}"
     return InFlight(
         stage=stage,
         because=because,
@@ -65,6 +68,8 @@ def _stage(
         case State.FINISHED:
             ended = "it ran out of attempts" if item.error or item.skipped else "it was handled"
             return Stage.ENDED, f"{ended}, which is not committed yet", None
+        case State.WAITING if item.attempt == 1 and item.conflict is not None:
+            return Stage.RETRYING, "it runs again", item.due_ms
         case State.WAITING if item.attempt == 1:
             return (
                 Stage.RETRYING,

@@ -10,6 +10,7 @@ from typing import Any, Final
 import trio
 
 from hooks import routing
+from hooks.configuration.terms import Scope
 from hooks.control.explain import Published
 from hooks.control.group_state import (
     FAILED,
@@ -30,11 +31,14 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
+from hooks.execution.partition import State
 from hooks.execution.service import HookService
 from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
 
 PENDING: Final = "pending"
+_FLUSH_S: Final = 2.0  # less than the time after which a client sends a request again
+_RECHECK_S: Final = 0.1  # a conflict on this node is not announced
 # The worst outcome among a handler's groups is reported.
 _WORST_FIRST: Final = (Stage.DEAD_LETTER, Stage.SKIPPED, Stage.BEFORE, Stage.DONE)
 
@@ -68,6 +72,41 @@ async def wait(
         if isinstance(event, Rejection):
             return event
     return _response(name, revision, PENDING, stall_reason(handler))
+
+
+async def flush(service: HookService, waiters: Waiters, name: str, revision: int) -> bool:
+    """Wait until an event is committed, or must run again. Return False if that takes too long."""
+    with trio.move_on_after(_FLUSH_S):
+        for member in (service, *service.worker_services):
+            lane = member.lane_of(name)
+            for partition in lane.work.partitions.values() if lane else ():
+                if lane is not None and (item := partition.open.get(revision)):
+                    lane.work.transactions.hold_keys()
+                    member.visit(name)
+                    while item.state in (State.RUNNING, State.FINISHED) and not item.is_stale:
+                        with trio.move_on_after(_RECHECK_S):
+                            await member.changed.wait()
+                    return True
+        # A worker's client may be connected to another node than the one that sends it events.
+        await _wait_completed(service, waiters, name, revision)
+        return True
+    return False
+
+
+async def _wait_completed(service: HookService, waiters: Waiters, name: str, revision: int) -> None:
+    while service.port.revision < revision:
+        await waiters.wait(LOG, 0, revision)
+    while True:
+        handler, event = find_handler(service, name), event_at(service, revision)
+        if isinstance(handler, Rejection) or isinstance(event, Rejection):
+            return
+        if handler.definition.scope is Scope.NODE:  # only this node's own group matters
+            return
+        found = _group_states(service, handler, deliveries(service, handler, event))
+        pending = next((each for each in found if not is_settled(each)), None)
+        if pending is None:
+            return
+        await waiters.wait(pending.group, pending.partition, revision)
 
 
 def stall_reason(handler: KnownHandler) -> str | None:

@@ -16,7 +16,7 @@ from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.partition import Item, PendingRecord, State
 from hooks.execution.running_series import RunningSeries
-from hooks.execution.slots import Slots
+from hooks.execution.slots import Slot, Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
@@ -84,7 +84,7 @@ class Attempts:
                         self._begin(work, items, tasks, now_ms, wall_ms)
                     started = True
 
-    def stop(self, items: Iterable[Item]) -> None:
+    def stop(self, items: Iterable[Item | Slot]) -> None:
         """Stop the attempts for these events. This does not count as a failure."""
         for item in items:
             if item.stop is not None:
@@ -110,9 +110,11 @@ class Attempts:
             cluster_id=self._port.cluster_id,
             coalesced=newest.coalesced,
             traceparent=None if span is None else span.traceparent,
+            earlier=work.transactions.uncommitted.earlier(items),
         )
-        self._slots.add(newest, work, now_ms)
-        on_end = partial(self._end, work, items, attempt, span, now_ms, wall_ms)
+        slot = Slot()
+        self._slots.add(slot, work, now_ms)
+        on_end = partial(self._end, slot, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
             outcome = _outside_pattern(attempt)
@@ -121,9 +123,9 @@ class Attempts:
         if outcome is not None:
             on_end(outcome)
             return
-        stop = self._runners[attempt.handler.type].begin(attempt, tasks, on_end)
+        slot.stop = self._runners[attempt.handler.type].begin(attempt, tasks, on_end)
         for item in items:
-            item.stop = stop
+            item.stop = slot.stop
 
     def _begin_series(
         self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int
@@ -145,8 +147,8 @@ class Attempts:
             work.end((item,), outcome, now_ms, 0.0, took_ms)
 
         def end(outcome: Outcome | None) -> None:
-            self._slots.remove(head, work, self._port.monotonic_ms() - now_ms)
-            own_stop = head.stop
+            self._slots.remove(slot, work, self._port.monotonic_ms() - now_ms)
+            own_stop, slot.stop = slot.stop, None
             for item in items:
                 if item.stop is own_stop:  # otherwise it was returned, and may be running again
                     item.stop = None
@@ -159,17 +161,21 @@ class Attempts:
             number=1,
             token=head.partition.token,
             cluster_id=self._port.cluster_id,
+            earlier=work.transactions.uncommitted.earlier(items),
         )
         series = RunningSeries(
             work, first, items, record, record_success, on_cut=partial(self._on_end, name)
         )
-        self._slots.add(head, work, now_ms)
-        stop = self._runners[work.definition.type].begin(replace(first, series=series), tasks, end)
+        slot = Slot()
+        self._slots.add(slot, work, now_ms)
+        runner = self._runners[work.definition.type]
+        slot.stop = runner.begin(replace(first, series=series), tasks, end)
         for item in items:
-            item.stop = stop
+            item.stop = slot.stop
 
     def _end(
         self,
+        slot: Slot,
         work: HandlerWork,
         items: Sequence[Item],
         attempt: Attempt,
@@ -179,7 +185,8 @@ class Attempts:
         outcome: Outcome | None,
     ) -> None:
         """Free an attempt's slot, and record its outcome. Hot path."""
-        self._slots.remove(items[-1], work, self._port.monotonic_ms() - started_ms)
+        self._slots.remove(slot, work, self._port.monotonic_ms() - started_ms)
+        slot.stop = None
         for item in items:
             item.stop = None
         self._record(work, items, attempt, outcome, started_ms, wall_ms, span)

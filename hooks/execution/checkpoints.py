@@ -14,6 +14,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
 
@@ -47,6 +48,8 @@ class Checkpoints:
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work
         arguments = [lane.placement.group, self._member, checkpoint.rows, checkpoint.effects]
+        if checkpoint.chains:
+            arguments.append(checkpoint.chains)
         result, is_repeated = await self._submit(arguments)
         lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
         if isinstance(result, Rejection):
@@ -56,7 +59,9 @@ class Checkpoints:
                 await self._on_refusal(work, result)
             progress.on_refused()
         else:
-            refused = [(revision, f"{code}: {detail}") for _, revision, code, detail in result]
+            conflicts, refused = _split_rejections(result, checkpoint)
+            if conflicts:
+                checkpoint = progress.on_conflicts(conflicts, self._port.monotonic_ms())
             if is_repeated:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
@@ -125,3 +130,17 @@ class Checkpoints:
             reason=refusal.detail,
         )
         await trio.sleep(self._limits.rejected_pause_ms / 1000)
+
+
+def _split_rejections(
+    result: Sequence[Any], checkpoint: Checkpoint
+) -> tuple[dict[int, Rejection], list[tuple[int, str]]]:
+    """Return the events that must run again, and those that have become dead letters."""
+    chained = {revision for _, *revisions in checkpoint.chains for revision in revisions}
+    conflicts, refused = {}, []
+    for _, revision, code, detail in result:
+        if code in RETRIED and revision in chained:
+            conflicts[revision] = Rejection(code, detail)
+        else:
+            refused.append((revision, f"{code}: {detail}"))
+    return conflicts, refused

@@ -273,7 +273,8 @@ class Generation:
             runners[HandlerType.WEBHOOK] = self._lazy_host
         elif self._registry is not None:
             clients = None if self._env.clients is None else self._env.clients(nursery)
-            inline = InlineRunner(self._registry, self._env.port.log, self._env.limits, clients)
+            port = self._env.port
+            inline = InlineRunner(self._registry, port.log, self._env.limits, clients, port)
             runners |= dict.fromkeys(_IN_HOST, inline)
         return runners
 

@@ -205,7 +205,10 @@ class Lanes:
             )
         sharers = len(self.by_name) + 1 if is_on_demand else len(self.handlers)
         share = self._limits.buffered_bytes_max // max(1, sharers)
-        work = HandlerWork(placement.definition, self._limits, share, self._decide_filter)
+        work = HandlerWork(
+            placement.definition, self._limits, share, self._decide_filter, self._port
+        )
+        work.transactions.on_conflict = partial(self._history.record_conflict, work.definition.name)
         work.metrics = self._history.metrics_of(placement.definition.name)
         lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane

@@ -7,7 +7,7 @@ The states of an in-flight event:
     HELD      may not start yet (`HoldReason` has the reason)      -> READY
     RUNNING   an attempt is running, or sent in a series     -> FINISHED, WAITING, READY, QUEUED
     WAITING   failed, to be retried after a backoff          -> READY
-    FINISHED  completed or finally failed, no checkpoint     -> GONE
+    FINISHED  completed or finally failed, no checkpoint     -> GONE, QUEUED (a conflict)
     GONE      checkpointed, lost with its partition, or left to the partition's next owner
 
 A coalesced event goes from QUEUED, READY or HELD to FINISHED. The newer event of its key takes over
@@ -46,6 +46,7 @@ class HoldReason(StrEnum):
     KEY_RATE = "rate_limit_per_key"
     BATCH = "batch"  # waiting for more events
     AFTER = "after"  # another handler has not finished it
+    COMMIT = "commit"  # the effects of an earlier event of its key are not committed yet
     RATE = "rate_limit"  # this and BREAKER hold the whole handler
     BREAKER = "breaker"
 
@@ -90,6 +91,14 @@ class Item:
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
     # of its successful attempt, if the cluster accepts it with effects
     traceparent: str | None = None
+    # See `transactions`:
+    kept: Delivery | None = None  # of a finished event that may have to run again
+    is_stale = False  # it is running, but an earlier event of its key must run again
+    conflict: str | None = None  # why it last had to run again
+    conflicts = 0  # how often its reads were changed
+    waits = 0  # how often a key that it writes was reserved
+    conditions: dict[str, int] | None = None  # the expected revisions that failed last
+    repeated_after = 0  # the newest revision at that time
 
     def __init__(self, delivery: Delivery, partition: "PartitionWork", key: str) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
@@ -227,6 +236,17 @@ class PartitionWork(OwnedPartition):
         del self.queues[item.key]
         return None
 
+    def reopen(self, item: Item) -> None:
+        """Make a finished event the first of its key again, and forget its outcome."""
+        item.delivery, item.kept = item.kept, None
+        item.state = State.QUEUED
+        item.effects, item.effects_bytes = (), 0
+        item.error = item.took_ms = item.traceparent = None
+        item.skipped, item.others = False, ()
+        self.queues.setdefault(item.key, deque()).appendleft(item)
+        self.unfinished += 1
+        self.bytes += item.size_bytes
+
     def empty_row(self) -> list[object]:
         """Return a checkpoint row that completes nothing."""
         return [self.number, self.token, self.floor, [], False, 0, []]
@@ -234,6 +254,8 @@ class PartitionWork(OwnedPartition):
     def drop_unstarted(self) -> None:
         """Drop the events that are neither running nor finished. They will be read again."""
         for key, queue in list(self.queues.items()):
+            if any(item.is_stale for item in queue):  # it must not get ahead of those before it
+                continue
             for item in list(queue):
                 if item.state is not State.RUNNING:
                     self._drop(item)

@@ -16,11 +16,12 @@ import apsw
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
-from hooks.execution.partition import Item
+from hooks.execution.partition import Item, State
 from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
+from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
 
 
@@ -83,7 +84,7 @@ class Predecessors:
             if decision is None or decision.kind is Verdict.FILTER:
                 return decision is not None
         work = self._works.get(definition.name)
-        known = None if work is None else work.is_done(delivery)
+        known = None if work is None else is_done(work, delivery)
         if known is not None:
             return known
         group = definition.group_of(self._node)
@@ -113,3 +114,23 @@ def circular(after: Mapping[str, Iterable[str]]) -> list[str]:
         if name in seen:
             found.append(name)
     return found
+
+
+def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
+    """Return whether a handler is done with an event, or None if another node owns it.
+
+    An event is done if it was handled, failed permanently or does not match, and its effects
+    are applied.
+    """
+    number = partition_of(delivery.order_key, work.partition_count)
+    partition = work.partitions.get(number)
+    if partition is None:
+        return None
+    revision = delivery.revision
+    if (item := partition.open.get(revision)) is not None:
+        # A batch's effects are stored on its newest event.
+        may_have_effects = item.effects or work.definition.batch_max > 1
+        return item.state is State.FINISHED and not may_have_effects
+    if revision <= partition.floor or revision in partition.completed_above:
+        return True
+    return revision <= work.position_of(partition)

@@ -9,9 +9,11 @@ A webhook's checkpoint also has the records of its attempts. No event is complet
 released, ahead of its records, because the next owner could not supply them.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from itertools import islice
 from math import inf
+from typing import Final
 
 from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
@@ -19,6 +21,9 @@ from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, H
 from hooks.replicated.attempt_log import ROW_ITEMS
 from tremula.groups.failures import size_of
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
+from tremula.values.rejection import Rejection
+
+_DONE: Final = 3  # the position of the completed events in the row of a partition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +32,7 @@ class Checkpoint:
 
     rows: list[list[object]]
     effects: list[list[object]]
+    chains: list[list[int]]  # see pubsub/consumer_groups/conflicts.py
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
@@ -52,7 +58,9 @@ class Progress:
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next checkpoint is due, given the current state, or None."""
         work = self.work
-        is_awaited = work.is_awaited and work.effects_bytes > 0
+        is_awaited = work.effects_bytes > 0 and (
+            work.is_awaited or work.transactions.is_commit_awaited(now_ms)
+        )
         if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
             return now_ms
         timers = (
@@ -80,6 +88,8 @@ class Progress:
         by_partition: dict[int, list[Item]] = {}
         for item in items:
             by_partition.setdefault(item.partition.number, []).append(item)
+        chains = self.work.transactions.included_chains()
+        may_conflict = {chain[0].partition for chain in chains}
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         record_counts: list[tuple[PartitionWork, int]] = []
@@ -97,6 +107,8 @@ class Progress:
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
                 row.append(attempts)
                 record_counts.append((partition, len(attempts)))
+            if row is not None and partition in may_conflict:  # its floor may be lowered
+                row[_DONE] = [item.revision for item in included]
             if row is not None:
                 rows.append(row)
                 floors.append((partition, floor))
@@ -104,7 +116,29 @@ class Progress:
             return None
         effects = [self._encode_effects(item) for item in items if item.effects]
         self.in_flight = Checkpoint(
-            rows=rows, effects=effects, items=items, floors=floors, record_counts=record_counts
+            rows=rows,
+            effects=effects,
+            chains=[[c[0].partition.number, *(item.revision for item in c)] for c in chains],
+            items=items,
+            floors=floors,
+            record_counts=record_counts,
+        )
+        return self.in_flight
+
+    def on_conflicts(self, rejected: Mapping[int, Rejection], now_ms: int) -> Checkpoint:
+        """Remove the events that were not completed from the pending checkpoint, and return it."""
+        sent = self._end()
+        lowest: dict[PartitionWork, int] = {}
+        for item in sent.items:
+            if (rejection := rejected.get(item.revision)) is None:
+                continue
+            lowest[item.partition] = min(lowest.get(item.partition, item.revision), item.revision)
+            if rejection.detail:  # the others only follow it
+                self.work.transactions.on_rejected(item, rejection.code, rejection.detail, now_ms)
+        self.in_flight = replace(
+            sent,
+            items=[item for item in sent.items if item.revision not in rejected],
+            floors=[(p, min(floor, lowest.get(p, floor + 1) - 1)) for p, floor in sent.floors],
         )
         return self.in_flight
 

@@ -41,13 +41,17 @@ class RunningSeries:
     def following(self) -> list[Follower]:
         following = []
         unreported = {self._current.key}
+        previous = {self._current.key: self._current.revision}
+        uncommitted = self._work.transactions.uncommitted
         for item in self._waiting:
             assert item.delivery is not None, "it is not finished"
             repeats_key = item.key in unreported
             if repeats_key:
                 unreported.clear()
             unreported.add(item.key)
-            following.append((item.delivery, item.partition.token, repeats_key))
+            follows = previous.get(item.key) or uncommitted.follows(item)
+            previous[item.key] = item.revision
+            following.append((item.delivery, item.partition.token, repeats_key, follows))
         return following
 
     def advance(self, outcomes: Sequence[Outcome | None]) -> None:

@@ -126,7 +126,7 @@ class HookService:
         self._on_demand = OnDemandLanes(
             port, self._lanes, self.webhooks, self.history, limits, self.session.predecessor
         )
-        self._attempts = Attempts(port, runners, limits, self.history, self._visit)
+        self._attempts = Attempts(port, runners, limits, self.history, self.visit)
         draining = None if predecessor is None else predecessor._workers
         self._workers: Workers = Workers(port, runners, limits, self.history, draining)
         self._checkpoints = Checkpoints(
@@ -523,13 +523,14 @@ class HookService:
 
     # Attempts and checkpoints
 
-    def _visit(self, name: str) -> None:
+    def visit(self, name: str) -> None:
+        """Give a handler a turn soon."""
         if (lane := self._lanes.by_name.get(name)) is not None:
             self._lanes.agenda.add(lane)
         self.wake()
 
     def _on_checkpointed(self, name: str) -> None:
-        self._visit(name)
+        self.visit(name)
         self._poll_soon()
 
     def _note_stopping(self) -> None:

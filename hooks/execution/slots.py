@@ -6,25 +6,31 @@ module does no I/O.
 """
 
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
 
 from hooks.configuration.definition import HandlerType
-from hooks.execution.partition import Item
 from hooks.execution.work import HandlerWork
 
 SLOW_MS: Final = 1_000
 """A webhook is slow while an attempt has run this long, or if its last one did."""
 
 
+class Slot:
+    """A running attempt or series. An event cannot stand for a series, which may outlast it."""
+
+    stop: Callable[[], None] | None = None
+
+
 class Slots:
-    """The running attempts of one hook service, each identified by its newest event."""
+    """The running attempts of one hook service."""
 
     def __init__(self, count_max: int) -> None:
-        self.running: dict[Item, None] = {}
+        self.running: dict[Slot, None] = {}
         self._count_max = count_max
-        self._young: OrderedDict[Item, tuple[HandlerWork, int]] = OrderedDict()  # of webhooks
-        self._slow: set[Item] = set()
+        self._young: OrderedDict[Slot, tuple[HandlerWork, int]] = OrderedDict()  # of webhooks
+        self._slow: set[Slot] = set()
         self._slow_counts: Counter[HandlerWork] = Counter()
         self._was_slow: WeakSet[HandlerWork] = WeakSet()
 
@@ -33,31 +39,31 @@ class Slots:
         if len(self.running) < self._count_max or not work.running:
             return True
         while self._young:
-            item, (owner, started_ms) = next(iter(self._young.items()))
+            slot, (owner, started_ms) = next(iter(self._young.items()))
             if now_ms - started_ms < SLOW_MS:
                 break
-            del self._young[item]
-            self._add_slow(item, owner)
+            del self._young[slot]
+            self._add_slow(slot, owner)
         return len(self.running) - len(self._slow) < self._count_max and not self._is_slow(work)
 
-    def add(self, item: Item, work: HandlerWork, now_ms: int) -> None:
+    def add(self, slot: Slot, work: HandlerWork, now_ms: int) -> None:
         """Record the start of an attempt. Hot path."""
-        self.running[item] = None
+        self.running[slot] = None
         if work.definition.type is HandlerType.WEBHOOK:
             if self._is_slow(work):
-                self._add_slow(item, work)
+                self._add_slow(slot, work)
             else:
-                self._young[item] = work, now_ms
+                self._young[slot] = work, now_ms
 
-    def remove(self, item: Item, work: HandlerWork, took_ms: int) -> None:
+    def remove(self, slot: Slot, work: HandlerWork, took_ms: int) -> None:
         """Record the end of an attempt. Hot path."""
-        del self.running[item]
-        if item in self._slow:
-            self._slow.remove(item)
+        del self.running[slot]
+        if slot in self._slow:
+            self._slow.remove(slot)
             self._slow_counts[work] -= 1
             if not self._slow_counts[work]:
                 del self._slow_counts[work]
-        elif self._young.pop(item, None) is None:
+        elif self._young.pop(slot, None) is None:
             return
         if took_ms >= SLOW_MS:
             self._was_slow.add(work)
@@ -67,6 +73,6 @@ class Slots:
     def _is_slow(self, work: HandlerWork) -> bool:
         return work in self._slow_counts or work in self._was_slow
 
-    def _add_slow(self, item: Item, work: HandlerWork) -> None:
-        self._slow.add(item)
+    def _add_slow(self, slot: Slot, work: HandlerWork) -> None:
+        self._slow.add(slot)
         self._slow_counts[work] += 1

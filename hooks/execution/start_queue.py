@@ -1,8 +1,8 @@
 """Decide when each event of a handler may start on this node, and in which order.
 
-This is the time-dependent half of `work`, and it does no I/O. An event is in only one of four
-collections: the ready queue, the timer heap, the queue of events waiting for another handler, or
-the batches that are filling.
+This is the time-dependent half of `work`, and it does no I/O. An event is in only one of these
+collections: the ready queue, the timer heap, the events waiting for another handler or for a
+commit, or the batches that are filling.
 """
 
 from collections import deque
@@ -30,6 +30,8 @@ class StartQueue:
         self.ready: deque[Item] = deque()
         self.is_full = False  # reading has stopped until an event finishes
         self.backlog_to = 0  # reading continues at once, up to this revision; 0 if it does not
+        self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
+        self._uncommitted: list[Item] = []  # waiting for the next checkpoint
         self._filling: dict[PartitionWork, list[Item]] = {}  # their ready events
         self._limits = limits
         self._partitions = definition.partitions
@@ -76,6 +78,13 @@ class StartQueue:
             self.ready.appendleft(item)
         else:
             self.ready.append(item)
+
+    def release_committed(self) -> None:
+        """Check the events again that wait for a commit."""
+        held, self._uncommitted = self._uncommitted, []
+        for item in reversed(held):
+            if item.state is State.HELD and item.held is HoldReason.COMMIT:
+                self.make_ready(item, first=True)
 
     def delay(self, item: Item, state: State, due_ms: int) -> None:
         """Delay an event until `due_ms`."""
@@ -130,7 +139,7 @@ class StartQueue:
 
     def take(self, now_ms: int, blocked: Blocked | None) -> Sequence[Item]:
         """Return the events for the next attempt, marked as running. Hot path."""
-        if self.shaping is not None or blocked is not None:
+        if self.shaping is not None or blocked is not None or self.awaits_commit is not None:
             return self._take_shaped(now_ms, blocked)
         ready = self.ready
         while ready:
@@ -192,6 +201,10 @@ class StartQueue:
             self.metrics.held_by_after += item.held is not HoldReason.AFTER
             item.state, item.held, item.due_ms, item.timer_id = State.HELD, HoldReason.AFTER, 0, 0
             self._blocked.append(item)
+            return True
+        if self.awaits_commit is not None and self.awaits_commit(item):
+            item.state, item.held, item.due_ms, item.timer_id = State.HELD, HoldReason.COMMIT, 0, 0
+            self._uncommitted.append(item)
             return True
         hold = None if self.shaping is None else self.shaping.event_hold(item, now_ms)
         if hold is None:

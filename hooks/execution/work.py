@@ -29,9 +29,12 @@ from hooks.execution import series
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import delay_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
+from hooks.execution.transactions import Transactions
 from hooks.limits import HookLimits
+from hooks.ports import Keys
 from pubsub.group_state import inheritance
 from pubsub.groups import Assignment
+from tremula.effects import Effect
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
@@ -59,6 +62,7 @@ class HandlerWork:
         limits: HookLimits,
         bytes_max: int,
         decide_filter: DecideFilter = routing.decide_filter,
+        keys: Keys | None = None,
     ) -> None:
         """`bytes_max` is this handler's share of the node's buffer for unfinished events.
 
@@ -81,6 +85,7 @@ class HandlerWork:
         self._bytes_max = bytes_max
         self._partition_bytes_max = max(1, bytes_max // 4)
         self._starts = StartQueue(definition, limits)
+        self.transactions = Transactions(self._starts, self.finished, keys)
         self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
@@ -113,6 +118,7 @@ class HandlerWork:
                 if not was_quiet:
                     self._quiesce(partition)
         self._starts.update(definition, len(self.partitions))
+        self.transactions.update()
 
     # Ownership
 
@@ -279,6 +285,7 @@ class HandlerWork:
             self.running >= self.definition.concurrency
             or len(self.finished) + self._following >= self._limits.unsettled_events_max
             or self.effects_bytes >= 2 * self._limits.checkpoint_bytes_max
+            or (self.transactions.losers and not self.transactions.may_start(self.running))
         ):
             return ()
         items = self._starts.take(now_ms, blocked)
@@ -289,7 +296,7 @@ class HandlerWork:
     def take_following(self, head: Item) -> Sequence[Item]:
         """Return the events that may follow an attempt from `take` in a series. Hot path."""
         count_max = self.pace.series_length - 1
-        if count_max <= 0 or self.definition.submits_jobs:
+        if count_max <= 0 or self.definition.submits_jobs or self._starts.awaits_commit:
             return ()
         if self._starts.shaping is not None or self.definition.after:  # each start is a decision
             return ()
@@ -323,6 +330,9 @@ class HandlerWork:
         """Apply an attempt's outcome. `random`, in [0, 1), is the jitter for the retry delay."""
         self.running -= 1
         newest = items[-1]
+        if self.transactions.losers and any(item.is_stale for item in items):
+            self._discard(items)
+            return
         if isinstance(outcome, Postponed):
             self._snooze(items, now_ms + (outcome.delay_ms or self._limits.backoff_first_ms))
             return
@@ -335,15 +345,13 @@ class HandlerWork:
         if newest.state is State.GONE:
             return
         if not isinstance(outcome, Failed):
-            if outcome.effects:
-                newest.effects = outcome.effects
-                newest.effects_bytes = sum([effect.size_bytes for effect in outcome.effects])
             if outcome.took_us is not None:
                 self.pace.record(outcome.took_us)
-            if self.definition.report_executions:
-                newest.took_ms = took_ms
-            self._finish(items, now_ms)
-            return
+            effects = outcome.effects and self.transactions.prepare(outcome, took_ms)
+            if not isinstance(effects, Failed):
+                self._succeed(items, effects, now_ms, took_ms)
+                return
+            outcome = effects
         on_failure = self.definition.on_failure
         is_exhausted = not is_probe and is_last(newest.attempt, self.definition.retry_count)
         blocks = on_failure is OnFailure.BLOCK and not outcome.never_blocks
@@ -353,14 +361,32 @@ class HandlerWork:
                 planned_ms = outcome.retry_in_ms
             self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe)
             return
+        if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
+            return
         newest.error = outcome.error
         newest.skipped = on_failure is OnFailure.SKIP
+        self._finish(items, now_ms)
+
+    def _succeed(
+        self, items: Sequence[Item], effects: tuple[Effect, ...], now_ms: int, took_ms: int
+    ) -> None:
+        newest = items[-1]
+        if effects:
+            if self.transactions.repeats_success(items, effects, now_ms):
+                return
+            newest.effects = effects
+            newest.effects_bytes = sum([effect.size_bytes for effect in effects])
+        if self.definition.report_executions:
+            newest.took_ms = took_ms
         self._finish(items, now_ms)
 
     def cancel(self, items: Sequence[Item]) -> None:
         """Put back the events of a stopped attempt, which does not count as a failure."""
         self.running -= 1
         self.metrics.cancelled += 1
+        self._discard(items)
+
+    def _discard(self, items: Sequence[Item]) -> None:
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
         self._put_back(items)
@@ -369,7 +395,9 @@ class HandlerWork:
         for item in reversed(items):
             if item.state is State.GONE:
                 continue
-            if item.partition.is_quiet:
+            if item.is_stale:
+                self.transactions.put_back_stale(item)
+            elif item.partition.is_quiet:
                 item.partition.forget_running(item)
             elif item.is_first:
                 self._starts.make_ready(item, first=True)
@@ -378,7 +406,10 @@ class HandlerWork:
 
     def forget_settled(self) -> None:
         """Drop the finished events that are checkpointed or were lost with their partition."""
-        self.finished = deque(item for item in self.finished if item.state is State.FINISHED)
+        unsettled = [item for item in self.finished if item.state is State.FINISHED]
+        self.finished.clear()
+        self.finished.extend(unsettled)
+        self.transactions.on_settled()
         self.effects_bytes = sum(item.effects_bytes for item in self.finished)
         if not self.finished:
             self.finished_since_ms = None
@@ -386,7 +417,7 @@ class HandlerWork:
     def unpark(self) -> None:
         """Resume reading for parked partitions that are below half of their limits."""
         for partition in self.partitions.values():
-            if partition.is_reordering and not partition.queues:  # nothing is running any more
+            if partition.is_reordering and not partition.open:  # nothing can run in the old order
                 partition.is_reordering = False
             stopped = not partition.reading and not partition.is_quiet
             if stopped and self._is_half_empty(partition):
@@ -413,25 +444,6 @@ class HandlerWork:
     def has_events(self) -> bool:
         """Whether any event is in flight."""
         return bool(self.running) or any(each.open for each in self.partitions.values())
-
-    def is_done(self, delivery: Delivery) -> bool | None:
-        """Return whether this handler is done with an event, or None if another node owns it.
-
-        An event is done if it was handled, failed permanently or does not match, and its effects
-        are applied.
-        """
-        number = partition_of(delivery.order_key, self.partition_count)
-        partition = self.partitions.get(number)
-        if partition is None:
-            return None
-        revision = delivery.revision
-        if (item := partition.open.get(revision)) is not None:
-            # A batch's effects are stored on its newest event.
-            may_have_effects = item.effects or self.definition.batch_max > 1
-            return item.state is State.FINISHED and not may_have_effects
-        if revision <= partition.floor or revision in partition.completed_above:
-            return True
-        return revision <= self.position_of(partition)
 
     # Private
 
@@ -571,9 +583,11 @@ class HandlerWork:
         newest = items[-1]
         # The newest event of a batch carries all of its effects and goes first, so a checkpoint
         # without space for them omits the whole batch.
-        self.finished.append(newest)
+        ordered = (newest, *items[:-1]) if len(items) > 1 else items
+        if newest.effects or self.transactions.uncommitted.chains:
+            self.transactions.add_finished(ordered)
+        self.finished.extend(ordered)
         if len(items) > 1:
-            self.finished.extend(items[:-1])
             newest.others = tuple(item.revision for item in items[:-1])
         self.effects_bytes += newest.effects_bytes
         if self.finished_since_ms is None:

@@ -23,8 +23,10 @@ from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.ports import Keys
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Clients, HookContext, Log
+from tremula.runtime.api.earlier import Earlier, SeriesState
 from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import JobContext, attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
@@ -50,7 +52,9 @@ class InlineRunner(Runner):
         log: Log,
         limits: HookLimits = DEFAULT_LIMITS,
         clients: Clients | None = None,
+        keys: Keys | None = None,
     ) -> None:
+        self._keys = keys
         self._functions = registry.functions
         self._built_in = registry.built_in
         self._log = log
@@ -81,13 +85,16 @@ class InlineRunner(Runner):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cut)
             outcome = await self.execute(first)
-            for delivery, token, _ in series.following:
+            state, current = SeriesState(first.earlier), first
+            for delivery, token, _, follows in series.following:
                 is_stopped = trio.current_effective_deadline() == -inf
                 is_late = trio.current_time() >= cut_at
                 if is_stopped or is_late or not isinstance(outcome, Succeeded):
                     break
                 series.advance([outcome])
-                outcome = await self.execute(replace(first, deliveries=(delivery,), token=token))
+                state.advance(current.delivery.revision, outcome.effects, follows)
+                current = replace(first, deliveries=(delivery,), token=token, earlier=state.current)
+                outcome = await self.execute(current)
             nursery.cancel_scope.cancel()
         return outcome
 
@@ -116,6 +123,9 @@ class InlineRunner(Runner):
             is_batch=attempt.handler.batch_max > 1,
             traceparent=attempt.traceparent,
             clients=self._clients,
+            earlier=attempt.earlier
+            if self._keys is None or is_async(function)
+            else attempt.earlier._replace(values=_LocalValues(attempt.earlier, self._keys)),
             job=None
             if attempt.job_output is None
             else _InlineJobChannel(attempt.job_output, attempt.cancel_signal),
@@ -165,6 +175,18 @@ def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]
             step, value = handler.send, (yield trap)
         except BaseException as error:
             step, value = handler.throw, error
+
+
+class _LocalValues(dict[str, bytes | None]):
+    """The store's values for a sync function, which cannot wait for a request in this loop."""
+
+    def __init__(self, earlier: Earlier, keys: Keys) -> None:
+        super().__init__(earlier.values or {})
+        self._keys = keys
+
+    def __missing__(self, key: str) -> bytes | None:
+        stored = self._keys.read_key(key)
+        return None if stored is None else stored.value
 
 
 class _InlineJobChannel:

@@ -28,6 +28,7 @@ from tremula.client.jobs.handle import Job
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
+from tremula.values.read_sets import RETRIED
 
 NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
@@ -69,6 +70,10 @@ class JobAttempts:
                 await self._report_outcome(job, handler, outcome)
         except Rejected as error:
             assert handler is not None, "it returned effects"
+            if error.code in RETRIED:
+                self._history.metrics_of(handler.name).conflicts += 1
+                self._history.record_conflict(handler.name, job.id, error.detail)
+                return
             self._history.metrics_of(handler.name).effects_refused += 1
             self._history.record_refused(handler.name, job.id, error.message())
             self._port.log.warning(

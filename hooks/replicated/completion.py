@@ -1,6 +1,6 @@
 """Apply checkpoints, and emit events about the outcomes of handlers.
 
-    group.checkpoint [group, member, partitions, effects]   as in pubsub, for every group
+    group.checkpoint [group, member, partitions, effects, chains]   as in pubsub, for every group
 
 An event is emitted for each event that a handler failed for good and, with `report_executions`, for
 each that it handled. A webhook's checkpoint also carries its request outcomes (`deliveries`).
@@ -30,14 +30,14 @@ SKIPPED: Final = "skipped"
 
 
 def checkpoint(
-    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
+    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any, chains: Any = None
 ) -> list[list[Any]] | Rejection:
     """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
     records: list[attempt_log.AttemptRecord] = []
     if handler is not None:
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
-    outcome = checkpoints.record(apply, group, member, partitions, effects)
+    outcome = checkpoints.record(apply, group, member, partitions, effects, chains)
     if isinstance(outcome, Rejection):
         return outcome
     if handler is not None:

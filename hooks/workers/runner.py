@@ -62,7 +62,7 @@ class WorkerRunner(Runner):
         """See `Runner`. Hot path."""
         following = []
         if attempt.series is not None:
-            following = [delivery for delivery, _, _ in attempt.series.following]
+            following = [delivery for delivery, *_ in attempt.series.following]
             if any(self.redact(each) is not each for each in (attempt.delivery, *following)):
                 attempt = attempt.series.cut()
                 following = []

@@ -5,12 +5,13 @@ member owns every named partition under the named fencing token. This fences a m
 paused and does not yet know that it has been replaced.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 import apsw
 
 from pubsub.apply import Apply
+from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
@@ -55,6 +56,19 @@ class _Progress(NamedTuple):
     def completes(self, revision: int) -> bool:
         return revision <= self.floor or revision in self.done
 
+    def without(self, revisions: Collection[int]) -> "_Progress":
+        """Return the progress that remains if some of its events are not completed."""
+        dead_letters = [each for each in self.dead_letters if each.revision not in revisions]
+        handled = len(revisions) - (len(self.dead_letters) - len(dead_letters))
+        return self._replace(
+            floor=min(self.floor, min(revisions) - 1),
+            done={revision: None for revision in self.done if revision not in revisions},
+            completed_count=max(0, self.completed_count - handled),
+            dead_letters=dead_letters,
+            skipped=[each for each in self.skipped if each.revision not in revisions],
+            executed=[each for each in self.executed if each.revision not in revisions],
+        )
+
 
 class _EffectUnit(NamedTuple):
     """The effects of one event: operations that are applied atomically."""
@@ -90,7 +104,7 @@ class _StoredPartition(NamedTuple):
 
 
 def checkpoint(
-    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
+    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any, chains: Any = None
 ) -> list[list[Any]] | Rejection:
     """Record the progress of `member` in `group`, and apply the effects of its handlers.
 
@@ -106,18 +120,20 @@ def checkpoint(
     this checkpoint completes. An optional fourth item lists the other events of the same batch,
     which are dead-lettered together with it.
 
+    `chains` is a list of `[partition, revision, ...]`; see `conflicts.py`.
+
     A checkpoint may be retried: floors never decrease, and the effects of events that were
     completed before are ignored.
 
     Returns `[[partition, revision, code, detail], ...]` for rejected effects. Such an event had no
-    effect and is now a dead letter.
+    effect and is now a dead letter, unless it has conflicted.
     """
-    outcome = record(apply, group, member, partitions, effects)
+    outcome = record(apply, group, member, partitions, effects, chains)
     return outcome if isinstance(outcome, Rejection) else outcome.refused
 
 
 def record(
-    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
+    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any, chains: Any = None
 ) -> Outcome | Rejection:
     """Apply a `checkpoint`, and return the outcomes of its events."""
     row = tables.load_group(apply.connection, group)
@@ -129,12 +145,17 @@ def record(
     units = _parse_effects(apply, effects, progress)
     if isinstance(units, Rejection):
         return units
+    conflicts = Conflicts.parse(chains, {number: item.done for number, item in progress.items()})
+    if isinstance(conflicts, Rejection):
+        return conflicts
     stored = _load(apply.connection, row.id, progress)
-    problem = _refusal(apply, row, member, progress, stored, units)
+    problem = _refusal(apply, row, member, progress, stored, units, conflicts)
     if problem is not None:
         return problem
 
-    refused = _apply_effects(apply, units, stored)
+    refused = _apply_effects(apply, units, stored, conflicts)
+    for number, revisions in conflicts.undone.items():
+        progress[number] = progress[number].without(revisions)
     letters = [
         (item.partition, letter)
         for item in progress.values()
@@ -173,7 +194,7 @@ def record(
         if each.revision not in refused_revisions
         and not stored[item.partition].is_completed(each.revision)
     ]
-    return Outcome(refused, [letter for _, letter in letters], skipped, executed)
+    return Outcome(refused + conflicts.rows, [letter for _, letter in letters], skipped, executed)
 
 
 def _refusal(
@@ -183,6 +204,7 @@ def _refusal(
     progress: dict[int, _Progress],
     stored: dict[int, _StoredPartition],
     units: list[_EffectUnit],
+    conflicts: Conflicts,
 ) -> Rejection | None:
     """Return why the whole checkpoint is rejected, or None."""
     letters = sum(len(unit.revisions) for unit in units)
@@ -196,7 +218,7 @@ def _refusal(
         newest = max([item.floor, *item.done, *(letter.revision for letter in item.dead_letters)])
         if newest > apply.revision:
             return malformed(f"revision {newest} is not in the log yet")
-        floor = max(item.floor, before.row.floor)
+        floor = max(conflicts.lowest_floor(item.partition, item.floor), before.row.floor)
         above = dict.fromkeys(r for r in (*before.completions, *item.done) if r > floor)
         if len(above) > COMPLETIONS_MAX:
             return Rejection(
@@ -221,15 +243,19 @@ def _advances(item: _Progress, before: _StoredPartition) -> bool:
 
 
 def _apply_effects(
-    apply: Apply, units: list[_EffectUnit], stored: dict[int, _StoredPartition]
+    apply: Apply,
+    units: list[_EffectUnit],
+    stored: dict[int, _StoredPartition],
+    conflicts: Conflicts,
 ) -> list[list[Any]]:
     """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
     for unit in units:
-        if stored[unit.partition].is_completed(unit.revision):
+        is_undone = unit.revision in conflicts.undone.get(unit.partition, ())
+        if is_undone or stored[unit.partition].is_completed(unit.revision):
             continue
         result = apply_unit(apply, unit.revision, unit.operations, traceparent=unit.traceparent)
-        if isinstance(result, Rejection):
+        if isinstance(result, Rejection) and not conflicts.cut(unit.revision, result):
             refused += [
                 [unit.partition, revision, result.code, result.detail]
                 for revision in unit.revisions

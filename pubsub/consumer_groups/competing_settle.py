@@ -30,11 +30,13 @@ from tremula.limits.events import (
     REDELIVERY_DELAY_MS_MAX,
     SETTLE_ITEMS_MAX,
 )
+from tremula.values import read_sets
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 _CANCELLED: Final = "the job was cancelled: stop working on it"
 _NACKED: Final = "nacked"
+_RESERVED_DELAY_MS: Final = 50  # before a transaction tries again to write a reserved key
 
 
 def settle(
@@ -58,7 +60,8 @@ def settle(
     may accompany any verdict.
 
     Returns `[[revision, code, detail], ...]` for the rejected items: `fenced`, or the code of
-    rejected effects, whose event had no effect and is now a dead letter.
+    rejected effects, whose event had no effect and is now a dead letter. After `conflict` or
+    `key_reserved`, it is instead delivered again, and this delivery does not count.
     """
     acks = None if effects else _plain_acks(items)
     problem = None if acks else _validate_items(items, apply.version)
@@ -128,11 +131,14 @@ def _apply_verdicts(
             result = (
                 None if unit is None else apply_unit(apply, revision, unit, row.HOP, traceparent)
             )
-            if isinstance(result, Rejection):
-                refused.append([revision, result.code, result.detail])
-                row.dead_letter(event, f"{EFFECTS_REFUSED_PREFIX}{result.code}: {result.detail}")
-            else:
+            if not isinstance(result, Rejection):
                 row.complete(event, argument)
+                continue
+            refused.append([revision, result.code, result.detail])
+            if result.code in read_sets.RETRIED:
+                row.postpone(event, _RESERVED_DELAY_MS if result.code == read_sets.RESERVED else 0)
+            else:
+                row.dead_letter(event, f"{EFFECTS_REFUSED_PREFIX}{result.code}: {result.detail}")
         elif verdict == "nack":
             delay_ms, error = argument or (None, None)
             row.record_failure(event, _NACKED if error is None else error, delay_ms)

@@ -9,10 +9,12 @@ from itertools import starmap
 from typing import Any, Final
 
 from pubsub.apply import Apply
+from pubsub.group_state import reservations
 from pubsub.lookup import batch_bytes
 from tremula.events.event import compress_meta, expand_meta
 from tremula.groups.steps import OUTCOME_STEPS_MAX, completion_steps, operation_steps
 from tremula.limits.events import EFFECT_HOPS_MAX, EFFECT_OPERATIONS_MAX, REPLACED_BYTES_MAX
+from tremula.values import read_sets
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection, split_hint
 from tremula.values.traceparent import normalized
@@ -31,7 +33,7 @@ TRACED_SINCE: Final = 10
 """The first entry version in which a unit may end with the traceparent of its attempt, and in
 which the event that ends a job has a traceparent."""
 _UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX // (3 << 19)  # a value has up to 1.5 MiB
-_NESTING: Final = frozenset(("batch", "txn"))
+_NESTING: Final = frozenset(("batch", "txn", read_sets.CHECK))
 _LISTS: Final = (list, tuple)  # faster than a union
 
 
@@ -107,7 +109,41 @@ def _apply_unit(
         hops,
         traceparent or cause_traceparent,
     )
+    if operations and operations[0][0] == read_sets.CHECK and apply.version >= read_sets.SINCE:
+        return _run_transaction(apply, revision, operations)
     return run_atomically(apply, operations)
+
+
+def _run_transaction(apply: Apply, revision: int, operations: Any) -> Any:
+    """Apply writes if the reads before them hold. A conflict changes only reservations."""
+    check, *writes = operations
+    if problem := _reads_problem(apply, check):
+        return problem
+    has_reservations = reservations.exist(apply)
+    if has_reservations:
+        written = read_sets.written_keys(writes) or ()
+        if problem := reservations.reject_reserved(apply, revision, written):
+            return problem
+    result = apply.run(*check)
+    if isinstance(result, Rejection) and result.code == read_sets.CONFLICT:
+        reads, *reserve_ms = check[1]
+        if any(reserve_ms):
+            reservations.reserve(apply, revision, [key for key, _ in reads], *reserve_ms)
+        return result
+    if has_reservations:
+        reservations.release(apply, revision)
+    return result or (run_atomically(apply, writes) if writes else None)
+
+
+def _reads_problem(apply: Apply, check: Any) -> Rejection | None:
+    """Reject a read set whose values are too large to compare. Hot path."""
+    reads = check[1][0] if check[1] else ()
+    if not isinstance(reads, _LISTS) or len(reads) <= _UNMEASURED_OPERATIONS_MAX:
+        return None
+    if (size := apply.replaced_bytes([check])) <= REPLACED_BYTES_MAX:
+        return None
+    detail = f"the transaction reads {size} stored bytes, and the limit is {REPLACED_BYTES_MAX}"
+    return Rejection("limit_exceeded", detail)
 
 
 def is_traced(apply: Apply, unit: Sequence[Any], length: int) -> bool:

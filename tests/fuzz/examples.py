@@ -60,6 +60,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "put": ["app/k", b"v", HOUR_MS, None],
     "delete": ["app/gone", 0],
     "increment": ["app/count", -2],
+    "kv.check": [[["app/missing", None], ["app/gone", 0]], 1_000],
     "batch": [
         [
             ["put", "app/b", b"v", HOUR_MS, None],
@@ -227,6 +228,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "hooks.history": [Id.HOOK, 10],
     "hooks.explain": [{"topic": "unused.a", "payload": {"a": 1}, "key": "k", "handler": Id.HOOK}],
     "hooks.wait": [Id.HOOK, Id.EVENT, 1],
+    "hooks.flush": [Id.HOOK, 1],
     "hooks.test": [Id.HOOK, 1, Id.EVENT, {"run": False, "policy": {"retry_count": 2}, "limit": 5}],
     "hooks.trigger": ["hooks.kv.write_committed", {"key": "k", "value": "v"}, "k", None],
     "webhook.create": [WEBHOOK, {"name": "spare", "signature": "v1", "verify": False}],

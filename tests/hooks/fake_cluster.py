@@ -186,6 +186,7 @@ class FakePort:
         self.labels: dict[str, str] = {}
         self.is_upgraded = False
         self.has_jobs = True
+        self.has_transactions = False  # its keys have no revisions
         self.has_deliveries = False  # this cluster uses an older checkpoint version
         self.traces_effects = False
         self.advances_floors = True

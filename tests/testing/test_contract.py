@@ -21,6 +21,7 @@ from tremula import (
     Rejected,
     Snooze,
     delete,
+    increment,
     job,
     publish,
     publish_later,
@@ -213,6 +214,22 @@ def test_keys_events_and_batches(cluster: Cluster, name: str) -> None:
     assert client.publish_later(name, b"", delay="1h") > 0
 
 
+def test_counters(cluster: Cluster, name: str) -> None:
+    """The client returns the sums, and the key keeps its expiry."""
+    client = cluster.client
+    assert [client.increment(name), client.increment(name, -3)] == [1, -2]
+    client.put(name, 10, ttl="1h")
+    before = client.get(name)
+    assert client.txn([], [increment(name), increment(name, 2)]).results == [11, 13]
+    after = client.get(name)
+    assert before is not None
+    assert after is not None
+    assert (after.value, after.expires_ms) == (b"13", before.expires_ms)
+    assert rejection(client.increment, name, 2**63 - 1) == "invalid_counter"
+    assert rejection(client.batch, [put(name, "x"), increment(name)]) == "invalid_counter"
+    assert client.get(name) == after
+
+
 @pytest.mark.parametrize(
     ("effect", "code"),
     [
@@ -228,6 +245,8 @@ def test_keys_events_and_batches(cluster: Cluster, name: str) -> None:
         (publish_later("a", b"", delay_ms=2**50), "malformed"),
         (put("", b""), "malformed"),
         (put("k" * 2000, b""), "limit_exceeded"),
+        (increment(""), "malformed"),
+        (increment("k" * 2000), "limit_exceeded"),
         (Effect("batch", ([],)), "malformed"),
     ],
 )

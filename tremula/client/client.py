@@ -72,6 +72,7 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.client.erasure import Erasures
     from tremula.client.indexes import Codec, Index
     from tremula.client.tuples import Key, Subspace
+    from tremula.groups.barrier import Barrier
     from tremula.net.dialer import Dialer
 
 
@@ -106,6 +107,12 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """
         client = self.with_meta()
         client._override = reason
+        return client
+
+    def _after(self, barrier: Barrier) -> Client:
+        """Return a view of this client for a hook that must see uncommitted effects."""
+        client = self.with_meta()
+        client.barrier = barrier
         return client
 
     def _with_key(self, key: str, context: bytes) -> Client:
@@ -146,6 +153,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             if isinstance(timeout_ms, str):
                 raise Malformed(f"timeout_ms: expected a number; use timeout={timeout_ms!r}")
         name, args, trace = self._apply_view(name, list(args), trace)
+        if self.barrier is not None:
+            await self.barrier.wait(self.driver.request)
         result = await self.driver.request((name, args, timeout_ms, trace, identity))
         if isinstance(result, TremulaError):
             raise result
@@ -208,6 +217,13 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """Delete a key. Return the revision, or 0 if the key did not exist."""
         effect = effects.delete(key, expected_revision=expected_revision)
         return int(await self.request(*effect, **wait))
+
+    async def increment(self, key: str, amount: int = 1, **wait: Unpack[TimeoutOptions]) -> int:
+        """Add to the integer in a key, and return the sum. Concurrent increments never conflict.
+
+        A missing key counts as 0, and an existing one keeps its TTL or lease.
+        """
+        return int((await self.request(*effects.increment(key, amount), **wait))[1])
 
     async def batch(
         self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
@@ -511,6 +527,8 @@ open_client = open_trio_client  # its name until 0.4
 
 
 def _result(item: list[Any], result: Any) -> Any:
+    if item[0] == "increment":
+        return int(result[1])
     return entry_from_wire(result) if item[0] == "get" and result is not None else result
 
 

@@ -33,6 +33,8 @@ from tremula.client.subscription import Start, Subscription
 if TYPE_CHECKING:
     from ssl import SSLContext
 
+    from tremula.groups.barrier import Barrier
+
 
 S_co = TypeVar("S_co", covariant=True)
 
@@ -303,6 +305,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     request = SharedMethod(Client.request)
     put = SharedMethod(Client.put)
     delete = SharedMethod(Client.delete)
+    increment = SharedMethod(Client.increment)
     batch = SharedMethod(Client.batch)
     txn = SharedMethod(Client.txn)
     get = SharedMethod(Client.get)
@@ -377,6 +380,9 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     def breaking_glass(self, reason: str) -> Self:
         """Return a view of this client whose writes bypass veto rules; see `Client`."""
         return type(self)(self._lifetime, lambda client: self._find(client).breaking_glass(reason))
+
+    def _after(self, barrier: Barrier) -> Self:
+        return type(self)(self._lifetime, lambda client: self._find(client)._after(barrier))
 
     def _with_key(self, key: str, context: bytes) -> Self:
         return type(self)(self._lifetime, lambda client: self._find(client)._with_key(key, context))

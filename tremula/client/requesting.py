@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
 from random import Random
-from typing import Any, Final, ParamSpec, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypedDict, TypeVar
 
 from tremula.client.call import Done
 from tremula.client.dispatcher import Dispatcher
@@ -20,6 +20,9 @@ from tremula.limits.events import READ_ROWS_MAX
 from tremula.requests import REQUESTS, Request
 from tremula.values import units as durations
 from tremula.values.units import Duration
+
+if TYPE_CHECKING:
+    from tremula.groups.barrier import Barrier
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -76,6 +79,7 @@ class Requesting(ABC):
     consumers: dict[Any, None]  # open consumers, which the client closes before it closes itself
     renewer: Renewer
     open_leases: dict[Any, None]  # which the client also closes before it closes itself
+    barrier: Barrier | None = None  # of a hook's client
     settings: ConnectionSettings | None = None  # of a client with `open_another`
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""

@@ -153,3 +153,7 @@ assert PAYLOAD_BYTES_MAX + HEADERS_MAX * (HEADER_NAME_BYTES_MAX + HEADER_VALUE_B
 assert CLOCK_MS_MAX + max(TTL_MS_MAX, SESSION_IDLE_MS + SESSION_TOUCH_MS) <= INTEGER_MAX
 assert SESSION_TOUCH_MS < SESSION_IDLE_MS
 assert SESSION_RESULT_BYTES_MAX < SESSION_BYTES_MAX
+
+# The transactions of hooks, jobs and steps.
+TRANSACTION_READS_MAX: Final = 100  # keys that one attempt reads through `context.store`
+RESERVATION_MS_MAX: Final = 60_000  # for which a transaction reserves its keys after a conflict

@@ -246,6 +246,19 @@ def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -
 
 
 @Request(
+    "hooks.flush",
+    QUERY,
+    "cluster.features.handlers.requests:flush",
+    "handlers",
+    for_deployer="handler",
+)
+def hooks_flush(handler: str, revision: Count) -> bool:
+    """Commit the effects that a handler has returned for an event, without waiting for more. Return
+    false after two seconds if they are still pending. A hook's client sends this before its first
+    request."""
+
+
+@Request(
     "hooks.test",
     ACTION,
     "cluster.features.handlers.requests:test",

@@ -113,6 +113,21 @@ def txn(
     `traceparents` gives each item of `success` a trace context of its own."""
 
 
+@Request(
+    "kv.check",
+    MUTATION,
+    "cluster.core.machine.read_sets:check",
+    "read_set()",
+    BOUNDED,
+    since=13,
+    effect=True,
+)
+def kv_check(reads: list[t.KeyRead], reserve_ms: Count | None = None) -> None:
+    """Reject with `conflict` unless the keys are as they were read. As the first effect of an event
+    or a job, it makes the others a transaction, which runs again after a conflict. The keys are
+    then reserved for `reserve_ms` against the transactions of newer events."""
+
+
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)
 def kv_expire(steady_ms: Count, keys_max: Count | None = None) -> int:
     """Remove expired keys, and return their number."""

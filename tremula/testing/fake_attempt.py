@@ -17,13 +17,14 @@ from tremula.errors import DefiniteError
 from tremula.runtime.api.context import HookContext, Origin
 from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import attach
-from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.testing.fake_jobs import (
     NOT_SUPPORTED,
 )
 from tremula.testing.fake_state import FakeState
+from tremula.values.read_sets import CONFLICT
 
 R = TypeVar("R")
 
@@ -93,6 +94,8 @@ class FakeAttempt(ABC, Generic[R]):
                     self._state.apply_atomically(items(outcome.effects))
                 except DefiniteError as error:
                     outcome = Failed(str(error), final=True, never_blocks=True, cause=error)
+                    if error.code == CONFLICT:
+                        outcome = Postponed()
             settled = self.record(outcome)
         if not isinstance(outcome, Failed):
             return settled

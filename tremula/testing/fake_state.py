@@ -16,6 +16,8 @@ from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.events.topics import is_reserved
 from tremula.outbox import rows
 from tremula.testing.fake_jobs import FakeJobs, now_ms, unsupported
+from tremula.values import read_sets
+from tremula.values.counters import incremented
 
 _BATCH_OPERATIONS_MAX: Final = 1_000  # a node's default
 
@@ -35,6 +37,7 @@ class FakeState:
         self._writes: dict[str, Callable[..., Any]] = {
             "put": self._put,
             "delete": self._delete,
+            "increment": self._increment,
             "publish": self._publish,
             "publish_later": self._publish_later,
             "job.submit": self._submit,
@@ -44,6 +47,7 @@ class FakeState:
             "session.open": lambda: 1,  # no response gets lost, so nothing is sent twice
             "session.close": lambda client_id: True,
             "get": lambda key, level=None: self._keys.get(key),
+            read_sets.CHECK: self._check,
             "batch": self._batch,
             "txn": self._txn,
             "publish_batch": self._publish_batch,
@@ -85,6 +89,12 @@ class FakeState:
             del self.events[event_count:]
             raise
 
+    def _check(self, reads: list[Any], reserve_ms: int | None = None) -> None:
+        for key, expected in reads:
+            entry = self._keys.get(key)
+            if read_sets.fingerprint(entry.value if entry else None) != expected:
+                raise Rejected(read_sets.CONFLICT, f'another writer has changed the key "{key}"')
+
     def _batch(self, items: list[Any]) -> list[int]:
         if not items:
             raise Rejected("malformed", "batch: expected a non-empty list")
@@ -120,6 +130,18 @@ class FakeState:
         if lease is not None:
             raise unsupported("leases")
         old = self._entry_at(key, expected_revision)
+        return self._store(key, value, old, None if ttl_ms is None else now_ms() + ttl_ms)
+
+    def _increment(self, key: str, amount: int | None = None) -> Entry:
+        old = self._keys.get(key)
+        try:
+            value = incremented(old.value if old else None, 1 if amount is None else amount)
+        except ValueError as problem:
+            raise Rejected("invalid_counter", f'cannot increment key "{key}": {problem}') from None
+        self._store(key, value, old, old.expires_ms if old else None)
+        return self._keys[key]
+
+    def _store(self, key: str, value: bytes, old: Entry | None, expires_ms: int | None) -> int:
         self._revision += 1
         new = Entry(
             key=key,
@@ -127,7 +149,7 @@ class FakeState:
             create_revision=old.create_revision if old else self._revision,
             mod_revision=self._revision,
             version=old.version + 1 if old else 1,
-            expires_ms=None if ttl_ms is None else now_ms() + ttl_ms,
+            expires_ms=expires_ms,
         )
         self._keys[key] = new
         previous = old.mod_revision if old else 0
@@ -195,7 +217,7 @@ def make_event(revision: int, topic: str, key: str | None, data: tuple[Any, ...]
 
 def _validate(effect: Effect) -> None:
     """Make the checks that need no state, which the outbox has, and raise a node's errors."""
-    has_topic = effect.name not in ("put", "delete")
+    has_topic = effect.name not in ("put", "delete", "increment")
     if has_topic:
         topic = str(effect.arguments[1 if effect.name == "job.submit" else 0])
         if is_reserved(topic):

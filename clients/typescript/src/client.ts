@@ -118,6 +118,12 @@ export class Client implements AsyncDisposable {
     return (await this.#transport.send("DELETE /kv", input, call)).existed;
   }
 
+  /** Add to the integer in a key, and return the sum. A missing key counts as 0. */
+  async increment(key: string, amount: api.Integer = 1, options?: WriteOptions): Promise<bigint> {
+    const body = effects.increment(text("key", key), amount).operation.increment!;
+    return BigInt((await this.#transport.send("POST /increment", { body }, options)).value);
+  }
+
   /** Atomically apply `then` if all conditions hold, and otherwise `else`. */
   async txn(transaction: Transaction, options?: WriteOptions): Promise<api.Transacted> {
     const { if: conditions = [], then = [], else: otherwise = [], ...rest } = transaction;

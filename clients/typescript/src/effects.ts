@@ -3,7 +3,7 @@
 import type * as api from "./api.generated.js";
 import { DefiniteError, malformed, refuseUnknown } from "./errors.js";
 import { stringifyJson } from "./json.js";
-import { type Camel, JSON_TYPE, isBinary, snakeCase, toBase64 } from "./values.js";
+import { type Camel, JSON_TYPE, exact, isBinary, snakeCase, toBase64 } from "./values.js";
 
 /** One write. The constructor takes any effect of the HTTP API. */
 export class Effect {
@@ -63,6 +63,11 @@ export function put(key: string, value: unknown, options: PutOptions = {}): Effe
 export function del(key: string, { expectedRevision, ...rest }: DeleteOptions = {}): Effect {
   refuseUnknown(rest);
   return new Effect({ delete: { key, expected_revision: expectedRevision } });
+}
+
+/** Add to the integer in a key. A missing key counts as 0. It never conflicts. */
+export function increment(key: string, amount: api.Integer = 1): Effect {
+  return new Effect({ increment: { key, amount: exact(amount) } });
 }
 
 /** Publish an event. The payload is stored like the value of `put`. */

@@ -2,7 +2,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export { Client } from "./client.js";
-export { Effect, del, publish, put, submit } from "./effects.js";
+export { Effect, del, increment, publish, put, submit } from "./effects.js";
 export { DefiniteError, OutcomeUnknown, TremulaError } from "./errors.js";
 export { GiveUp, Retry, Snooze, complete } from "./handlers.js";
 export { parseJson, stringifyJson } from "./json.js";

@@ -1,6 +1,15 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Client, del, parseJson, publish, put, stringifyJson, submit } from "tremula-client";
+import {
+  Client,
+  del,
+  increment,
+  parseJson,
+  publish,
+  put,
+  stringifyJson,
+  submit,
+} from "tremula-client";
 import { connect, definite, take, withGrants } from "./support.mjs";
 
 const client = connect();
@@ -38,6 +47,15 @@ test("keys and values keep every character and byte", async () => {
     await client.put("text", text);
     assert.equal((await client.get("text"))?.text(), text);
   }
+});
+
+test("increments return exact sums", async () => {
+  assert.equal(await client.increment("count"), 1n);
+  assert.equal(await client.increment("count", 2n ** 60n), 2n ** 60n + 1n);
+  const { results } = await client.txn({ then: [increment("count", -2)] });
+  assert.deepEqual(results, [2n ** 60n - 1n]);
+  await assert.rejects(client.increment("count", 2n ** 63n - 1n), definite("invalid_counter"));
+  await assert.rejects(client.increment("count", 0.5), definite("malformed"));
 });
 
 test("revisions above 2^53 are exact in both directions", async () => {

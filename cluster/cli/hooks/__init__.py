@@ -32,13 +32,13 @@ LOCAL_COUNTERS = (
     "attempts", "succeeded", "failures", "timeouts", "crashes", "cancelled", "retries", "in_flight",
     "checkpoints", "checkpoints_fenced", "effects_refused", "skipped", "filtered",
     "filter_failures", "coalesced", "throttled", "rate_limited", "held_by_after", "breaker_opened",
-    "batches", "batched", "partitions_parked", "compacted", "duration_ms_total",
+    "batches", "batched", "partitions_parked", "compacted", "duration_ms_total", "conflicts",
 )  # fmt: skip
 CLUSTER_COUNTERS = ("completed", "dead_letters", "dead_letters_held", "lag", "members")
 # Columns that are usually zero, and are shown only if a handler has a value.
 RARE_COLUMNS = (
     "skipped", "filtered", "filter_failures", "coalesced", "throttled", "rate_limited",
-    "held_by_after", "breaker_opened", "crashes", "effects_refused", "compacted",
+    "held_by_after", "breaker_opened", "crashes", "effects_refused", "compacted", "conflicts",
 )  # fmt: skip
 OTHER_FAILURES = ("timeouts", "crashes", "effects_refused")
 METRICS_COLUMNS = (

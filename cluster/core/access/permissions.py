@@ -136,6 +136,12 @@ def _txn(args: Args, connection: apsw.Connection) -> Needs:
         yield from _items([branch or []], connection)
 
 
+def _read_set(args: Args, connection: apsw.Connection) -> Needs:
+    """A revision needs only what `expected_revision` needs."""
+    for key, expected in map(as_list, as_list(args[0])):
+        yield Need("keys.write" if type(expected) is int else "keys.read", as_text(key))
+
+
 def _events(args: Args, connection: apsw.Connection) -> Needs:
     for item in as_list(args[0]):
         yield Need("topics.publish", as_text(item[0]))
@@ -292,6 +298,7 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "counter()": _counter,
     "items()": _items,
     "txn()": _txn,
+    "read_set()": _read_set,
     "events()": _events,
     "delayed()": _delayed,
     "respond()": _respond,

@@ -35,9 +35,7 @@ def add(apply: ApplyContext, key: str, amount: int | None = None) -> list[Any] |
     ttl_ms = None
     if old.expires_ms is not None:
         ttl_ms = old.expires_ms - apply.correction.offset_ms - apply.steady_ms
-    revision = kv.store(apply, key, value, ttl_ms, lease=old.lease)
-    if isinstance(revision, Rejection):
-        return revision
+    revision = kv.store(apply, key, value, ttl_ms, lease=old.lease, keeps_lease=True)
     return [key, value, old.create_revision, revision, old.version + 1, old.expires_ms]
 
 

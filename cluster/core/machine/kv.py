@@ -277,13 +277,17 @@ def store(
     ttl_ms: int | None = None,
     expected: int | None = None,
     lease: int | None = None,
+    keeps_lease: bool = False,
 ) -> int | Rejection:
-    """Apply a put whose arguments are valid. Hot path."""
+    """Apply a put whose arguments are valid. Hot path.
+
+    With `keeps_lease` the key has `lease` already, which may be another owner's or have expired.
+    """
     row, history = apply.rows.get(key), apply.history
     if row is None:
         select = _SELECT_WITHOUT_VALUE if history is None else _SELECT_STORED
         row = apply.execute(select, (key,)).get
-    if lease is not None:
+    if lease is not None and not keeps_lease:
         for check in plugins().check_attach:
             if problem := check(apply, lease, None if row is None else row[0], len(value)):
                 return problem

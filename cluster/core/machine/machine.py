@@ -66,7 +66,7 @@ UNCOMMITTED_BYTES_MAX: Final = 128 << 10
 WRAPPED_SERIES_SINCE: Final = 12
 """Before this entry version, a repeated series with an outdated verdict got its first result."""
 _DATA_OPERATIONS: Final = frozenset(
-    (EACH, "put", "delete", "publish", "publish_batch", *plugins().data_operations)
+    (EACH, "put", "delete", "increment", "publish", "publish_batch", *plugins().data_operations)
 )
 _BULK_OPERATIONS: Final = {"put": kv.put_each, "publish": publish_each}
 """Each applies as many of the first calls of a series as it can, and returns their results."""

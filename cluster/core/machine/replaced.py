@@ -12,14 +12,15 @@ from cluster.core.machine.plugins import plugins
 from pubsub.publishing import delayed
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
+from tremula.values.read_sets import CHECK, are_reads
 
 _ON_KEYS = frozenset(("put", "delete", "increment"))
 _NESTING = {name: row for name, row in REQUESTS.items() if row.nests in ("items", "branches")}
 
 
 def may_replace_many(name: str) -> bool:
-    """Check whether one request of this name can replace more than one value."""
-    return name in _NESTING
+    """Check whether one request of this name can replace or read more than one value."""
+    return name in _NESTING or name == CHECK
 
 
 def replaced_bytes(connection: apsw.Connection, operations: Any) -> int:
@@ -35,6 +36,8 @@ def replaced_bytes(connection: apsw.Connection, operations: Any) -> int:
             keys += (rest[0] for kind, rest in items if rest and _is_on_key(kind))
             if name == "txn" and args and type(args[0]) is list:
                 keys += (each[0] for each in args[0] if type(each) is list and "value" in each[1:2])
+        elif name == CHECK and args and are_reads(args[0]):
+            keys += (key for key, expected in args[0] if type(expected) is not int)
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
     distinct = {key for key in keys if type(key) is str}

@@ -163,6 +163,9 @@ CORE_METRICS: Mapping[str, Sampled] = {
     "tremula_handler_checkpoints_total": Sampled(
         "Checkpoints sent, by outcome: accepted, fenced or refused.", ("handler", "outcome")
     ),
+    "tremula_handler_conflicts_total": Sampled(
+        "Times that an event or a job ran again because of another writer.", ("handler",)
+    ),
     "tremula_handler_effects_refused_total": Sampled(
         "Events whose effects were rejected.", ("handler",)
     ),

@@ -69,8 +69,12 @@ def halve_settle(group: str, member: str, items: Args, effects: Args) -> list[Ar
     return halves
 
 
-def halve_checkpoint(group: str, member: str, rows: Args, effects: Args) -> list[Args]:
+def halve_checkpoint(
+    group: str, member: str, rows: Args, effects: Args, chains: Args | None = None
+) -> list[Args]:
     """Keep the order of the effects, and the events of a batch together."""
+    if chains:  # the second half would depend on the result of the first
+        return []
     batches = {unit[1]: [unit[1], *(unit[3] if len(unit) > 3 else ())] for unit in effects}
     partition_of = {revision: unit[0] for unit in effects for revision in batches[unit[1]]}
     for row in rows:

@@ -120,6 +120,14 @@ async def wait(node: Node, handler: str, revision: int, timeout_ms: int | None) 
         )
 
 
+async def flush(node: Node, handler: str, revision: int) -> object:
+    """`hooks.flush [handler, revision]`."""
+    with _slot(node.hooks.waits, "hooks.flush"):
+        return await waiting.flush(
+            require_hook_service(node), node.hooks.waiters, handler, revision
+        )
+
+
 async def test(
     node: Node,
     principal: str,

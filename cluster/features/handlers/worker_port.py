@@ -16,7 +16,7 @@ from cluster.core.access.event_permissions import all_quotes, needs_for_pattern,
 from cluster.core.access.redaction import redact_events
 from cluster.core.access.rules import Needs
 from cluster.core.machine import operations
-from cluster.core.machine.access.grants import first_missing
+from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.node.local_client import ATTEMPT_TIMEOUT_S, TIMEOUT_S
 from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer
@@ -84,21 +84,25 @@ class WorkerPort:
         (event,) = redact_events([delivery.event], self._grants)
         return delivery._replace(event=event)
 
+    def may_read_key(self, key: str) -> bool:
+        return self._allows([Need("keys.read", key)])
+
     def _allows(self, needs: Needs) -> bool:
         return self._grants is None or first_missing(self._grants, needs) is None
 
     async def submit(self, name: str, arguments: Sequence[Any], *, actor: str | None = None) -> Any:
         """See `ClusterPort`."""
-        if name != _CHECKPOINT or not arguments[-1]:  # no effects
+        if name != _CHECKPOINT or not arguments[3]:  # no effects
             return await self._node.hooks.submit(name, arguments, actor=actor)
-        group, member, partitions, units = arguments
+        group, member, partitions, units, *chains = arguments
         while self._may_work_on(group):
-            result = await self._propose([group, member, partitions, [*map(self._checked, units)]])
+            checked = [*map(self._checked, units)]
+            result = await self._propose([group, member, partitions, checked, *chains])
             if isinstance(result, Malformed | LimitExceeded):  # veto rules cannot read an effect
                 if len(units) > 1:
                     return Rejection("too_costly", "halving it finds the invalid effect")
                 refused = _refused(units[0], result)
-                result = await self._propose([group, member, partitions, [refused]])
+                result = await self._propose([group, member, partitions, [refused], *chains])
             if isinstance(result, TremulaError):
                 raise Unavailable(result.message())
             if not (isinstance(result, Rejection) and result.code in _OUTDATED):

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cluster.core.access.permissions import needs_for_effects
 from tests.cluster.access.test_quotas import CI, code, limited, used
 from tests.cluster.entries import Driver
 from tests.cluster.erasure.test_erasure_operations import erase
@@ -90,13 +91,15 @@ def test_a_key_keeps_its_expiry_until_that_passes() -> None:
 
 
 def test_a_key_keeps_its_lease() -> None:
-    """It is deleted with the lease."""
+    """It is deleted with the lease, and can be incremented until then."""
     driver = Driver()
     driver.do("lease.grant", 10_000, 7)
     driver.do("put", "n", b"9", None, None, 7)
     assert driver.do("increment", "n")[1] == b"10"
+    driver.elapsed_ms += 20_000
+    assert driver.do("increment", "n")[1] == b"11"
     assert driver.connection.execute("SELECT key_count, size_bytes FROM leases").get == (1, 2)
-    driver.do("lease.revoke", 7)
+    driver.do("kv.expire_leases", driver.elapsed_ms, 10)
     assert value(driver, "n") is None
 
 
@@ -125,3 +128,10 @@ def test_an_erasure_reaches_the_result_kept_for_a_retry() -> None:
     erase(driver, "pin")
     assert code(driver.do("increment", "pin", 4711, client=session, seq=1)) == "result_forgotten"
     assert value(driver, "pin") is None
+
+
+def test_an_effect_needs_both_grants() -> None:
+    """With only the grant to write, a search for the amount that overflows would read the value."""
+    effects = [["batch", [[["increment", "n"]]]]]
+    needs = needs_for_effects(effects, Driver().connection)
+    assert sorted(map(str, needs)) == ["keys.read:n", "keys.write:n"]

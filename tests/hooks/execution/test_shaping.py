@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from hooks.execution.partition import HoldReason, Item
+from hooks.execution.predecessors import is_done
 from hooks.execution.progress import Progress
 from hooks.execution.work import HandlerWork
 from pubsub.groups import Assignment
@@ -478,7 +479,7 @@ def test_is_done_is_true_for_handled_and_filtered_events(paused: bool) -> None:
     work.end(items, Succeeded(), 0, 0.0)
     if paused:
         work.assign([MINE._replace(paused=True)], lambda _: ())
-    known = [work.is_done(to_delivery(write_event(revision, "k"))) for revision in range(1, 5)]
+    known = [is_done(work, to_delivery(write_event(revision, "k"))) for revision in range(1, 5)]
     assert known == [True, True, False, False]
     work.lose_all()
-    assert work.is_done(to_delivery(write_event(1, "k"))) is None
+    assert is_done(work, to_delivery(write_event(1, "k"))) is None

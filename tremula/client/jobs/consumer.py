@@ -46,6 +46,7 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 from tremula.runtime.calls.logs import warn_of_lost_output
+from tremula.values.read_sets import RETRIED
 
 if TYPE_CHECKING:
     from tremula.jobs.definition import Policy
@@ -161,7 +162,12 @@ class _JobIntake(CompetingIntake):
     def on_outcome_refused(self, revision: int, code: str, detail: str) -> None:
         """See `CompetingIntake`."""
         queue = self._worker.queue
-        log.warning("the outcome of job %d of queue %s was refused: %s", revision, queue, detail)
+        if code in RETRIED:
+            log.info("job %d of queue %s runs again: %s", revision, queue, detail)
+        else:
+            log.warning(
+                "the outcome of job %d of queue %s was refused: %s", revision, queue, detail
+            )
 
     def release(self) -> None:
         """Release the jobs that were not started, and stop fetching until the next request."""

@@ -50,6 +50,16 @@ class Compare(NamedTuple):
     operand: bytes | int | bool
 
 
+class KeyRead(NamedTuple):
+    """A key that a transaction has read."""
+
+    key: str
+    expected: Annotated[
+        bytes | int | None,
+        Doc("A value below 32 bytes, the SHA-256 of another, a revision, or null if missing."),
+    ]
+
+
 class BatchResult(NamedTuple):
     """The events that a batch appended."""
 

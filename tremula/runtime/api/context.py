@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tremula.events.ancestry import event_id
 from tremula.events.decoded import Event
+from tremula.groups.barrier import Barrier
 from tremula.runtime.api.delivery import Delivery, Exchange
+from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
+from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 
 if TYPE_CHECKING:
@@ -65,6 +68,14 @@ class ClientUnavailable(Exception):
     """The handler runs in a place that provides no client."""
 
 
+class Usage:
+    """What an attempt has used of its context."""
+
+    store: Store | None = None
+    barrier: Barrier | None = None
+    has_client = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HookContext:
     """The argument of a handler: its events, and details of the current attempt."""
@@ -81,8 +92,10 @@ class HookContext:
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
     job: JobChannel | None = None  # gets log records and `progress`, and knows `cancelled`
+    earlier: Earlier = NOTHING_EARLIER  # the uncommitted effects that this attempt must see
     # request records that a webhook adds
     exchange: list[Exchange] = field(default_factory=list, repr=False)
+    usage: Usage = field(default_factory=Usage, repr=False, compare=False)  # see `store`
 
     @property
     def delivery(self) -> Delivery:
@@ -118,8 +131,32 @@ class HookContext:
 
         Its writes name the event as their cause, as effects do. Unlike effects, they are not
         committed with the event's completion: they are repeated on a retry, and remain if the
-        attempt fails.
+        attempt fails. Its reads see the effects of the earlier events of the same key.
         """
+        self.usage.has_client = True
+        return self._ordered_client()
+
+    @property
+    def store(self) -> Store:
+        """Reads and writes keys in a transaction, which commits with the event's completion."""
+        if self.usage.store is None:
+            values = self.earlier.values
+            self.usage.store = Store(
+                self._ordered_client if values is None else self._plain_client,
+                {} if values is None else values,
+                is_async=self.scope is not None or ON_ASYNCIO.get(),
+            )
+        return self.usage.store
+
+    def _ordered_client(self) -> Any:
+        """Return a client that first waits for the effects of the earlier events."""
+        if not self.earlier.follows:
+            return self._plain_client()
+        if self.usage.barrier is None:
+            self.usage.barrier = Barrier(self.handler, self.earlier.follows)
+        return self._plain_client()._after(self.usage.barrier)
+
+    def _plain_client(self) -> Any:
         if self.clients is None:
             raise ClientUnavailable(
                 "handlers have no client here: it comes with a node. Return effects, or give the"

@@ -12,7 +12,8 @@ from typing import Any, ClassVar, Self
 
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
-from tremula.runtime.api.context import HookContext
+from tremula.runtime.api import store
+from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import (
     GiveUp,
     Refused,
@@ -26,7 +27,7 @@ from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
-from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.payloads import call_hook
 from tremula.runtime.calls.results import (
     hook_outcome,
@@ -142,6 +143,9 @@ class _Attempt:
             if self._entered is not None:
                 self._exit_middleware(self._entered, error if is_stopped else None)
             self._finish(has_raised=error is not None and not is_stopped)
+            usage = self._context.usage
+            if usage.store is not None or usage.has_client:
+                self.outcome = _with_usage(self.outcome, usage)
         finally:
             CURRENT.set(self._outer_context)
         return not is_stopped
@@ -179,6 +183,21 @@ class _Attempt:
 
     def _failure(self, error: BaseException) -> Failed:
         return failure_of(error)
+
+
+def _with_usage(outcome: Outcome, usage: Usage) -> Outcome:
+    """End the attempt's transaction, and add it to the outcome."""
+    if isinstance(outcome, Succeeded):
+        effects = outcome.effects
+        if usage.store is not None:
+            effects = store.close(usage.store, effects)
+        if effects:
+            return replace(outcome, effects=effects, used_client=usage.has_client)
+    elif usage.store is not None:
+        store.close(usage.store)
+        if isinstance(outcome, Failed):
+            return replace(outcome, reads=store.reads_of(usage.store))
+    return outcome
 
 
 class _HookAttempt(_Attempt):

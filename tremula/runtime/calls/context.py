@@ -100,7 +100,7 @@ class JobContext(HookContext):
 
     def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> Any:
         """Complete the job, at the latest when the function ends. Await it in an async one."""
-        if self.leased is None:
+        if self.leased is None or self.usage.store is not None:  # a conflict would undo it
             given = [Effect(name, tuple(arguments)) for name, arguments in as_list(effects)]
             return self._decide(WithEffects(result, given))
         return self.leased.complete(_as_data(result), effects)

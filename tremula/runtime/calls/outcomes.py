@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
@@ -36,6 +37,7 @@ class Succeeded:
     result: str | bytes | None = None  # jobs only: JSON or bytes
     exchange: Exchange | None = None  # webhooks only
     took_us: int | None = field(default=None, compare=False)  # set by runners that run series
+    used_client: bool = field(default=False, compare=False)  # set only if it has effects
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,7 @@ class Failed:
     did_not_run: bool = False  # the function returned its work instead of doing it
     quoted: str = ""  # the part of `error` that is a command's stderr or a receiver's response
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
+    reads: Sequence[Any] = field(default=(), compare=False)  # through the store
     traceback: str = field(default="", compare=False)  # of an exception, with its causes
     cause: BaseException | None = field(default=None, compare=False)  # stays in its process
     is_logged: bool = field(default=False, compare=False)  # the log has the cause already
@@ -101,6 +104,7 @@ _SENT_FIELDS: Final[dict[str, Any]] = {
     "quoted": str,
     "traceback": str,
     "never_blocks": bool,
+    "reads": tuple | list,
 }
 """The fields of a failure on the wire. They go by name, because the two releases may differ."""
 
@@ -112,7 +116,7 @@ def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> obje
     if isinstance(outcome, Succeeded):
         effects = [each.to_wire() for each in outcome.effects]
         took_us = outcome.took_us if took_us is None else took_us
-        return "succeeded", effects, outcome.result, outcome.exchange, took_us
+        return "succeeded", effects, outcome.result, outcome.exchange, took_us, outcome.used_client
     if isinstance(outcome, Failed):
         return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
     return None if outcome is None else ("postponed", outcome.delay_ms)
@@ -125,10 +129,10 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
     match wire:
         case []:
             return Succeeded(output=output) if output else DONE
-        case ["succeeded", effects, None | str() | bytes() as result, exchange, took_us, *_]:
+        case ["succeeded", effects, None | str() | bytes() as result, exchange, took_us, *more]:
             if took_us is None or (type(took_us) is int and 0 <= took_us < _TOOK_US_MAX):
                 effects = tuple(map(_effect_from_wire, effects))
-                return Succeeded(effects, output, result, exchange, took_us)
+                return Succeeded(effects, output, result, exchange, took_us, more[:1] == [True])
         case ["failed", kind, dict(sent), *_]:
             fields = {name: sent[name] for name in _SENT_FIELDS if name in sent}
             if all(isinstance(fields[name], _SENT_FIELDS[name]) for name in fields):

@@ -58,8 +58,9 @@ SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK = range(9, 17)
 
 RouteKey = tuple[str | None, str | None]
 """A queue and the names of its jobs, or None and the id of a hook's function."""
-Follower = tuple[Sequence[Any], int, bool]
-"""The delivery and token of a further attempt, and whether NEXT must be sent before it starts."""
+Follower = tuple[Sequence[Any], int, bool, int]
+"""The delivery and token of a further attempt, whether NEXT must be sent before it starts, and the
+event that it follows."""
 
 
 class Request(NamedTuple):
@@ -78,6 +79,8 @@ class Request(NamedTuple):
     settings: Mapping[str, Any] | None = None  # of a node's built-in handler
     is_batch: bool = False  # the handler takes batches, even if this one has a single event
     following: Sequence[Follower] = ()  # a series: each runs if the one before it has succeeded
+    follows: int = 0  # see `Earlier`
+    values: Mapping[str, bytes | None] | None = None
 
 
 class Board(ctypes.Structure):

@@ -216,7 +216,7 @@ class _Runner:
         if series is None or self._site.finish(running.context, success) is not success:
             return None
         with series.lock:
-            if not series.advance(success, took_us):
+            if not series.advance(running.context.revision, success, took_us):
                 return None
             del running.context
             return self._add(running.id, running.request, series)

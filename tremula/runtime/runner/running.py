@@ -15,6 +15,7 @@ from tremula.jobs.definition import Policy
 from tremula.limits.events import JOB_LOG_BYTES_MAX
 from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.earlier import Earlier
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.attempt import Function, call_sync
 from tremula.runtime.calls.context import attach, context_class
@@ -78,6 +79,7 @@ class Running:
             clients=site.clients(request.queue),
             job=self,
             is_batch=request.is_batch,
+            earlier=series.state.current if series else Earlier(request.follows, request.values),
         )
 
     # --- calling ---

@@ -8,6 +8,7 @@ from typing import Final
 import msgpack
 
 from tremula.events.event import array_header
+from tremula.runtime.api.earlier import Earlier, SeriesState
 from tremula.runtime.calls.outcomes import Succeeded, outcome_to_wire
 from tremula.runtime.calls.series import SERIES_AGE_MS_MAX, SERIES_BYTES_MAX, SERIES_MS_MAX
 from tremula.runtime.processes.frames import pack
@@ -34,6 +35,7 @@ class Series:
         self.is_open = True
         self.deliveries = request.deliveries  # of the current attempt
         self.token = request.token
+        self.state = SeriesState(Earlier(request.follows, request.values))
         self._id = call_id
         self._following = deque(request.following)
         self._channel = channel
@@ -43,7 +45,7 @@ class Series:
         self._packer = msgpack.Packer()
         self._unsent: list[bytes] = []
 
-    def advance(self, success: Succeeded, took_us: int) -> bool:
+    def advance(self, revision: int, success: Succeeded, took_us: int) -> bool:
         """Record a success, and make the next event the current one. Hot path.
 
         Return False if the series must end with that success.
@@ -60,7 +62,8 @@ class Series:
         if self._left_bytes < 0:
             return False
         self._unsent.append(packed)
-        delivery, self.token, repeats_key = self._following.popleft()
+        delivery, self.token, repeats_key, follows = self._following.popleft()
+        self.state.advance(revision, success.effects, follows)
         self.deliveries = (delivery,)
         if repeats_key:  # a crash must not take a key back to an earlier event
             self.flush()

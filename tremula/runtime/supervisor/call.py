@@ -45,9 +45,13 @@ class Call:
     def advance(self, successes: Sequence[Any]) -> None:
         """Attempts of its series have succeeded. It now stands for the one after them."""
         following, count = self.request.following, len(successes)
-        delivery, token, _ = following[count - 1]
+        delivery, token, _, follows = following[count - 1]
         self.request = self.request._replace(
-            deliveries=[delivery], token=token, following=following[count:]
+            deliveries=[delivery],
+            token=token,
+            following=following[count:],
+            follows=follows,
+            values=None,
         )
         self.on_advance(successes)
         self.output = ""

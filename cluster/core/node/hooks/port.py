@@ -38,6 +38,7 @@ from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
 from tremula.runtime.loading.registry import Registry
+from tremula.values import read_sets
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
 DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts
@@ -217,6 +218,16 @@ class HookPort:
     @property
     def has_deploys(self) -> bool:
         return self._replica.machine.entry_version >= deploys.SINCE
+
+    @property
+    def has_transactions(self) -> bool:
+        return self._replica.machine.entry_version >= read_sets.SINCE
+
+    def read_key(self, key: str) -> kv.Row | None:
+        return self._replica.machine.get(key)
+
+    def may_read_key(self, key: str) -> bool:
+        return True
 
     @property
     def advances_floors(self) -> bool:

@@ -47,6 +47,7 @@ COUNTERS: Final[Mapping[str, Mapping[str, Number]]] = {
         "fenced": lambda m: m.checkpoints_fenced,
         "refused": lambda m: m.checkpoints_refused,
     },
+    "tremula_handler_conflicts_total": {"": lambda m: m.conflicts},
     "tremula_handler_effects_refused_total": {"": lambda m: m.effects_refused},
     "tremula_handler_parked_total": {"": lambda m: m.partitions_parked},
     "tremula_handler_lost_events_total": {"": lambda m: m.compacted},

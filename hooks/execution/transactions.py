@@ -1,0 +1,252 @@
+"""Run an event again, in order, if its reads no longer hold (docs/adr/0081).
+
+An attempt *conflicts* if a value that it read differs from an uncommitted write on this node, or
+from the cluster's when it is committed. The later events of its key then do not count either: those
+that have finished return to the queue behind it, and the outcomes of running ones are *stale*. No
+attempt is used up. This module does no I/O.
+
+An event that keeps losing *starves*. The handler then starts nothing else on this node until that
+event has run alone, on committed values. Against other nodes and handlers, it has a reservation
+(pubsub/group_state/reservations.py).
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+from typing import Final
+
+from hooks.execution import conditional_writes
+from hooks.execution.partition import Item, State
+from hooks.execution.start_queue import StartQueue
+from hooks.execution.uncommitted import Uncommitted, read_set
+from hooks.ports import Keys
+from tremula.effects import Effect
+from tremula.runtime.calls.outcomes import Failed, Succeeded
+from tremula.values import read_sets
+from tremula.values.read_sets import Read
+
+STARVING_FROM: Final = 3  # conflicts of one event
+_BACKOFF_FROM: Final = 12  # conflicts; only a writer outside of transactions causes so many
+_BACKOFF_FIRST_MS: Final = 4
+_BACKOFF_MS_MAX: Final = 500
+_EAGER_MS: Final = 5_000  # after a conflict, checkpoints do not wait for more events
+_HOLDING_ATTEMPTS: Final = 256  # after one whose client had to wait, or might have
+_UNAVAILABLE: Final = Failed(
+    "context.store needs all nodes on this release: finish the upgrade, and confirm it"
+)
+_revision_of: Final = attrgetter("revision")
+
+
+class _NoKeys:
+    has_transactions = False
+    revision = 0
+
+    def read_key(self, key: str) -> None:
+        return None
+
+    def may_read_key(self, key: str) -> bool:
+        return False
+
+
+class Transactions:
+    """The conflicts of one handler on one node."""
+
+    def __init__(self, starts: StartQueue, finished: deque[Item], keys: Keys | None) -> None:
+        """`finished` has the handler's uncommitted events."""
+        self._keys: Keys = keys or _NoKeys()
+        self.uncommitted = Uncommitted(self._keys, by_partition=starts.definition.batch_max > 1)
+        self.on_conflict: Callable[[int, str], None] = lambda revision, reason: None
+        self.losers: dict[Item, None] = {}  # events that run again, until they are committed
+        self._starts = starts
+        self._finished = finished
+        self._alone: Item | None = None  # the starving event that was started last
+        self._eager_until_ms = 0
+        self._holding_left = 0
+
+    def update(self) -> None:
+        """Follow a new policy. Batches of an earlier one may still be running."""
+        self.uncommitted.by_partition |= self._starts.definition.batch_max > 1
+        self.uncommitted.rebuild(self._finished)
+
+    # --- starting ---
+
+    def may_start(self, running: int) -> bool:
+        """Return whether an attempt may start. If an event starves, the oldest loser goes first."""
+        if self._alone is not None and self._alone.state is State.RUNNING:
+            return False
+        ready = [item for item in self.losers if item.state is State.READY]
+        if all(item.conflicts < STARVING_FROM for item in ready):
+            return True
+        if running or self.uncommitted.chains:
+            return False
+        ready.sort(key=_revision_of)
+        self._alone = ready[0]
+        if not self._starts.ready or self._starts.ready[0] is not self._alone:
+            self._starts.ready.extendleft(reversed(ready))
+        return True
+
+    def hold_keys(self) -> None:
+        """Let events wait here for the effects before them, instead of inside their function."""
+        self._holding_left = _HOLDING_ATTEMPTS
+        self._starts.awaits_commit = self._awaits_commit
+
+    def _awaits_commit(self, item: Item) -> bool:
+        return self.uncommitted.follows(item) > 0
+
+    def is_commit_awaited(self, now_ms: int) -> bool:
+        """Return whether the next checkpoint is due at once."""
+        if not self.uncommitted.chains:
+            return False
+        return bool(self._starts.awaits_commit or self.losers) or now_ms < self._eager_until_ms
+
+    # --- outcomes ---
+
+    def prepare(self, success: Succeeded, took_ms: int) -> tuple[Effect, ...] | Failed:
+        """Return the effects to commit for a success that has some. Hot path."""
+        effects = success.effects
+        if success.used_client:
+            self.hold_keys()
+        elif self._holding_left:
+            self._holding_left -= 1
+            if not self._holding_left:
+                self._starts.awaits_commit = None
+                self._starts.release_committed()
+        if effects[0].name == read_sets.CHECK:
+            if not (effects[0].arguments and read_sets.are_reads(effects[0].arguments[0])):
+                return Failed("the read set of the effects is malformed", final=True)
+            if not self._keys.has_transactions:
+                return _UNAVAILABLE
+        elif not self._keys.has_transactions:
+            return effects
+        return conditional_writes.with_conditions(effects, took_ms)
+
+    def repeats_success(
+        self, items: Sequence[Item], effects: Sequence[Effect], now_ms: int
+    ) -> bool:
+        """Put an attempt's events back if an uncommitted write has changed its reads. Hot path."""
+        reads = read_set(effects)
+        if reads is None or all(type(expected) is int for _, expected in reads):
+            return False
+        self._remember(items[-1], reads)
+        key = self.uncommitted.changed_key(reads)
+        if key is not None:
+            self._repeat(
+                items, f'another event of this handler has changed the key "{key}"', now_ms
+            )
+        return key is not None
+
+    def repeats_failure(self, items: Sequence[Item], failure: Failed, now_ms: int) -> bool:
+        """Put an event back instead of giving up on it, unless what it read is committed."""
+        (item,) = items
+        if item.conflicts >= _BACKOFF_FROM or not read_sets.are_reads(failure.reads):
+            return False
+        for key, expected in failure.reads:
+            if not self._keys.may_read_key(key):
+                continue
+            stored = self._keys.read_key(key)
+            if read_sets.fingerprint(None if stored is None else stored.value) != expected:
+                item.conflicts = max(item.conflicts, STARVING_FROM)
+                self._repeat(items, f'it failed, but the key "{key}" was being changed', now_ms)
+                return True
+        return False
+
+    def _remember(self, item: Item, reads: Sequence[Read]) -> None:
+        if not self.uncommitted.has_values:
+            self.uncommitted.has_values = True
+            self.uncommitted.rebuild(self._finished)
+        self.uncommitted.remember_reads(item, reads)
+
+    def add_finished(self, items: Iterable[Item]) -> None:
+        """Add events that are about to be finished, in the order of their commit. Hot path."""
+        for item in items:
+            chain = self.uncommitted.add(item)
+            if chain is not None and chain.tentative:
+                item.kept = item.delivery
+                item.effects_bytes += item.size_bytes
+
+    # --- the results of checkpoints ---
+
+    def included_chains(self) -> list[list[Item]]:
+        """Return the tentative events of the next checkpoint, for each key in order."""
+        chains = (chain.tentative for chain in self.uncommitted.chains.values())
+        included = ([item for item in chain if item.included] for chain in chains)
+        return [chain for chain in included if chain]
+
+    def on_rejected(self, item: Item, code: str, reason: str, now_ms: int) -> None:
+        """Handle the first event of a chain that the cluster has not completed."""
+        chain = self.uncommitted.chain_of(item)
+        if item.state is not State.FINISHED or chain is None:  # its partition was lost
+            return
+        later = chain.tentative[chain.tentative.index(item) :]
+        for each in later:
+            each.included = False
+        if code == read_sets.CONFLICT and (found := conditional_writes.conditions_of(item.effects)):
+            since = max(item.revision, item.repeated_after)
+            if conditional_writes.can_never_hold(found, item.conditions or {}, since, self._keys):
+                item.effects = conditional_writes.without_conditions(item.effects)
+                return
+            item.conditions, item.repeated_after = found, self._keys.revision
+            self.hold_keys()
+        for each in sorted(later, key=_revision_of, reverse=True):
+            each.partition.reopen(each)
+        self._repeat(later, reason, now_ms, is_reserved=code == read_sets.RESERVED)
+
+    def on_settled(self) -> None:
+        """Follow the removal of events from `finished`."""
+        self.uncommitted.rebuild(self._finished)
+        self._starts.release_committed()
+        if self.losers:
+            self.losers = {item: None for item in self.losers if item.state is not State.GONE}
+
+    # --- running again ---
+
+    def _repeat(
+        self, items: Sequence[Item], reason: str, now_ms: int, *, is_reserved: bool = False
+    ) -> None:
+        """Queue events again. They are at the front of their keys' queues."""
+        loser = items[0]
+        self._starts.metrics.conflicts += 1
+        self.on_conflict(loser.revision, reason)
+        self._eager_until_ms = now_ms + _EAGER_MS
+        if is_reserved:
+            loser.waits += 1
+        else:
+            loser.conflicts += 1
+        backoffs = loser.waits if is_reserved else loser.conflicts - _BACKOFF_FROM
+        for item in items:
+            item.state = State.QUEUED
+        for key in dict.fromkeys(item.key for item in items):
+            queue = loser.partition.queues.get(key, ())
+            for item in queue:
+                if item.state is State.RUNNING:
+                    item.is_stale = True
+                else:
+                    item.state = State.QUEUED
+            if queue:
+                first = queue[0]
+                first.conflict, first.due_ms = reason, now_ms + _backoff_ms(backoffs)
+                first.conflicts = max(first.conflicts, loser.conflicts)
+                self.losers[first] = None
+                self._resume(first)
+
+    def put_back_stale(self, item: Item) -> None:
+        """Queue an event whose attempt did not count, because one before it runs again."""
+        item.is_stale = False
+        item.state = State.QUEUED
+        self._resume(item.partition.queues[item.key][0])
+
+    def _resume(self, first: Item) -> None:
+        """Let a key continue, unless an attempt of it is still running."""
+        partition = first.partition
+        if any(item.is_stale for item in partition.queues[first.key]):
+            return
+        if partition.is_quiet:
+            partition.drop_unstarted()
+        else:
+            self._starts.delay(first, State.WAITING, first.due_ms)
+
+
+def _backoff_ms(count: int) -> int:
+    if count <= 0:
+        return 0
+    return min(_BACKOFF_FIRST_MS << min(count, 16), _BACKOFF_MS_MAX)

@@ -1,0 +1,59 @@
+"""The events of a checkpoint that stay uncompleted because a transaction has conflicted.
+
+A *chain* lists events of one key in the order in which they ran. If one conflicts, it runs again,
+and the later ones must not overtake it.
+"""
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+from tremula.values import read_sets
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+
+class Conflicts:
+    """The chains of one checkpoint, and where they were cut."""
+
+    def __init__(self) -> None:
+        self.undone: dict[int, dict[int, None]] = {}  # the uncompleted events, by partition
+        self.rows: list[list[Any]] = []  # [partition, revision, code, detail] for each of them
+        self._positions: dict[int, tuple[int, list[int], int]] = {}  # partition, chain, index
+        self._oldest: dict[int, int] = {}  # by partition
+
+    @classmethod
+    def parse(cls, chains: Any, done: Mapping[int, Container[int]]) -> "Conflicts | Rejection":
+        """`done` has the events that the checkpoint lists as completed, by partition."""
+        conflicts = cls()
+        if not isinstance(chains, list | tuple | None):
+            return malformed("chains: expected a list of [partition, revision, ...]")
+        for chain in chains or ():
+            if not isinstance(chain, list | tuple) or not chain or not all(map(is_count, chain)):
+                return malformed("chains: expected a list of [partition, revision, ...]")
+            partition, *revisions = chain
+            for index, revision in enumerate(revisions):
+                if revision in conflicts._positions or revision not in done.get(partition, ()):
+                    return malformed("chains: each event must be listed once, and as completed")
+                conflicts._positions[revision] = partition, revisions, index
+                oldest = conflicts._oldest.get(partition, revision)
+                conflicts._oldest[partition] = min(oldest, revision)
+        return conflicts
+
+    def lowest_floor(self, partition: int, floor: int) -> int:
+        """Return the floor of a partition if all of its chains conflict."""
+        return min(floor, self._oldest.get(partition, floor + 1) - 1)
+
+    def cut(self, revision: int, rejection: Rejection) -> bool:
+        """Undo an event and the rest of its chain, if its effects were rejected for a conflict."""
+        if rejection.code not in read_sets.RETRIED or revision not in self._positions:
+            return False
+        partition, chain, index = self._positions[revision]
+        undone = self.undone.setdefault(partition, {})
+        detail = rejection.detail
+        for each in chain[index:]:
+            if each in undone:
+                break
+            undone[each] = None
+            self.rows.append([partition, each, rejection.code, detail])
+            detail = ""
+        return True

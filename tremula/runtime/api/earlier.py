@@ -1,0 +1,38 @@
+"""What an attempt must know about the uncommitted effects of earlier events (docs/adr/0081)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from tremula.effects import Effect
+from tremula.values.read_sets import apply_writes
+
+
+class Earlier(NamedTuple):
+    """The state that the earlier events of an attempt's key have left."""
+
+    follows: int = 0  # the newest of them whose effects may be uncommitted, or 0
+    values: Mapping[str, bytes | None] | None = None
+    """Current values, with those of all keys that they have written. None: those are unknown."""
+
+
+NOTHING_EARLIER: Final = Earlier()
+
+
+class SeriesState:
+    """Carries the effects of the attempts of a series to those that follow them."""
+
+    def __init__(self, first: Earlier) -> None:
+        self.current = first
+        self._values = None if first.values is None else dict(first.values)
+        self._without_effects: dict[int, int] = {}  # for such an event, the one that it follows
+
+    def advance(self, revision: int, effects: tuple[Effect, ...], follows: int) -> None:
+        """Record the current event's success. The next event `follows` one of its key. Hot path."""
+        if not effects:
+            self._without_effects[revision] = self.current.follows
+        elif self._values is not None and not apply_writes(self._values, effects):
+            self._values = None
+        follows = self._without_effects.get(follows, follows)
+        self.current = Earlier(follows, self._values)
