@@ -105,7 +105,7 @@ class Machine:
         self._apply.members, self._apply.next_client_id = meta.members, meta.next_client_id
         self.states, self.job_waiters = self._apply.states, self._apply.job_waiters
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
-        self._apply.replaced_bytes = partial(replaced_bytes, connection)
+        self._apply.replaced_bytes = self._replaced_bytes
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
         self.warnings = self._apply.warnings
         self.job_statistics = self._apply.job_statistics
@@ -449,6 +449,9 @@ class Machine:
             self.fingerprints = Fingerprints(self.connection)
         self.operations[name][result.__class__ is Rejection] += 1
         return result
+
+    def _replaced_bytes(self, operations: Any) -> int:
+        return replaced_bytes(self.connection, operations, self._apply.version)
 
     def _run_nested(self, name: str, args: Any) -> Any:
         """Apply a handler's effect inside the current checkpoint."""

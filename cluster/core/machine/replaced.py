@@ -8,13 +8,15 @@ import apsw
 
 from cluster.core.machine import kv
 from cluster.core.machine.nesting import contents
+from cluster.core.machine.operations import VERSION
 from cluster.core.machine.plugins import plugins
 from pubsub.publishing import delayed
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
-from tremula.values.read_sets import CHECK, are_reads
+from tremula.values.read_sets import CHECK, SINCE, are_reads
 
-_ON_KEYS = frozenset(("put", "delete", "increment"))
+_OLDER_ON_KEYS = frozenset(("put", "delete"))
+_ON_KEYS = _OLDER_ON_KEYS | {"increment"}
 _NESTING = {name: row for name, row in REQUESTS.items() if row.nests in ("items", "branches")}
 
 
@@ -23,20 +25,21 @@ def may_replace_many(name: str) -> bool:
     return name in _NESTING or name == CHECK
 
 
-def replaced_bytes(connection: apsw.Connection, operations: Any) -> int:
+def replaced_bytes(connection: apsw.Connection, operations: Any, version: int = VERSION) -> int:
     """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare,
     in either branch. Arguments of a wrong shape count as nothing. Hot path."""
     keys: list[Any] = []
     size = 0
+    on_keys = _ON_KEYS if version >= SINCE else _OLDER_ON_KEYS
     for name, args in operations:
-        if name in _ON_KEYS:
+        if name in on_keys:
             keys += args[:1]
         elif name in _NESTING:
             items = contents(_NESTING[name], args)
-            keys += (rest[0] for kind, rest in items if rest and _is_on_key(kind))
+            keys += (rest[0] for kind, rest in items if rest and _is_among(kind, on_keys))
             if name == "txn" and args and type(args[0]) is list:
                 keys += (each[0] for each in args[0] if type(each) is list and "value" in each[1:2])
-        elif name == CHECK and args and are_reads(args[0]):
+        elif name == CHECK and version >= SINCE and args and are_reads(args[0]):
             keys += (key for key, expected in args[0] if type(expected) is not int)
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
@@ -49,5 +52,5 @@ def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) ->
     return sum(measure(connection, keys) for measure in plugins().detach_bytes)
 
 
-def _is_on_key(name: Any) -> bool:
-    return type(name) is str and name in _ON_KEYS
+def _is_among(name: Any, names: frozenset[str]) -> bool:
+    return type(name) is str and name in names
