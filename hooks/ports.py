@@ -86,6 +86,10 @@ class ClusterPort(Keys, Protocol):
         """Whether every node supports rollbacks, renames and changes of the partitions."""
 
     @property
+    def tracks_failed_changes(self) -> bool:
+        """Whether every node accepts handled key changes in checkpoints."""
+
+    @property
     def advances_floors(self) -> bool:
         """Whether every node accepts `group.advance`."""
 

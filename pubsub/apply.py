@@ -55,6 +55,7 @@ class Apply:
         "job_statistics",
         "job_waiters",
         "jobs",
+        "key_revision",
         "log_index",
         "meta",
         "packed_events",
@@ -88,6 +89,8 @@ class Apply:
         self.job_waiters: dict[int, list[Callable[[], None]]] = {}
         # The state machine's callback that measures the stored values that operations would free.
         self.replaced_bytes: Callable[[Any], int] = lambda operations: 0
+        # The state machine's callback that returns a key's revision, which is 0 if it is absent.
+        self.key_revision: Callable[[str], int | None] = lambda key: None
         # The entry version: the feature level that all nodes supported when the leader appended the
         # current entry, 3 at the least. New behaviour must be limited to entries of the version
         # that introduced it: an older release applies the older entries too, and must reach the

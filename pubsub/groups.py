@@ -20,6 +20,7 @@ from pubsub.group_state import (
     dead_letter_copies,
     deadlines,
     event_jobs,
+    failed_changes,
     group_settings,
     inheritance,
     job_definitions,
@@ -61,6 +62,7 @@ SCHEMA: Final = (
     + event_jobs.SCHEMA
     + rates.SCHEMA
     + job_definitions.SCHEMA
+    + failed_changes.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,
@@ -74,6 +76,7 @@ _TABLES_BY_GROUP: Final = (
     *job_tables.TABLES_BY_GROUP,
     *event_jobs.TABLES_BY_GROUP,
     *job_definitions.TABLES_BY_GROUP,
+    *failed_changes.TABLES_BY_GROUP,
 )
 
 

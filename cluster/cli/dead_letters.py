@@ -79,6 +79,9 @@ async def _list(
     )
     if more:
         cli.out.note(f"showing the first {limit}; use --all to show the rest")
+    # Older nodes omit this field.
+    if superseded := [letter["revision"] for letter in letters if letter.get("superseded")]:
+        cli.out.note(f"superseded by newer changes of their keys: {_abbreviate(superseded)}")
     if not letters:
         cli.out.note(f'group "{group}" has no dead letters')
 
@@ -175,18 +178,27 @@ async def _redrive(
     revisions: RevisionsArgument = None,
     every: All = False,
     error: WithError = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also deliver key changes that are superseded.")
+    ] = False,
 ) -> None:
-    """Deliver dead letters to their group again, in order and with any edits."""
+    """Deliver dead letters to their group again, in order and with any edits.
+
+    A write, delete or expiry stays a dead letter if the group has handled a newer change of its
+    key, which it would undo.
+    """
     _check_selection(revisions, every, error)
     redriven: list[list[int]] = []
+    superseded: list[int] = []
     async with cli.client() as client:
         group = await _resolve_group(client, group)
         wanted = await _select_revisions(client, group, revisions, error)
         left = wanted
         while left:
-            done = await client.group(group).redrive(left[:DEAD_LETTERS_PER_REQUEST])
+            done = await client.group(group).redrive(left[:DEAD_LETTERS_PER_REQUEST], force=force)
             redriven += done
-            known = {revision for revision, _ in done}
+            superseded += done.superseded
+            known = {*(revision for revision, _ in done), *done.superseded}
             # The rest either did not fit in one request or do not exist; retry to find out.
             rest = [
                 revision for revision in left[:DEAD_LETTERS_PER_REQUEST] if revision not in known
@@ -195,17 +207,25 @@ async def _redrive(
             if every and len(redriven) < len(wanted):
                 cli.out.note(f"{len(redriven)} of {len(wanted)}")
     found = {revision for revision, _ in redriven}
-    missed = [revision for revision in wanted if revision not in found]
+    left = [revision for revision in wanted if revision not in found]
     cli.out.print_result(
-        f"{len(redriven)} redriven",
-        {"group": group, "redriven": redriven, "not_redriven": missed},
+        f"{len(redriven)} redriven" + (f", {len(superseded)} superseded" if superseded else ""),
+        {"group": group, "redriven": redriven, "not_redriven": left, "superseded": superseded},
     )
-    if missed:
-        shown = ", ".join(map(str, missed[:10])) + (", ..." if len(missed) > 10 else "")
+    if superseded:
+        cli.out.note(
+            f"left because their keys have newer changes: {_abbreviate(superseded)}. Delete them"
+            f" with `cluster dlq purge {group} --superseded`, or deliver them with --force"
+        )
+    if missed := sorted(set(left) - set(superseded)):
         raise Failure(
-            f"{len(missed)} of {len(wanted)} not redriven: {shown}",
+            f"{len(missed)} of {len(wanted)} not redriven: {_abbreviate(missed)}",
             hint="They do not exist, or retention removed their events. See `cluster dlq list`.",
         )
+
+
+def _abbreviate(revisions: list[int]) -> str:
+    return ", ".join(map(str, revisions[:10])) + (", ..." if len(revisions) > 10 else "")
 
 
 async def _purge(
@@ -214,13 +234,19 @@ async def _purge(
     revisions: RevisionsArgument = None,
     every: All = False,
     error: WithError = None,
+    superseded: Annotated[
+        bool, typer.Option("--superseded", help="Select the key changes that are superseded.")
+    ] = False,
 ) -> None:
     """Delete dead letters permanently."""
-    _check_selection(revisions, every, error)
+    if superseded and (revisions or every):
+        raise typer.BadParameter("--superseded cannot be combined with revisions or --all")
+    if not superseded:
+        _check_selection(revisions, every, error)
     purged = 0
     async with cli.client() as client:
         group = await _resolve_group(client, group)
-        wanted = await _select_revisions(client, group, revisions, error)
+        wanted = await _select_revisions(client, group, revisions, error, superseded=superseded)
         for start in range(0, len(wanted), DEAD_LETTERS_PER_REQUEST):
             batch = wanted[start : start + DEAD_LETTERS_PER_REQUEST]
             purged += await client.group(group).purge(batch)
@@ -279,13 +305,22 @@ def _check_selection(revisions: list[int] | None, every: bool, error: str | None
 
 
 async def _select_revisions(
-    client: Client, group: str, revisions: list[int] | None, error: str | None
+    client: Client,
+    group: str,
+    revisions: list[int] | None,
+    error: str | None,
+    *,
+    superseded: bool = False,
 ) -> list[int]:
     """Return the given revisions, or else those of all matching dead letters, oldest first."""
     if revisions:
         return list(dict.fromkeys(revisions))
     async with aclosing(_iter_dead_letters(client, group)) as found:
-        return [each["revision"] async for each in found if (error or "") in each["error"]]
+        return [
+            each["revision"]
+            async for each in found
+            if (error or "") in each["error"] and (not superseded or each.get("superseded"))
+        ]
 
 
 async def _resolve_group(client: Client, name: str) -> str:

@@ -290,9 +290,15 @@ async def _recover(
     if since_ms is None:
         raise typer.BadParameter(f"--since: expected a time or an age like 2h, got {since!r}")
     async with cli.client() as client:
-        recovered = await client.webhooks.recover(webhook, since_ms)
-    fields = {"webhook": webhook, "recovered": recovered}
+        found = await client.request("webhook.recover", [webhook, since_ms])
+    recovered, superseded = found["recovered"], found.get("superseded", 0)
+    fields = {"webhook": webhook, "recovered": recovered, "superseded": superseded}
     cli.out.print_result(f"{recovered} events will be resent", fields)
+    if superseded:
+        cli.out.note(
+            f"{superseded} left because their keys have newer changes;"
+            " `cluster webhook resend` sends one anyway"
+        )
 
 
 async def _rotate(

@@ -1,4 +1,4 @@
-"""Routes that submit jobs and define queues and groups, with the options of the Python client."""
+"""Routes that submit jobs, define queues and groups, and redrive, as the Python client does."""
 
 from __future__ import annotations
 
@@ -53,3 +53,13 @@ async def define_group(call: Call) -> Response:
     fields = {name: value for name, value in call.fields.items() if value is not None}
     floor = await call.client.group(call.path["group"]).create(**fields)
     return json_response({"floor": floor})
+
+
+async def redrive(call: Call) -> Response:
+    """`POST /groups/GROUP/redrive`: `{"revisions": [5, 8]}`."""
+    group = call.client.group(call.path["group"])
+    done = await group.redrive(call.fields["revisions"], force=bool(call.fields.get("force")))
+    results = [{"revision": revision, "redriven_as": new} for revision, new in done]
+    superseded = await call.keep_for_retries(done.superseded)
+    results += [{"revision": each, "redriven_as": None, "superseded": True} for each in superseded]
+    return json_response(results)

@@ -523,6 +523,22 @@ class DeadLetterDetails(groups.DeadLetterHistory):
     event: Event | None
 
 
+@closed
+class Redrive(TypedDict):
+    """The dead letters to deliver again."""
+
+    revisions: list[Count]
+    force: NotRequired[Annotated[bool | None, Doc("Also deliver superseded key changes.")]]
+
+
+class RedriveResult(TypedDict):
+    """A dead letter that was delivered again, or left because it is superseded."""
+
+    revision: int
+    redriven_as: Annotated[int | None, Doc("The revision of the new event; null if it was left.")]
+    superseded: NotRequired[Annotated[bool, Doc("Its key has a newer change, so it was left.")]]
+
+
 class _NodeCounts(TypedDict):
     nodes_asked: int
     nodes_answered: int

@@ -6,7 +6,6 @@ before the job runs.
 """
 
 from hashlib import sha256
-from typing import Final
 
 import msgpack
 
@@ -14,11 +13,10 @@ from hooks.attempts.attempt import Attempt
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
 from tremula.effects import Effect
+from tremula.events.addressing import EVENT_TYPE as EVENT_TYPE
 from tremula.events.event import Event
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.runtime.api.delivery import Delivery
-
-EVENT_TYPE: Final = "application/vnd.tremula.event"
 
 
 def submission(attempt: Attempt) -> Effect:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import Any
 
 import trio
@@ -12,7 +13,9 @@ from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
+from pubsub.group_state import failed_changes
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
@@ -47,7 +50,8 @@ class Checkpoints:
 
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work
-        arguments = [lane.placement.group, self._member, checkpoint.rows, checkpoint.effects]
+        rows = self._with_key_changes(lane, checkpoint)
+        arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
         if checkpoint.chains:
             arguments.append(checkpoint.chains)
         result, is_repeated = await self._submit(arguments)
@@ -66,6 +70,15 @@ class Checkpoints:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
         self.on_response(lane.name)
+
+    def _with_key_changes(self, lane: Lane, checkpoint: Checkpoint) -> list[Any]:
+        """Return a checkpoint's rows with the handled changes that may supersede a dead letter."""
+        if not self._port.tracks_failed_changes:
+            return checkpoint.rows
+        tracked = partial(failed_changes.tracked_keys, self._port.connection, lane.placement.group)
+        changes = lane.work.key_changes.to_report(checkpoint.items, tracked)
+        rows: list[Any] = checkpoint.rows
+        return [with_changes(row, changes[row[0]]) if row[0] in changes else row for row in rows]
 
     def _find_rejected_effects(self, group: str, checkpoint: Checkpoint) -> list[tuple[int, str]]:
         """Find the effects that were rejected when a checkpoint's first response was lost.

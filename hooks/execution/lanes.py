@@ -23,6 +23,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.group_state import inheritance
+from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
 from pubsub.history import is_paused
 
@@ -209,6 +210,9 @@ class Lanes:
             placement.definition, self._limits, share, self._decide_filter, self._port
         )
         work.transactions.on_conflict = partial(self._history.record_conflict, work.definition.name)
+        work.key_changes.find_redrive = lambda revision: of_redrive(
+            self._port.connection, placement.group, revision
+        )
         work.metrics = self._history.metrics_of(placement.definition.name)
         lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane

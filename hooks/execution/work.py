@@ -26,6 +26,7 @@ from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
 from hooks.execution import series
+from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import delay_ms, is_last
 from hooks.execution.start_queue import Blocked, StartQueue
@@ -75,6 +76,7 @@ class HandlerWork:
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
         self.pace = series.Pace()
+        self.key_changes = KeyChanges()
         self.has_snoozed = False  # at any time
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
@@ -378,6 +380,7 @@ class HandlerWork:
             newest.effects_bytes = sum([effect.size_bytes for effect in effects])
         if self.definition.report_executions:
             newest.took_ms = took_ms
+        self.key_changes.record(items)
         self._finish(items, now_ms)
 
     def cancel(self, items: Sequence[Item]) -> None:
@@ -410,6 +413,7 @@ class HandlerWork:
         self.finished.clear()
         self.finished.extend(unsettled)
         self.transactions.on_settled()
+        self.key_changes.forget_settled()
         self.effects_bytes = sum(item.effects_bytes for item in self.finished)
         if not self.finished:
             self.finished_since_ms = None
@@ -483,6 +487,8 @@ class HandlerWork:
             is_wanted, failure = self._classify(decision)
             if not is_wanted:
                 return True
+        if delivery.redrives and failure is None:
+            failure = self.key_changes.check_redrive(delivery, partition)
         if shaped is not None and shaped.coalesces and failure is None:
             queue = partition.queues.get(key)
             if queue and queue[-1].is_unstarted:

@@ -15,14 +15,18 @@ from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
 from hooks.replicated import attempt_log
+from hooks.replicated.handled_changes import split_changes
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
+from pubsub.group_state import failed_changes
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.heirs import is_addressed_to
 from tremula.events.addressing import redelivery_meta
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
+from tremula.values.arguments import is_count
+from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
 DEAD_LETTER: Final = "dead_letter"
@@ -35,7 +39,9 @@ def checkpoint(
     """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
     records: list[attempt_log.AttemptRecord] = []
+    changes: list[Any] = []
     if handler is not None:
+        partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
     outcome = checkpoints.record(apply, group, member, partitions, effects, chains)
     if isinstance(outcome, Rejection):
@@ -43,6 +49,9 @@ def checkpoint(
     if handler is not None:
         if records:
             attempt_log.record(apply, handler, records)
+        if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):
+            dead = [dead_letter.revision for dead_letter in outcome.dead_letters]
+            failed_changes.record(apply, group, dead, _completed(changes, outcome.refused))
         node = member.rpartition("/")[0] or None
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
@@ -53,6 +62,15 @@ def checkpoint(
             execution = (attempts, events, node, duration_ms)
             _emit_outcome(apply, HOOK_EXECUTED, group, revision, execution)
     return outcome.refused
+
+
+def _completed(changes: list[Any], refused: list[list[Any]]) -> list[Any]:
+    """Return the handled changes without those that run again after a conflict."""
+    undone = {revision for _, revision, code, _ in refused if code in RETRIED}
+    if not undone:
+        return changes
+    listed = (each for each in changes if isinstance(each, list | tuple) and each)
+    return [each for each in listed if is_count(each[0]) and each[0] not in undone]
 
 
 def _emit_outcome(

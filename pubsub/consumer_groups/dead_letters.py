@@ -3,26 +3,31 @@
 A dead letter is stored under the revision of the event that failed. A redrive emits an event that
 is addressed to the group and carries the original or edited content. The same entry deletes the
 dead letter, so the content is always in exactly one of the two places.
+
+A redrive leaves a key change that a newer one has superseded (`failed_changes`), unless forced.
 """
 
+from functools import cached_property, partial
 from typing import Any, Final
 
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state import dead_letter_copies, job_tables, leasing_groups
+from pubsub.group_state import dead_letter_copies, failed_changes, job_tables, leasing_groups
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.dead_letter_copies import SCHEMA, EventCopy
-from pubsub.group_state.group_tables import unknown_group
+from pubsub.group_state.failed_changes import FailedChange
+from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.group_state.queue import Queue
-from tremula.events.addressing import redelivery_meta, redriven_data
-from tremula.events.event import GROUP_EVENT_REDRIVEN
+from tremula.events.addressing import KEY_CHANGES, redelivery_meta, redriven_data
+from tremula.events.event import GROUP_EVENT_REDRIVEN, Event
+from tremula.events.topics import Pattern
 from tremula.groups.failures import Failure
 from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
-__all__ = ["SCHEMA", "edit", "listing", "redrive", "show"]
+__all__ = ["SCHEMA", "count_superseded", "edit", "listing", "redrive", "show"]
 
 _SELECT: Final = "SELECT revision, partition, attempts, wall_ms, error FROM dead_letters WHERE "
 
@@ -60,28 +65,36 @@ def edit(
     )
 
 
-def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejection:
+def redrive(
+    apply: Apply, group: Any, revisions: Any, force: Any = None
+) -> list[list[int]] | Rejection:
     """Redrive dead letters to their group, in the requested order.
 
     Returns `[[revision of the dead letter, revision of the new event], ...]`. A dead letter is
-    missing from it if it does not exist, its event is gone, or the operation reached its size
-    limit. In the last case, send the request again.
+    missing from it if it does not exist, its event is gone, it is superseded, or the operation
+    reached its size limit. In the last case, send the request again.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
     if not tables.are_revisions(revisions):
         return malformed(f"revisions: expected a list of at most {READ_ROWS_MAX} revisions")
+    if force is not None and force.__class__ is not bool:
+        return malformed("force: expected true or false")
     queue = leasing_groups.load(apply, group)
     if isinstance(queue, Queue):
-        return queue.requeue_dead(revisions)
+        admit = partial(failed_changes.admit_job, apply, row.id, force=bool(force))
+        return queue.requeue_dead(filter(admit, revisions))
     if problem := tables.check_deletion(apply, row.id, revisions, counts_copies=False):
         return problem
     redriven: list[list[int]] = []
-    size = 0
+    size, changes = 0, _Changes(apply, row)
+    failed_changes.sweep(apply.connection, row.id)
     for revision in dict.fromkeys(revisions):
         if not _exists(apply.connection, row.id, revision):
             continue
+        if not force and failed_changes.is_superseded(apply.connection, row.id, revision):
+            continue  # before its event is read, which may be large
         copy = dead_letter_copies.find(apply.connection, row.id, revision, apply.event_at)
         if copy is None:
             continue
@@ -89,15 +102,67 @@ def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejec
         if redriven and size > REDRIVE_BYTES_MAX:
             break
         original = copy.event
+        change = changes.of_dead_letter(revision, original)
+        if change is not None and change.is_superseded and not force:
+            size -= original.size_bytes
+            continue
         data = redriven_data(row.name, original, copy.redrives + 1)
         meta = redelivery_meta(apply.meta, original)
-        redriven.append([revision, apply.emit(GROUP_EVENT_REDRIVEN, original.key, data, meta)])
+        redriven_as = apply.emit(GROUP_EVENT_REDRIVEN, original.key, data, meta)
+        redriven.append([revision, redriven_as])
         tables.delete_dead_letter(apply.connection, row.id, revision)
+        if change is not None:
+            change = change._replace(is_forced=bool(force))
+            failed_changes.store(apply.connection, row.id, redriven_as, change)
     apply.connection.execute(
         "UPDATE consumer_groups SET dead_held = dead_held - ? WHERE id = ?",
         (len(redriven), row.id),
     )
     return redriven
+
+
+class _Changes:
+    """Finds the key changes among the dead letters of one group, during one redrive."""
+
+    def __init__(self, apply: Apply, group: Group) -> None:
+        self._apply = apply
+        self._group = group
+
+    def of_dead_letter(self, revision: int, event: Event) -> FailedChange | None:
+        """Return the change of a dead letter, if it is tracked or superseded.
+
+        Consumers do not report what they have handled, nor did earlier releases. Their dead letters
+        are compared with the store instead.
+        """
+        connection, key = self._apply.connection, event.key
+        if self._apply.version < failed_changes.SINCE or event.topic not in KEY_CHANGES:
+            return None
+        change = failed_changes.load(connection, self._group.id, revision)
+        if change is None and key is not None and self._has_newer_change(key, event):
+            change = FailedChange(key, event.revision, is_superseded=True)
+            failed_changes.store(connection, self._group.id, revision, change)
+        return change
+
+    def _has_newer_change(self, key: str, event: Event) -> bool:
+        """Check whether the key's last change is newer, is for the group, and has not failed."""
+        written, deleted, _ = KEY_CHANGES
+        pattern, current = Pattern(self._group.pattern), self._apply.key_revision(key)
+        if current is None:
+            return False
+        failed_revision, failed_topic = self._newest_failed.get(key, (event.revision, event.topic))
+        if current:
+            return current > max(failed_revision, event.revision) and pattern.matches(written)
+        return event.topic == failed_topic == written and pattern.matches(deleted)
+
+    @cached_property
+    def _newest_failed(self) -> dict[str, tuple[int, str]]:
+        """The revision and topic of the newest change of each key among the dead letters."""
+        rows: list[Any] = self._apply.connection.execute(
+            "SELECT key, max(original_revision), topic FROM dead_letter_events"
+            " WHERE group_id = ? AND topic IN (?, ?, ?) GROUP BY key",
+            (self._group.id, *KEY_CHANGES),
+        ).fetchall()
+        return {key: (revision, topic) for key, revision, topic in rows}
 
 
 def listing(
@@ -112,6 +177,14 @@ def listing(
         (row.id, after, min(limit, READ_ROWS_MAX)),
     ).fetchall()
     return [_details(connection, row.id, dead_letter) for dead_letter in dead_letters]
+
+
+def count_superseded(connection: apsw.Connection, group: str, revisions: list[int]) -> int:
+    """Return how many of these dead letters are superseded."""
+    row = tables.load_group(connection, group)
+    if row is None:
+        return 0
+    return sum(failed_changes.is_superseded(connection, row.id, each) for each in revisions)
 
 
 def show(connection: apsw.Connection, group: str, revision: int) -> dict[str, Any] | Rejection:
@@ -155,6 +228,7 @@ def _details(connection: apsw.Connection, group_id: int, dead_letter: Any) -> di
         "event_wall_ms": event.wall_ms if event else None,
         "size_bytes": event.size_bytes if event else None,
         "error": error,
+        "superseded": failed_changes.is_superseded(connection, group_id, revision),
     }
 
 

@@ -11,7 +11,7 @@ import msgpack
 
 from pubsub import log
 from pubsub.apply import Apply
-from pubsub.group_state import dead_letter_copies
+from pubsub.group_state import dead_letter_copies, failed_changes
 from pubsub.group_state.effect_unit import STORED_BYTES_SINCE, too_costly
 from tremula.groups.assignment import Partition
 from tremula.groups.failures import REPORTED_SINCE, Failure
@@ -256,6 +256,7 @@ def delete_dead_letter(connection: apsw.Connection, group_id: int, revision: int
     if not connection.changes():
         return False
     dead_letter_copies.drop(connection, group_id, revision)
+    failed_changes.delete(connection, group_id, revision)
     _forget_failures(connection, group_id, revision)
     return True
 

@@ -17,6 +17,7 @@ from pubsub.group_state import (
     deadlines,
     debounce_order,
     event_jobs,
+    failed_changes,
     fairness,
     group_tables,
     job_definitions,
@@ -514,6 +515,8 @@ class Queue(CompetingGroup):
             for wake in self._apply.job_waiters.get(job_id, ()):
                 wake()
             if order_key is not None or limit_key is not None:
+                for overtaken in failed_changes.end_job(self._apply, self.id, job_id, state):
+                    self._dead_letter_job(overtaken, failed_changes.SUPERSEDED_ERROR)
                 self.release_keys(order_key, limit_key)
             if is_debounced:
                 debounce_order.release_behind(self._apply, self.id, job_id)

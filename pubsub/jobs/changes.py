@@ -7,7 +7,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases
-from pubsub.group_state import deadlines, leasing_groups, rates
+from pubsub.group_state import deadlines, failed_changes, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
@@ -131,6 +131,8 @@ def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
 
     def now(found: Queue, job: Job) -> bool:
         if job.state == DEAD:
+            if not failed_changes.admit_job(apply, found.id, job.id, force=bool(force)):
+                return False
             if force:
                 apply.jobs.on_forced_retry(job.id)
             return found.requeue(job)

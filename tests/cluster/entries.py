@@ -56,6 +56,7 @@ TABLES = (
     "competing_keys",
     "dead_letter_events",
     "dead_letter_bytes",
+    "failed_changes",
     "removed_groups",
     "replays",
     "replay_state",

@@ -355,3 +355,17 @@ def test_leases_have_hexadecimal_ids_on_every_route(api: Api) -> None:
     ):
         assert refused.status == 400
         assert "expected a hexadecimal lease id" in refused.json["detail"]
+
+
+def test_a_redrive_reports_a_superseded_change(api: Api) -> None:
+    """The dead letter stays until the redrive is forced."""
+    api("PUT", "/groups/mirror", {"pattern": "hooks.kv.>", "mode": "competing"})
+    revision = api("PUT", "/kv/mirrored", b"old").json["revision"]
+    (found,) = api("POST", "/groups/mirror/fetch", {"member": "w", "wait": 20}).json["events"]
+    verdict = {"receipt": found["receipt"], "verdict": "dead", "error": "down"}
+    api("POST", "/groups/mirror/settle", {"member": "w", "answers": [verdict]})
+    api("PUT", "/kv/mirrored", b"new")
+    left = api("POST", "/groups/mirror/redrive", {"revisions": [revision]}).json
+    assert left == [{"revision": revision, "redriven_as": None, "superseded": True}]
+    (sent,) = api("POST", "/groups/mirror/redrive", {"revisions": [revision], "force": True}).json
+    assert sent["redriven_as"] > revision

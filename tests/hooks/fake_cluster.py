@@ -31,6 +31,7 @@ from hooks.webhooks import state as webhook_state
 from pubsub import groups, history, log, retention_rules
 from pubsub.apply import Apply
 from pubsub.consumer_groups import dead_letters, idle_floors, membership, replays
+from pubsub.group_state import failed_changes
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
 from tremula.events import event as events
@@ -260,6 +261,10 @@ class FakePort:
     @property
     def has_deploys(self) -> bool:
         return self.cluster.version >= deploys.SINCE
+
+    @property
+    def tracks_failed_changes(self) -> bool:
+        return self.cluster.version >= failed_changes.SINCE
 
     @property
     def is_leader(self) -> bool:

@@ -10,16 +10,26 @@ async with group.consume() as deliveries:
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Unpack
 
 from tremula.client.consumer import Consumer, Consuming
 from tremula.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed
 from tremula.client.subscription import Start
+from tremula.errors import TremulaError
 from tremula.limits.events import PARTITIONS_DEFAULT
 from tremula.protocol import LINEARIZABLE
 from tremula.values.units import Duration, backoff_in_ms
 
 COMPETING = "competing"
+
+
+class Redriven(list[Any]):
+    """The dead letters that were redriven, and in `superseded` the revisions of those left."""
+
+    def __init__(self, pairs: Iterable[Any]) -> None:
+        super().__init__(pairs)
+        self.superseded: list[int] = []
 
 
 class Group:
@@ -112,10 +122,30 @@ class Group:
         args = [self.name, after, limit]
         return list(await self._requesting.request("dlq.list", args, **wait))
 
-    async def redrive(self, revisions: Iterable[int], **wait: Unpack[TimeoutOptions]) -> Any:
-        """Deliver dead letters again, to this group only."""
-        args = [self.name, list(revisions)]
-        return await self._requesting.request("dlq.redrive", args, **wait)
+    async def redrive(
+        self, revisions: Iterable[int], *, force: bool = False, **wait: Unpack[TimeoutOptions]
+    ) -> Any:
+        """Deliver dead letters again, to this group only.
+
+        Return a list of `[revision, revision of the new event]`. Unless `force` is true, a key
+        change that a newer one has superseded stays a dead letter. The list's attribute
+        `superseded` has the revisions of those.
+        """
+        wanted = list(revisions)
+        args = [self.name, wanted, True] if force else [self.name, wanted]
+        redriven = Redriven(await self._requesting.request("dlq.redrive", args, **wait))
+        if not force and (left := set(wanted) - {revision for revision, _ in redriven}):
+            with suppress(TremulaError):  # the redrive is committed, so this must not fail it
+                redriven.superseded = await self._find_superseded(left, **wait)
+        return redriven
+
+    async def _find_superseded(self, left: set[int], **wait: Unpack[TimeoutOptions]) -> list[int]:
+        found: list[int] = []
+        while left and (page := await self.dead_letters(max(min(left) - 1, 0), len(left), **wait)):
+            superseded = (each["revision"] for each in page if each.get("superseded"))
+            found += [revision for revision in superseded if revision in left]
+            left = {revision for revision in left if revision > page[-1]["revision"]}
+        return found
 
     async def purge(self, revisions: Iterable[int], **wait: Unpack[TimeoutOptions]) -> int:
         """Delete dead letters, and return how many were deleted."""

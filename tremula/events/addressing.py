@@ -12,6 +12,9 @@ from typing import Any, Final, NamedTuple
 from tremula.events.event import (
     GROUP_EVENT_REDRIVEN,
     GROUP_EVENT_REPLAYED,
+    KV_DELETE_COMMITTED,
+    KV_TTL_EXPIRED,
+    KV_WRITE_COMMITTED,
     SYSTEM_TOPICS,
     Event,
     Meta,
@@ -23,6 +26,10 @@ from tremula.events.topics import Pattern
 REPLAYED: Final = SYSTEM_TOPICS[GROUP_EVENT_REPLAYED]
 REDRIVEN: Final = SYSTEM_TOPICS[GROUP_EVENT_REDRIVEN]
 ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN))
+KEY_CHANGES: Final = tuple(
+    SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
+)
+EVENT_TYPE: Final = "application/vnd.tremula.event"  # of a job that delivers an event
 
 
 class ResolvedEvent(NamedTuple):

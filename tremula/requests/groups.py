@@ -426,15 +426,17 @@ def dlq_edit(
     "pubsub.consumer_groups.dead_letters:redrive",
     "group.manage()",
     GROWS,
+    arguments_since=(13,),
     audit="",
     wakes_fetches=True,
     also="letters",
     halve="cluster.core.server.splitting:halve_dead_letters",
     for_deployer="group",
 )
-def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
+def dlq_redrive(group: str, revisions: list[Count], force: bool | None = None) -> list[t.Redriven]:
     """Deliver dead letters to their group again. Each becomes a `hooks.group.event_redriven` event
-    for that group alone; a job keeps its id. After `partly_applied`, repeat the request."""
+    for that group alone; a job keeps its id. A key change that a newer one has superseded stays a
+    dead letter, unless `force` is true. After `partly_applied`, repeat the request."""
 
 
 @Request(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
 
 import typer
@@ -27,7 +28,7 @@ from tremula.client.call import is_permanent
 from tremula.client.jobs import Filters, JobHandle
 from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
-from tremula.jobs.validation import CANCEL, REFUSE, REPLACE, RESCHEDULE, RETURN
+from tremula.jobs.validation import CANCEL, QUEUE_PREFIX, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.limits.events import JOBS_CHANGED_MAX
 from tremula.values import exact_json
 from tremula.values.units import format_duration
@@ -371,7 +372,21 @@ async def _retry(
     async with cli.client() as client:
         found = await _select_jobs(cli, client, queue, ids, chosen, "Retry")
         done = await _change_in_batches(cli, found, client.queue(queue).retry)
+        superseded = done < len(found) and await _has_superseded(client, queue)
     cli.out.print_result(f"{done} ready to run", {"queue": queue, "retried": done})
+    if superseded:
+        cli.out.note(
+            "a hook's dead job is left if its key has a newer change;"
+            f" `cluster dlq redrive job.{queue} --force` runs it anyway"
+        )
+
+
+async def _has_superseded(client: Client, queue: str) -> bool:
+    """Check whether the first page of a queue's dead letters has a superseded key change."""
+    with suppress(TremulaError):  # the retry is committed, so this must not fail it
+        letters = await client.group(QUEUE_PREFIX + queue).dead_letters()
+        return any(letter.get("superseded") for letter in letters)
+    return False
 
 
 async def _move(

@@ -106,6 +106,7 @@ class Machine:
         self.states, self.job_waiters = self._apply.states, self._apply.job_waiters
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = self._replaced_bytes
+        self._apply.key_revision = lambda key: (self.revisions(key) or (0, 0, 0))[1]
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
         self.warnings = self._apply.warnings
         self.job_statistics = self._apply.job_statistics

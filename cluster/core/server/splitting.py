@@ -52,10 +52,10 @@ class SplitRequest:
         return self._done(self._joined)
 
 
-def halve_dead_letters(group: str, revisions: Args) -> list[Args]:
+def halve_dead_letters(group: str, revisions: Args, *force: Any) -> list[Args]:
     """Keep the order of the dead letters."""
     half = len(revisions) // 2
-    return [[group, revisions[:half]], [group, revisions[half:]]]
+    return [[group, revisions[:half], *force], [group, revisions[half:], *force]]
 
 
 def halve_settle(group: str, member: str, items: Args, effects: Args) -> list[Args]:

@@ -40,6 +40,7 @@ from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
+from pubsub.group_state import failed_changes
 from pubsub.group_state.group_tables import load_group
 from tremula.client.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
@@ -220,7 +221,9 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
     group = group_name(webhook)
     letter = dead_letters.show(node.machine.connection, group, revision)
     if not isinstance(letter, Rejection):
-        await node.client.submit_as(principal, "dlq.redrive", [group, [revision]])
+        # The caller has chosen this event, which the log would supply even if it is superseded.
+        force = [True] if node.machine.entry_version >= failed_changes.SINCE else []
+        await node.client.submit_as(principal, "dlq.redrive", [group, [revision], *force])
         return {"webhook": webhook, "revision": revision, "from": "dead letters"}
     events = node.read_events(revision, 1, 1)
     if not events or events[0].revision != revision:
@@ -234,24 +237,25 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
 
 async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> dict[str, Any]:
     """`webhook.recover [id, since_ms]` -> how many dead letters since then are redriven."""
-    group, after, recovered = group_name(webhook), 0, 0
+    group, after, recovered, superseded = group_name(webhook), 0, 0, 0
     while True:
         page = dead_letters.listing(node.machine.connection, group, after, _RECOVERED_MAX)
         if page is None:
             with partly_applied_if(recovered > 0):
                 raise Rejected.of(webhook_state.unknown(node.machine.connection, webhook))
         if not page:
-            return {"webhook": webhook, "recovered": recovered}
+            return {"webhook": webhook, "recovered": recovered, "superseded": superseded}
         after = page[-1]["revision"]
         waiting = [each["revision"] for each in page if each["wall_ms"] >= since_ms]
         while waiting:
             with partly_applied_if(recovered > 0):
                 done = await node.client.submit_as(principal, "dlq.redrive", [group, waiting])
             if not done:
-                break  # their events no longer exist
+                break  # they are superseded, or their events no longer exist
             recovered += len(done)
             again = dict.fromkeys(revision for revision, _ in done)
             waiting = [revision for revision in waiting if revision not in again]
+        superseded += dead_letters.count_superseded(node.machine.connection, group, waiting)
 
 
 # --- helpers ---

@@ -79,19 +79,33 @@ export function redrive(group, revisions, selection, onChange) {
     title: `Redrive ${count(revisions.length, "dead letter")}`,
     label: "Redrive",
     description: `${group} gets ${revisions.length === 1 ? "this event" : "these events"} again. Events that fail again return to this list.`,
-    command: () => command("dlq", "redrive", group, ...selection),
-    run: async () => {
+    fields: [
+      {
+        name: "force",
+        label: "Also send superseded key changes",
+        kind: "checkbox",
+        value: false,
+        hint: "They undo newer changes of their keys.",
+      },
+    ],
+    command: ({ force }) =>
+      command("dlq", "redrive", group, ...selection, ...(force ? ["--force"] : [])),
+    run: async ({ force }) => {
       let done = 0;
+      let superseded = 0;
       await inBatches(revisions, async (batch) => {
         const results = await request("POST", path`/groups/${group}/redrive`, {
-          body: { revisions: batch },
+          body: { revisions: batch, force },
         });
-        done += results.length;
+        const left = results.filter((result) => result.superseded).length;
+        superseded += left;
+        done += results.length - left;
         return results.map((members) => members.revision);
       });
       onChange();
-      const missed = revisions.length - done;
-      return `${number(done)} redriven${missed ? `; ${number(missed)} not: they or their events are gone` : ""}.`;
+      const missed = revisions.length - done - superseded;
+      const left = superseded ? `; ${number(superseded)} left: their keys have newer changes` : "";
+      return `${number(done)} redriven${left}${missed ? `; ${number(missed)} not: they or their events are gone` : ""}.`;
     },
   });
 }

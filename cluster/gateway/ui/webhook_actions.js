@@ -314,9 +314,11 @@ export function recover(webhook, onChange) {
       command("webhook", "recover", webhook.webhook, "--since", new Date(since).toJSON() ?? "TIME"),
     run: async ({ since }) => {
       const body = { since_ms: parseTime(since) };
-      const { recovered } = await request("POST", `${urlOf(webhook)}/recover`, { body });
+      const url = `${urlOf(webhook)}/recover`;
+      const { recovered, superseded } = await request("POST", url, { body });
       onChange();
-      return `${count(recovered, "event")} will be sent again.`;
+      const left = superseded ? ` ${superseded} left: their keys have newer changes.` : "";
+      return `${count(recovered, "event")} will be sent again.${left}`;
     },
   });
 }

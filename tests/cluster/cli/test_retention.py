@@ -219,3 +219,23 @@ def test_invalid_quantities_are_rejected(option: str, value: str, reason: str) -
     """An unknown unit is an error that says what is accepted."""
     refused = run("retention", "set", "a.>", option, value)
     assert (refused.code, reason in refused.err) == (2, True)
+
+
+def test_a_redrive_reports_superseded_changes(endpoint: str) -> None:
+    """Leaving them is no failure. They can then be forced or purged."""
+    _request(endpoint, "group.define", "mirror", "hooks.kv.>", 1, "latest", 1)
+    _request(endpoint, "group.join", "mirror", "m", 60_000)
+    dead = [_request(endpoint, "put", key, b"old") for key in "abc"]
+    floor = max(_request(endpoint, "put", "a", b"new"), _request(endpoint, "delete", "b"))
+    token = _request(endpoint, "group.describe", "mirror")["partitions"][0]["token"]
+    row = [0, token, floor, [], False, 2, [[revision, 1, "down"] for revision in dead]]
+    assert _request(endpoint, "group.checkpoint", "mirror", "m", [row], []) == []
+
+    redriven = _run_at(endpoint, "dlq", "redrive", "mirror", "--all")
+    assert (redriven.code, redriven.out) == (0, "1 redriven, 2 superseded\n")
+    assert "--force" in redriven.err
+    again = _run_at(endpoint, "dlq", "redrive", "mirror", "--all", "--json").json
+    assert again["superseded"] == again["not_redriven"] == dead[:2]
+    forced = _run_at(endpoint, "dlq", "redrive", "mirror", str(dead[0]), "--force")
+    assert forced.out == "1 redriven\n"
+    assert _run_at(endpoint, "dlq", "purge", "mirror", "--superseded").out == "1 purged\n"

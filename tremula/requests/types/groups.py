@@ -233,6 +233,7 @@ class DeadLetter(DeadLetterSummary):
     edited: bool | None
     event_wall_ms: Time | None
     size_bytes: int | None
+    superseded: Annotated[bool, Doc("It is a key change that a redrive leaves, for a newer one.")]
 
 
 class DeadLetterHistory(DeadLetter):

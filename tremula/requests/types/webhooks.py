@@ -199,3 +199,4 @@ class Recovered(TypedDict):
 
     webhook: str
     recovered: int
+    superseded: Annotated[int, Doc("Key changes that were left, because newer ones were sent.")]

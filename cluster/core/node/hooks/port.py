@@ -31,6 +31,7 @@ from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn
 from hooks.replicated import deploys
 from pubsub.consumer_groups import idle_floors
+from pubsub.group_state import failed_changes
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.jobs.consumer import Jobs
 from tremula.events.event import Event
@@ -228,6 +229,10 @@ class HookPort:
 
     def may_read_key(self, key: str) -> bool:
         return True
+
+    @property
+    def tracks_failed_changes(self) -> bool:
+        return self._replica.machine.entry_version >= failed_changes.SINCE
 
     @property
     def advances_floors(self) -> bool:

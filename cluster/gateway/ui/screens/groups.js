@@ -227,6 +227,7 @@ function letterDetail(view, group, letter, needs, onEdit) {
       ["redriven", letter.redrives ? number(letter.redrives) : null],
       ["died", formatTime(letter.wall_ms)],
       ["edited", letter.edited && "yes"],
+      ["superseded", letter.superseded && "yes, its key has a newer change"],
     ]),
     errorText(letter.error || "no error message"),
     event
