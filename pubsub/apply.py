@@ -51,6 +51,7 @@ class Apply:
         "correction",
         "elapsed_ms",
         "handled_revision",
+        "handler",
         "job_ended",
         "job_statistics",
         "job_waiters",
@@ -101,6 +102,7 @@ class Apply:
         self.meta: Meta | None = None  # of the current operation
         # The event whose effects are being applied. Unlike a causation id, no client can set it.
         self.handled_revision: int | None = None
+        self.handler: str | None = None  # the handler or group whose checkpoint is being applied
         self.summaries = SummaryCache()
         self.completed_events = 0  # by consumer groups since start: a measure of load, not state
         self._lookup = EventLookup()

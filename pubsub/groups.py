@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from pubsub import history, log
+from pubsub import history, log, loops
 from pubsub.apply import Apply
 from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
 from pubsub.group_state import (
@@ -63,6 +63,7 @@ SCHEMA: Final = (
     + rates.SCHEMA
     + job_definitions.SCHEMA
     + failed_changes.SCHEMA
+    + loops.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,

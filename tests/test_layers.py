@@ -78,9 +78,9 @@ IO_MODULES = {
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "alarms context deadlines logs tracebacks",
-    "tremula/runtime/tasks": "asyncio_thread callables callback_result interruption"
-    " signal_handlers",
+    "tremula/runtime/calls": "alarms child_processes context deadlines logs tracebacks",
+    "tremula/runtime/tasks": "asyncio_thread callables callback_result causes"
+    " interruption signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (
@@ -131,6 +131,8 @@ RAFT_DEPENDENCIES = (
 READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/environment.py",
+    "tremula/runtime/tasks/causes.py",  # for every client, whatever its endpoints
+    "tremula/runtime/calls/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
     "tremula/runtime/loading/loop_choice.py",
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process

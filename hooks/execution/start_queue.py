@@ -94,6 +94,27 @@ class StartQueue:
         if len(self._timers) > 2 * max(self._limits.handler_events_max, self._timers_kept):
             self.sweep()
 
+    def retry(self, items: Sequence[Item], due_ms: int, is_probe: bool) -> None:
+        """Retry after a delay, here or on the next owner. Split a batch into single events."""
+        is_batch = len(items) > 1
+        self.metrics.batches_split += is_batch
+        for item in items:
+            if is_batch:
+                item.alone = True  # the failed batch does not count as one of its attempts
+            elif not is_probe:
+                item.attempt += 1
+        self.wait(items, due_ms)
+
+    def wait(self, items: Sequence[Item], due_ms: int) -> None:
+        """Let the events of an attempt that has ended start again at `due_ms`."""
+        for item in items:
+            if item.partition.is_quiet:
+                item.partition.forget_running(item)
+            elif item.is_first:
+                self.delay(item, State.WAITING, due_ms)
+            else:
+                item.state = State.QUEUED
+
     def wake(self, now_ms: int) -> list[Item]:
         """Make due events ready. Return those whose filter must be evaluated again."""
         self._note_arrivals(now_ms)

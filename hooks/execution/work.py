@@ -361,7 +361,7 @@ class HandlerWork:
             planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
-            self._retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe)
+            self._starts.retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe)
             return
         if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
             return
@@ -556,17 +556,6 @@ class HandlerWork:
         self._starts.sweep()
         return stopped
 
-    def _retry(self, items: Sequence[Item], due_ms: int, is_probe: bool) -> None:
-        """Retry after a delay, here or on the next owner. Split a batch into single events."""
-        is_batch = len(items) > 1
-        self.metrics.batches_split += is_batch
-        for item in items:
-            if is_batch:
-                item.alone = True  # the failed batch does not count as one of its attempts
-            elif not is_probe:
-                item.attempt += 1
-        self._wait(items, due_ms)
-
     def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
         """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
         self.has_snoozed = True
@@ -574,16 +563,7 @@ class HandlerWork:
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
         if items[-1].state is not State.GONE:
-            self._wait(items, due_ms)
-
-    def _wait(self, items: Sequence[Item], due_ms: int) -> None:
-        for item in items:
-            if item.partition.is_quiet:
-                item.partition.forget_running(item)
-            elif item.is_first:
-                self._starts.delay(item, State.WAITING, due_ms)
-            else:
-                item.state = State.QUEUED
+            self._starts.wait(items, due_ms)
 
     def _finish(self, items: Sequence[Item], now_ms: int) -> None:
         newest = items[-1]

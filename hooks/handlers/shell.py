@@ -34,7 +34,7 @@ from tremula.events.ancestry import event_id
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, Succeeded
 from tremula.runtime.processes.process_tree import describe_status
-from tremula.runtime.tasks import tracing
+from tremula.runtime.tasks import causes, tracing
 from tremula.values import exact_json
 from tremula.values.encoding import keep_tail
 
@@ -240,6 +240,9 @@ def environment(attempt: Attempt, available: Mapping[str, str]) -> dict[str, str
         fields["TREMULA_HOOK_EVENTS"] = str(len(attempt.deliveries))
     if attempt.coalesced:
         fields["TREMULA_HOOK_COALESCED"] = str(attempt.coalesced)
+    if not attempt.delivery.is_job:  # a chain of jobs may be endless
+        cause = causes.Cause.of(attempt.cluster_id, [each.event for each in attempt.deliveries])
+        fields[causes.VARIABLE] = cause.to_variable()
     if attempt.traceparent is not None:
         fields[tracing.VARIABLE] = attempt.traceparent
     settings = ShellSettings.of(attempt.handler.settings)

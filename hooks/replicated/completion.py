@@ -43,7 +43,9 @@ def checkpoint(
     if handler is not None:
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
+    apply.handler = handler or group
     outcome = checkpoints.record(apply, group, member, partitions, effects, chains)
+    apply.handler = None
     if isinstance(outcome, Rejection):
         return outcome
     if handler is not None:

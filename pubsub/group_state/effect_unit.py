@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from itertools import starmap
 from typing import Any, Final
 
+from pubsub import loops
 from pubsub.apply import Apply
 from pubsub.group_state import reservations
 from pubsub.lookup import batch_bytes
@@ -101,7 +102,9 @@ def _apply_unit(
     _, correlation_id, _, cause_hops, cause_traceparent = expand_meta(apply.meta_at(revision))
     hops = hop + cause_hops
     if hops > EFFECT_HOPS_MAX:
-        return Rejection("hops_exceeded", f"a chain of more than {EFFECT_HOPS_MAX} effects")
+        detail = f"a chain of more than {EFFECT_HOPS_MAX} effects"
+        loop = loops.LoopGuard(apply).describe(revision) if apply.version >= loops.SINCE else None
+        return Rejection("hops_exceeded", detail if loop is None else f"{detail}: {loop}")
     apply.meta = compress_meta(
         expand_meta(apply.meta)[0],
         revision if correlation_id is None else correlation_id,

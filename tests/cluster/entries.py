@@ -57,6 +57,7 @@ TABLES = (
     "dead_letter_events",
     "dead_letter_bytes",
     "failed_changes",
+    "key_loops",
     "removed_groups",
     "replays",
     "replay_state",

@@ -62,7 +62,7 @@ from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
 from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
 from tremula.requests import PROPOSED, TRACED
-from tremula.runtime.tasks import tracing
+from tremula.runtime.tasks import causes, tracing
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
@@ -90,6 +90,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         self.consumers: dict[Consumer, None] = {}
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
+        self._process_cause = causes.from_environment()
         self._override: str | None = None  # the reason for bypassing veto rules
         self._key: tuple[str, bytes] | None = None  # an idempotency key and its context
 
@@ -184,6 +185,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             trace = with_defaults(trace, self._trace)
         if (traceparent := tracing.current()) is not None and name in TRACED:
             trace = with_defaults(trace, [None, None, None, traceparent])
+        if name in TRACED and (cause := causes.current() or self._process_cause) is not None:
+            trace = causes.CausedTrace(trace, cause)
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)
         if self._key is not None and name in PROPOSED:

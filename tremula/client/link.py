@@ -32,6 +32,7 @@ from tremula.protocol import (
     ProtocolViolation,
     Reader,
 )
+from tremula.runtime.tasks.causes import CausedTrace
 from tremula.values.containers import containers_by_depth
 
 LARGE_BYTES = SERIES_BYTES_MAX
@@ -145,7 +146,10 @@ class Link:
             if call.name in self._in_series and call.client_id and call.trace is None:
                 self._send_in_series(request_id, call, timeout_ms)
             else:
-                meta = [call.client_id, call.seq, timeout_ms, *(call.trace or ())]
+                trace = call.trace
+                if isinstance(trace, CausedTrace):
+                    trace = trace.for_cluster(self.cluster_id)
+                meta = [call.client_id, call.seq, timeout_ms, *(trace or ())]
                 data = _pack((request_id, call.name, call.args, meta))
                 self._check_size(data, call.args)
                 self._close_series()

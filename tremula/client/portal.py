@@ -25,7 +25,7 @@ from tremula.client.drivers import REENTERED
 from tremula.client.options import ClientOptions
 from tremula.errors import Closed, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.runtime.tasks import tracing
+from tremula.runtime.tasks import causes, tracing
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -154,6 +154,8 @@ class Portal:
             raise RuntimeError(REENTERED)
         if (traceparent := tracing.current()) is not None:
             function = partial(_with_traceparent, traceparent, function)
+        if (hook := causes.CURRENT.get()) is not None:
+            function = partial(_within_hook, hook, function)
         self._unfinished.add(future)  # first, so that either `_end` or the next line fails it
         if self._is_closed:
             self._resolve(future, error=self._closed_error())
@@ -349,6 +351,12 @@ class Portal:
 async def _with_traceparent(traceparent: str, function: Callable[[], Awaitable[T]]) -> T:
     """Call a function in the trace of the calling thread. The task has its own context."""
     tracing.CURRENT.set(traceparent)
+    return await function()
+
+
+async def _within_hook(hook: causes.Hook, function: Callable[[], Awaitable[T]]) -> T:
+    """Call a function for the hook that runs in the calling thread."""
+    causes.CURRENT.set(hook)
     return await function()
 
 

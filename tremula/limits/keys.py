@@ -157,3 +157,7 @@ assert SESSION_RESULT_BYTES_MAX < SESSION_BYTES_MAX
 # The transactions of hooks, jobs and steps.
 TRANSACTION_READS_MAX: Final = 100  # keys that one attempt reads through `context.store`
 RESERVATION_MS_MAX: Final = 60_000  # for which a transaction reserves its keys after a conflict
+
+# Loops of handlers. Apply depends on these.
+LOOP_DEPTH_MIN: Final = 4  # earlier changes of a key among a write's causes, for it to be counted
+LOOP_WRITES_MAX: Final = 256  # such writes after one change: five handlers can each add a field

@@ -46,6 +46,7 @@ from cluster.core.machine.session_messages import SEPARATE_SINCE
 from cluster.core.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
 from hooks.replicated import reports, waking
 from pubsub import history, log
+from pubsub.loops import LoopGuard
 from pubsub.publishing import topic_tails
 from pubsub.released_wording import rejection_for_entry
 from tremula.events import ancestry
@@ -106,6 +107,7 @@ class Machine:
         self.states, self.job_waiters = self._apply.states, self._apply.job_waiters
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = self._replaced_bytes
+        self._loops = LoopGuard(self._apply)
         self._apply.key_revision = lambda key: (self.revisions(key) or (0, 0, 0))[1]
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
         self.warnings = self._apply.warnings
@@ -432,7 +434,10 @@ class Machine:
             if name in self._registries[newest]:
                 detail += " until all members of the cluster are upgraded"
             return Rejection("unknown_operation", detail)
-        function, least, most, _, revocable, _, audited_as, changes_access = operation
+        function, least, most, nestable, revocable, _, audited_as, changes_access = operation
+        meta = self._apply.meta
+        if nestable and meta and len(meta) > 3 and self._loops.is_needed():  # it has a hop count
+            return self._loops.run(partial(self._run, name, args))
         if name not in _DATA_OPERATIONS:
             self.changed_metadata = True
         written = self.connection.total_changes() if audited_as else 0

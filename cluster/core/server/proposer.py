@@ -27,6 +27,7 @@ from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from tremula.errors import Overloaded, Rejected, TremulaError
 from tremula.limits.events import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
+from tremula.limits.keys import KEY_BYTES_MAX
 from tremula.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
 from tremula.requests import GUARDED, REQUESTS
 from tremula.runtime.tasks.callback_result import Done
@@ -84,6 +85,8 @@ class Proposer:
             _guard(self._node.machine.connection, name, args)
         if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
             detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
+            if name in ("put", "delete") and args and isinstance(args[0], str):
+                detail += f' on key "{args[0][:KEY_BYTES_MAX]}"'
             raise Rejected("hops_exceeded", detail)
         span = None
         if type(meta) is list and (parent := normalized(meta[_TRACEPARENT])):

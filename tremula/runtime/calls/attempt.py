@@ -23,6 +23,7 @@ from tremula.runtime.api.exceptions import (
 )
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.calls.alarms import cancel_alarm, watch_alarms
+from tremula.runtime.calls.child_processes import pass_causes_to_children
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
@@ -34,6 +35,7 @@ from tremula.runtime.calls.results import (
     job_outcome,
 )
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
+from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
 
 Function = Callable[..., Any]
@@ -116,6 +118,7 @@ class _Attempt:
         self._is_overdue = is_overdue
         self._entered: ExitStack | None = None
         self._outer_context = CURRENT.get()
+        self._outer_hook = causes.CURRENT.get()
 
     def __enter__(self) -> Self:
         CURRENT.set(self._context)
@@ -148,6 +151,7 @@ class _Attempt:
                 self.outcome = _with_usage(self.outcome, usage)
         finally:
             CURRENT.set(self._outer_context)
+            causes.CURRENT.set(self._outer_hook)
         return not is_stopped
 
     def _finish(self, *, has_raised: bool) -> None:
@@ -205,6 +209,9 @@ class _HookAttempt(_Attempt):
 
     def __enter__(self) -> Self:
         capture_logging()
+        pass_causes_to_children()
+        if not self._context.delivery.is_job:  # a chain of jobs may be endless
+            causes.CURRENT.set(self._context)
         return super().__enter__()
 
     def call(self, function: Function) -> object:

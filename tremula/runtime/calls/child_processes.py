@@ -1,0 +1,42 @@
+"""Give the child processes of a hook its cause, so that their clients continue its chain.
+
+Hooks share a process and its environment, so the variable is added to each child as it starts.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+from functools import cache, wraps
+from typing import Any, Final
+
+from tremula.runtime.tasks import causes
+
+_ENV_POSITION: Final = 11  # among the arguments of `Popen.__init__`
+
+
+@cache
+def pass_causes_to_children() -> None:
+    """Wrap `os.system` and `subprocess.Popen`, which asyncio and trio use too."""
+    start, system = subprocess.Popen.__init__, os.system
+
+    @wraps(start)
+    def start_with_cause(*args: Any, **kwargs: Any) -> None:
+        if (cause := causes.current()) is not None and len(args) <= _ENV_POSITION:
+            given = kwargs.get("env")
+            if given is None:
+                kwargs["env"] = {**os.environ, causes.VARIABLE: cause.to_variable()}
+            else:
+                kwargs["env"] = {causes.VARIABLE: cause.to_variable(), **given}
+        start(*args, **kwargs)
+
+    @wraps(system)
+    def system_with_cause(command: Any) -> int:
+        if (cause := causes.current()) is None:
+            return system(command)
+        value = shlex.quote(cause.to_variable())
+        return system(f"export {causes.VARIABLE}={value}; {os.fsdecode(command)}")
+
+    subprocess.Popen.__init__ = start_with_cause  # type: ignore[method-assign]
+    os.system = system_with_cause
