@@ -361,7 +361,9 @@ class HandlerWork:
             planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
-            self._starts.retry(items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe)
+            self._starts.retry(
+                items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe
+            )
             return
         if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
             return

@@ -11,7 +11,6 @@ from typing import Final
 
 from pubsub.apply import Apply
 from tremula.limits.keys import RESERVATION_MS_MAX
-from tremula.values.read_sets import RESERVED
 from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
@@ -39,7 +38,9 @@ def reject_reserved(apply: Apply, revision: int, keys: Iterable[str]) -> Rejecti
     query = "SELECT 1 FROM key_reservations WHERE key_digest = ? AND revision < ?"
     for key in keys:
         if apply.connection.execute(query, (_digest(key), revision)).get:
-            return Rejection(RESERVED, f'the key "{key}" is reserved for an older transaction')
+            return Rejection(
+                "key_reserved", f'the key "{key}" is reserved for an older transaction'
+            )
     return None
 
 
