@@ -16,7 +16,7 @@ from cluster.cli.times import parse_time
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.event_store import EventFilter
-from tremula.errors import HistoryChanged, UnknownRequest
+from tremula.errors import Forbidden, HistoryChanged, UnknownRequest
 from tremula.events.topics import validate_pattern
 
 # The title of each column, and its field.
@@ -141,8 +141,8 @@ async def check_retained(
     requested = first if start.isdigit() else max(1, first - 1)
     try:
         kept = await client.request("events.kept", [requested, wanted])
-    except (UnknownRequest, HistoryChanged):
-        return  # an older node, or a revision that a restore skipped
+    except (UnknownRequest, HistoryChanged, Forbidden):
+        return  # an older node, a revision that a restore skipped, or a token for some keys only
     if kept <= requested:
         return
     gone = f"retention removed events of {wanted} before revision {kept}"

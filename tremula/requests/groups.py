@@ -447,6 +447,7 @@ def dlq_redrive(group: str, revisions: list[Count], force: bool | None = None) -
     GROWS,
     audit="",
     also="pattern",
+    for_deployer="group and replay",
 )
 def replay_start(
     group: str,
@@ -458,7 +459,14 @@ def replay_start(
     becomes a `hooks.group.event_replayed` event for that group alone."""
 
 
-@Request("replay.cancel", MUTATION, "pubsub.consumer_groups.replays:cancel", "groups()", BOUNDED)
+@Request(
+    "replay.cancel",
+    MUTATION,
+    "pubsub.consumer_groups.replays:cancel",
+    "groups()",
+    BOUNDED,
+    for_deployer="replay",
+)
 def replay_cancel(id: Count) -> bool:
     """Cancel a replay. Return whether it was still running."""
 
@@ -473,6 +481,13 @@ def replay_list() -> list[t.Replay]:
     """List the running and recently finished replays."""
 
 
-@Request("replay.show", READ, "cluster.core.server.listings:replay", "groups()", redact="[replay]")
+@Request(
+    "replay.show",
+    READ,
+    "cluster.core.server.listings:replay",
+    "groups()",
+    redact="[replay]",
+    for_deployer="replay",
+)
 def replay_show(id: Count) -> list[t.Replay]:
     """Describe one replay. The list is empty if it is no longer kept."""

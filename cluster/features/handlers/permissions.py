@@ -23,10 +23,11 @@ from hooks.configuration.definition import GROUP_PREFIX
 from hooks.replicated import registrations, worker_hooks
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from pubsub import log
+from pubsub.consumer_groups import replays
 from tremula.events.addressing import resolve
 from tremula.events.topics import pattern_covers
 from tremula.protocol import prefix_range
-from tremula.requests import Request
+from tremula.requests import REQUESTS, Request
 from tremula.values.arguments import is_count
 
 MANAGE: Final = "handlers.manage"
@@ -143,6 +144,28 @@ def _edit(args: Args, connection: apsw.Connection) -> Needs:
     yield from needs_for_content_type(optional(args, 3))
 
 
+def _replayed(args: Args, connection: apsw.Connection) -> Needs:
+    """A replay selects and counts all events of the pattern, whatever the hook's key prefixes."""
+    found = worker_hooks.find(connection, _of_group(args))
+    key = (optional(args, 3) or {}).get("key")
+    if found is None or (key is None and not found.key_prefixes):
+        return ()
+    if found.key_prefixes:
+        return needs_for_input(found.pattern, [as_text(key or "")])
+    return needs_for_pattern(found.pattern, is_redacted=False)  # the key may be a redacted one
+
+
+def _needs_for_own_replay(
+    row: Request, args: Args, grants: Grants, connection: apsw.Connection
+) -> list[Need] | None:
+    """A caller may follow and cancel the replays that it could have started."""
+    found = next((each for each in replays.listing(connection) if each["id"] == args[0]), None)
+    if found is None:
+        return None
+    started = [found["group"], None, None, {"key": found["key"]}]
+    return _needs_as_deployer(REQUESTS["replay.start"], started, grants, connection)
+
+
 class _Rule(NamedTuple):
     handler: Callable[[Args], str | None]  # the one that the request is about; None means all
     needs: Callable[[Args, apsw.Connection], Needs] = lambda args, connection: ()
@@ -157,10 +180,11 @@ _RULES: Final = {
     "group": _Rule(_of_group),  # each dead letter is redacted when it is read or delivered
     "group and event": _Rule(_of_group, _event),
     "group and edit": _Rule(_of_group, _edit),
+    "group and replay": _Rule(_of_group, _replayed),
 }
 
 RULES: Final = AccessRules(
-    owner_rules=dict.fromkeys(_RULES, _needs_as_deployer),
+    owner_rules={**dict.fromkeys(_RULES, _needs_as_deployer), "replay": _needs_for_own_replay},
     targets={name: partial(_targets, rule) for name, rule in _RULES.items()},
     redactions={"history": _history},
 )
