@@ -58,7 +58,8 @@ class KeyChanges:
         """Return the changes of a checkpoint that may supersede a dead letter, by partition."""
         if not self._handled:
             return {}
-        changes = {item: self._handled[item] for item in items if item in self._handled}
+        succeeded = (item for item in items if item.error is None)  # a repeated one may have failed
+        changes = {item: self._handled[item] for item in succeeded if item in self._handled}
         keys = tracked_keys({key for _, key, _ in changes.values()})
         # The checkpoint itself makes dead letters of failed events, and of rejected effects.
         failed = {item.key for item in items if item.error is not None}

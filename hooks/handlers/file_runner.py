@@ -33,6 +33,7 @@ from pubsub import groups, history
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.processes.process_tree import describe_status
+from tremula.runtime.tasks import causes
 from tremula.values.encoding import keep_tail, shorten
 
 ReportProblem = Callable[[str, str | None], None]
@@ -183,6 +184,9 @@ class FileRunner(Runner):
 
     async def _update(self, handler: HandlerDefinition, cause: Delivery | None = None) -> Outcome:
         file, name = self._file_of(handler), handler.name
+        if cause is not None:
+            variable = causes.Cause.of(self._port.cluster_id, [cause.event]).to_variable()
+            file = file._replace(environment={**file.environment, causes.VARIABLE: variable})
         async with self._locks.setdefault(file.target.path, trio.Lock()):
             try:
                 update = await self._updater.update(file, partial(self._audit, name, cause))

@@ -8,6 +8,7 @@ from tests.hooks.fleet import assert_in_order, running_fleet
 from tests.waiting import until
 from tremula import effects
 from tremula.effects import Effect
+from tremula.errors import Rejected
 from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 
@@ -154,6 +155,20 @@ async def test_a_handler_that_writes_what_it_watches_is_stopped(clock: MockClock
         await trio.sleep(10)
         assert "hops_exceeded" in fleet.cluster.dead_letters("h")[0]["error"]
         assert fleet.cluster.revision == 1 + 16 + 1, "the last event reports the failure"
+
+
+async def test_a_request_that_ends_a_loop_is_not_retried(clock: MockClock) -> None:
+    """A handler that retries for long would otherwise hold its key for each event of the loop."""
+
+    async def loops(context: HookContext) -> None:
+        raise Rejected("hops_exceeded", "a loop")
+
+    async with running_fleet() as fleet:
+        fleet.add_handler("h", loops, on_failure="block")
+        await fleet.start("a")
+        fleet.cluster.put("k")
+        await fleet.until_done("h")
+        assert [letter["attempts"] for letter in fleet.cluster.dead_letters("h")] == [1]
 
 
 async def test_handler_resumes_when_dead_letter_queue_has_space(clock: MockClock) -> None:

@@ -15,6 +15,7 @@ from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import attempt, definition
 from tests.waiting import TIMEOUT_S, until
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.tasks import causes
 
 HEADER = "# Made by the handler h: changes are overwritten.\n"
 
@@ -237,3 +238,11 @@ async def test_exceeding_a_limit_leaves_the_file_unchanged(tmp_path: Path) -> No
         bench.cluster.put(f"hosts/{number}", b"10.0.0.2")
     assert "more than 3 keys" in error_of(await bench.run())
     assert bench.text == before
+
+
+async def test_a_reload_command_gets_the_cause(tmp_path: Path) -> None:
+    """A command that writes one of the file's keys must not start a new chain."""
+    script = f"printenv {causes.VARIABLE} > {tmp_path}/cause"
+    bench = Bench(tmp_path, reload_command=["sh", "-c", script], timeout_ms=30_000)
+    assert isinstance(await bench.run(), Succeeded)
+    assert (tmp_path / "cause").read_text().endswith(", 1]\n")

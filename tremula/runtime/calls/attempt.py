@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
 from typing import Any, ClassVar, Self
 
+from tremula.errors import Rejected
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
 from tremula.runtime.api import store
@@ -216,6 +217,13 @@ class _HookAttempt(_Attempt):
 
     def call(self, function: Function) -> object:
         return call_hook(function, self._context)
+
+    def _failure(self, error: BaseException) -> Failed:
+        failed = failure_of(error)
+        # As for rejected effects: a retry has the same hops, and would only hold up the key.
+        if all(isinstance(e, Rejected) and e.reason == "hops_exceeded" for e in errors_in(error)):
+            return replace(failed, final=True, never_blocks=True)
+        return failed
 
 
 class _JobAttempt(_Attempt):
