@@ -76,6 +76,7 @@ def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str) -
     with transaction(url) as connection:
         outbox.put(connection, f"{topic}/new", b"\xff", ttl="1h")
         outbox.delete(connection, f"{topic}/old")
+        outbox.increment(connection, f"{topic}/count", -2)
         outbox.submit(connection, topic, "send", {"to": "ann"}, priority="high", tags=["a"])
         outbox.emit(connection, topic, "now")
         outbox.publish_later(connection, topic, "later", delay="1ms")
@@ -83,6 +84,7 @@ def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str) -
     drain(client, url)
     assert refused(url) == []
     assert (client.get(f"{topic}/new").value, client.get(f"{topic}/old")) == (b"\xff", None)
+    assert client.get(f"{topic}/count").value == b"-2"
     assert b"yes" in client.request("reply.wait", [request])
     with client.jobs(topic) as jobs:
         assert next(jobs).name == "send"
