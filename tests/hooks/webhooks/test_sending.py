@@ -25,10 +25,10 @@ from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work import HandlerWork
 from hooks.handlers.host import Host
 from hooks.handlers.requirements import missing_requirement
-from hooks.limits import HookLimits
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
+from tests.hooks.handlers.test_host import LIMITS
 from tests.hooks.hosts import make_host
 from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
@@ -37,7 +37,6 @@ from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeed
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
 EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"
-LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 
 
 def webhook(url: str, **keys: object) -> HandlerDefinition:
@@ -238,8 +237,9 @@ async def test_misbehaving_receiver_takes_bounded_time(
         handler.close_connection = True
         answer(handler)
 
-    with running_receiver(closing) as receiver:
+    with running_receiver(closing) as receiver, running_receiver() as healthy:
         async with running() as host:
+            await sent(host, webhook(healthy.url, timeout_ms=30_000))  # this imports the sender
             outcome = await sent(host, webhook(receiver.url, timeout_ms=1_500))
     assert isinstance(outcome, Succeeded) == is_taken
     assert isinstance(outcome, Succeeded) or error in outcome.error
