@@ -6,9 +6,11 @@ import json
 import os
 import re
 import shlex
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 
@@ -64,7 +66,7 @@ TERMS = """
 """
 # These look like repository paths, but are files that the reader creates, a key prefix, and a
 # folder in a data directory.
-NOT_IN_REPOSITORY = ("my_hooks.py", "hooks.toml", "handled/", "forgotten-N/")
+NOT_IN_REPOSITORY = ("my_hooks.py", "hooks.toml", "totals/", "forgotten-N/")
 
 _LINK = re.compile(r"\[[^]]*\]\(([^)\s]+)\)")
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -193,7 +195,7 @@ def test_documented_dev_commands_exist() -> None:
 
 def _write_example(page: Path, folder: Path) -> None:
     """Create the files that a page asks its reader to save, and a `cluster` command."""
-    source = next(block for block in _blocks(page, "python") if "@hook" in block)
+    source = "".join(block for block in _blocks(page, "python") if "\n@" in block)
     (folder / "my_hooks.py").write_text(source)
     (folder / "hooks.toml").write_text(_blocks(page, "toml")[0])
     command = folder / "cluster"
@@ -208,7 +210,9 @@ def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
     (commands,) = _commands(README)
     output = _dev(tmp_path, commands, "--hooks", "hooks.toml")
     assert "hello" in output
-    assert "handled/order-1" in output
+    assert "350" in output.splitlines()
+    with closing(sqlite3.connect(tmp_path / "report.db")) as database:
+        assert ("totals/bob", 5) in database.execute("SELECT * FROM totals").fetchall()
     assert "3 x tea" in output
     assert "sold a book" in output
 
@@ -219,15 +223,14 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     """Every `cluster` command succeeds, first without hooks and then with them."""
     _write_example(TUTORIAL, tmp_path)
     commands = [line for block in _commands(TUTORIAL) for line in block]
-    restart = next(index for index, line in enumerate(commands) if "order-2" in line)
+    restart = next(index for index, line in enumerate(commands) if "--wait-for" in line)
     assert "hello" in _dev(tmp_path, commands[:restart])
     output = _dev(tmp_path, commands[restart:], "--hooks", "hooks.toml")
-    assert "confirmed/order-2" in output
-    assert "confirmed/nightly-order" in output
-    # Handlers start at "latest", so they see only the writes after the restart.
-    audit = (tmp_path / "audit.jsonl").read_text().splitlines()
-    keys = [json.loads(line)["subject"] for line in audit]
-    assert "handled/order-2" in keys
+    assert "42" in output.splitlines()
+    assert "receipts/savings" in output
+    mirrored = (tmp_path / "totals.jsonl").read_text().splitlines()
+    keys = {json.loads(line)["subject"] for line in mirrored}
+    assert "totals/bob" in keys
     assert "greeting" not in keys
 
 

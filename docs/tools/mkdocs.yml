@@ -26,6 +26,10 @@ nav:
   - tutorial.md
   - Guides:
       - guides/hooks.md
+      - guides/key-hooks.md
+      - guides/shell-hooks.md
+      - guides/shaping.md
+      - guides/operating-hooks.md
       - guides/hook-workers.md
       - guides/deploying-hooks.md
       - guides/templates.md

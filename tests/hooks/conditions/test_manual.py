@@ -147,7 +147,8 @@ def load(function: str, folder: Path) -> list[Any]:
 
 DEPOSIT = str(uuid4())
 RECIPES = {
-    "note_order": ("orders.created", {}, "handled/7"),
+    "add_deposit": ("deposits.made", 5, "totals/7"),
+    "transfer": ("transfers.ordered", {"to": "8", "cents": 0}, "balances/8"),
     "record": ("deposits.made", {"id": DEPOSIT, "cents": 5}, f"deposits/{DEPOSIT}"),
     "invoice": ("orders.created", {"id": 7, "cents": 5}, "billing/invoices/7"),
     "record_order": ("orders.created", {}, None),
