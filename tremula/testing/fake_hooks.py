@@ -26,6 +26,7 @@ from tremula.runtime.loading.declarations import unstacked
 from tremula.shadowing import find, has_full_distribution
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_jobs import unsupported
+from tremula.testing.fake_loops import LoopCheck
 from tremula.testing.fake_state import FakeState
 from tremula.values.units import in_ms
 
@@ -245,6 +246,7 @@ class FakeHooks:
         if scheduled:
             for hook in hooks:
                 hook.progress.scheduled.clear()
+        loops = LoopCheck()
         # For each hop, `after` may need a round for each hook, and a split batch another.
         for _ in range(2 * len(hooks) * (EFFECT_HOPS_MAX + 1)):
             with self._state.lock:
@@ -255,7 +257,9 @@ class FakeHooks:
             for hook in hooks:
                 for batch in hook.batches(log, hooks):
                     is_idle = False
+                    before = len(self._state.events)
                     yield HookAttempt(self._state, self._client, hook, batch)
+                    loops.record(hook.name, batch[-1].event, self._state.events[before:])
             if is_idle:
                 return
         raise RuntimeError(
