@@ -25,6 +25,7 @@ from hooks.handlers.output_capture import JobLog
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import Keys
 from tremula.jobs.definition import Policy
+from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext, Log
 from tremula.runtime.api.earlier import Earlier, SeriesState
 from tremula.runtime.calls.attempt import call_async, call_sync
@@ -124,7 +125,7 @@ class InlineRunner(Runner):
             traceparent=attempt.traceparent,
             clients=self._clients,
             earlier=attempt.earlier
-            if self._keys is None or is_async(function)
+            if self._keys is None or not _has_sync_code(function)
             else attempt.earlier._replace(values=_LocalValues(attempt.earlier, self._keys)),
             job=None
             if attempt.job_output is None
@@ -175,6 +176,11 @@ def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]
             step, value = handler.send, (yield trap)
         except BaseException as error:
             step, value = handler.throw, error
+
+
+def _has_sync_code(function: Function) -> bool:
+    """An async workflow may have sync steps."""
+    return not is_async(function) or hasattr(function, WORKFLOW)
 
 
 class _LocalValues(dict[str, bytes | None]):

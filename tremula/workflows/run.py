@@ -124,7 +124,9 @@ class Run:
         """
         name = self._names.assign(name)
         check_cancellation = self._execution.scheduler.check_cancellation
-        call = StepCall(self._journal, name, function, args, options, check_cancellation)
+        call = StepCall(
+            self._journal, self.context, name, function, args, options, check_cancellation
+        )
         return self._execution.submit(call)
 
     @_checked

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import outcome
 
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX
+from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
@@ -39,6 +40,8 @@ class LeasedRun(NamedTuple):
 async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) -> Any:
     context = job.context
     attempt = Attempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
+    usage = context.usage if isinstance(context, HookContext) else Usage()  # or a plain `Job`
+    usage.in_workflow = True
     try:
         begun = job.begun or await attempt.send("workflow.begin")
         journal = Journal(attempt, begun, job.claimed_origin)
@@ -53,6 +56,7 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
             await attempt.left_steps.wait_for_end()
         raise attempt.outcome from None
     finally:
+        usage.in_workflow = False  # for middleware
         attempt.stop(Snooze())  # for tasks that outlive the function
         if attempt.is_resumable:  # it may have been cancelled, and so could not wait
             attempt.left_steps.report_if_running()

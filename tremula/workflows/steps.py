@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from tremula.effects import Effect
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp, retry_delay_ms
@@ -14,7 +15,7 @@ from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.tasks.callables import NotRun
 from tremula.runtime.tasks.tracing import Span
-from tremula.values import zoned_json
+from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
 from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
@@ -22,9 +23,12 @@ from tremula.workflows.calls import Call
 from tremula.workflows.entries import COMPLETED, FAILED, Entry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
+from tremula.workflows.step_store import StepTransaction
 from tremula.workflows.types import Step, StepFailed, StepOptions
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_CONFLICT_DELAYS_S: Final = (0, 0.01, 0.03, 0.1, 0.3)  # the last repeats; a reservation outlasts it
+_STALE_FAILURES_MAX: Final = 16  # so that a step that always fails ends, however busy its keys are
 
 
 class RetryPolicy(NamedTuple):
@@ -65,6 +69,7 @@ class StepCall(Call):
     def __init__(
         self,
         journal: Journal,
+        context: object,
         name: str,
         function: Callable[..., Any],
         arguments: Sequence[Any],
@@ -77,6 +82,9 @@ class StepCall(Call):
         self._policy = parse_options(options)
         self.is_cleanup |= not options.get("cancellable", True)
         self._check_cancellation = check_cancellation
+        self._context = context
+        self._conflicts = 0
+        self._stale_failures = 0
 
     async def start(self) -> None:
         entry = self.entry
@@ -99,32 +107,65 @@ class StepCall(Call):
 
     async def _run_attempt(self, number: int, traceparent: str | None) -> None:
         retry_ms = self._policy.retry_delay_ms(number)
+        running = RunningStep(self._function, self._policy.timeout_ms)
+        transaction = StepTransaction(self._context, self.attempt.runtime, running)
+        effects: list[Effect] = []
         try:
-            returned = await self._call_function(number)
+            returned = await self._call_function(number, running, transaction)
             result, effects = results.split(returned, self._result_type)
         except (Exception, SystemExit) as error:
+            transaction.close([])
+            if isinstance(error, GiveUp | NotRun):
+                retry_ms = None
+            is_final = retry_ms is None and not running.should_stop
+            if is_final and await self._were_stale(transaction.reads):
+                return
             if not isinstance(error, StepStopped):
                 job_id = self.attempt.job_id
                 log.warning('step "%s" of run %d failed', self.name, job_id, exc_info=error)
-            if isinstance(error, GiveUp | NotRun):
-                retry_ms = None
             if retry_ms is not None and retry_delay_ms(error) is not None:
                 retry_ms = retry_delay_ms(error)
             if retry_ms is None:
                 self.attempt.step_errors[self.name] = error
             await self._record(error=_describe(error), retry_ms=retry_ms)
             return
+        finally:
+            effects = transaction.close(effects)
         try:
             await self._record(result=result, units=self.attempt.units(effects, traceparent))
         except REFUSALS as error:
+            if error.code in read_sets.RETRIED:
+                await self._back_off(error.message())
+                return
             is_large = len((result or "").encode()) > OLDER_RESULT_BYTES_MAX
             if is_large and error.code in ("malformed", "limit_exceeded"):  # as by an older cluster
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
 
-    async def _call_function(self, number: int) -> Any:
-        running = RunningStep(self._function, self._policy.timeout_ms)
+    async def _were_stale(self, reads: list[read_sets.Read]) -> bool:
+        """Check the reads of a failed attempt: several may show a state that never existed."""
+        if len(reads) < 2 or self._stale_failures >= _STALE_FAILURES_MAX:
+            return False
+        try:
+            await self.attempt.read(read_sets.CHECK, reads)
+        except REFUSALS as error:
+            if error.code == read_sets.CONFLICT:
+                self._stale_failures += 1
+                await self._back_off(error.message())
+                return True
+        return False
+
+    async def _back_off(self, conflict: str) -> None:
+        """Wait before the same attempt runs again. That follows because nothing was recorded."""
+        log.info('step "%s" of run %d runs again: %s', self.name, self.attempt.job_id, conflict)
+        delay_s = _CONFLICT_DELAYS_S[min(self._conflicts, len(_CONFLICT_DELAYS_S) - 1)]
+        self._conflicts += 1
+        await self.attempt.runtime.sleep(delay_s)
+
+    async def _call_function(
+        self, number: int, running: RunningStep, transaction: StepTransaction
+    ) -> Any:
         self.running = running
         self.started_at = self.attempt.runtime.now()
 
@@ -136,7 +177,7 @@ class StepCall(Call):
 
         begun = self.journal.begun
         key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
-        token = CURRENT_STEP.set(Step(self.name, number, key, should_stop))
+        token = CURRENT_STEP.set(Step(self.name, number, key, should_stop, transaction.open))
         try:
             return await self.attempt.runtime.run_step(running)
         except (TimeoutError, StepStopped):

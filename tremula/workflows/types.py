@@ -10,6 +10,7 @@ from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.values import typed_json
 from tremula.values.error_types import error_type_of
@@ -132,13 +133,27 @@ class Step(_StepFields):
     """The attempt of a step that is running: its `name`, `attempt` and `idempotency_key`."""
 
     _should_stop: Callable[[], bool]  # not a field, because programs unpack the three fields
+    _open_store: Callable[[], Store] | None
 
     def __new__(
-        cls, name: str, attempt: int, idempotency_key: str, should_stop: Callable[[], bool] = bool
+        cls,
+        name: str,
+        attempt: int,
+        idempotency_key: str,
+        should_stop: Callable[[], bool] = bool,
+        open_store: Callable[[], Store] | None = None,
     ) -> Self:
         step = super().__new__(cls, name, attempt, idempotency_key)
         step._should_stop = should_stop
+        step._open_store = open_store
         return step
+
+    @property
+    def store(self) -> Store:
+        """Reads and writes keys in a transaction, which commits with the step's result."""
+        if self._open_store is None:
+            raise RuntimeError("only a step that run.step has started has a store")
+        return self._open_store()
 
     @property
     def cancelled(self) -> bool:

@@ -74,6 +74,7 @@ class Usage:
     store: Store | None = None
     barrier: Barrier | None = None
     has_client = False
+    in_workflow = False  # the store belongs to its steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,8 @@ from tremula.jobs.options import JSON, as_json
 from tremula.lazy_imports import trio
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.api.exceptions import GiveUp, Snooze
+from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Postponed
 from tremula.runtime.calls.tracebacks import error_text
@@ -85,6 +86,21 @@ class JobContext(HookContext):
             return True
         step = CURRENT_STEP.get()
         return step is not None and step.cancelled
+
+    @property
+    def store(self) -> Store:
+        """Reads and writes keys in a transaction, which commits with the job's completion.
+
+        In a workflow it is `current_step().store`, and only a step may use it.
+        """
+        if not self.usage.in_workflow:
+            return super(JobContext, self).store  # `slots` has replaced the class
+        if (step := CURRENT_STEP.get()) is None:
+            raise GiveUp(
+                "a replay would not repeat what a workflow reads and writes through the store: use"
+                " current_step().store inside a function that run.step calls"
+            )
+        return cast(Store, step.store)
 
     def progress(self, percent: int | None = None, text: str = "") -> bool:
         """Report progress and add a line to the log, without waiting. Return False if cancelled.

@@ -34,6 +34,11 @@ class RunningStep:
         self.thread: StepThread | None = None
         self.is_cooperative = False  # it checks `current_step().cancelled`
 
+    @property
+    def is_async(self) -> bool:
+        """Whether its code is being awaited, also if a sync function has returned that code."""
+        return self.cancel is not None
+
     def stop(self) -> None:
         """Cancel an async function. A sync one can only notice `should_stop`."""
         if not self.should_stop and self.cancel is not None:

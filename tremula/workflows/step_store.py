@@ -1,0 +1,81 @@
+"""The transaction of one attempt of a step (docs/adr/0081)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from tremula.effects import Effect
+from tremula.protocol import LINEARIZABLE
+from tremula.runtime.api import store
+from tremula.runtime.api.context import ClientUnavailable, HookContext
+from tremula.runtime.api.store import Store
+from tremula.values.read_sets import Read
+from tremula.workflows.pending import finish
+from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
+
+
+class StepTransaction:
+    """Opens the store on first use, when it is known whether the step is async."""
+
+    def __init__(self, context: object, runtime: Runtime, running: RunningStep) -> None:
+        self._context = context
+        self._runtime = runtime
+        self._running = running
+        self._store: Store | None = None
+        self._has_ended = False
+
+    def open(self) -> Store:
+        """Return the store. It refuses a thread that has outlasted the attempt."""
+        if self._store is None:
+            self._store = self._new_store()
+            if self._has_ended:
+                store.close(self._store)
+        return self._store
+
+    def close(self, returned: list[Effect]) -> list[Effect]:
+        """End the transaction, and return its effects, which end with those in `returned`."""
+        self._has_ended = True
+        return returned if self._store is None else [*store.close(self._store, tuple(returned))]
+
+    @property
+    def reads(self) -> list[Read]:
+        return [] if self._store is None else store.reads_of(self._store)
+
+    def _new_store(self) -> Store:
+        if self._running.is_async:
+            return Store(lambda: _AsyncReader(self._runtime), {}, is_async=True)
+        if not isinstance(self._runtime, LoopRuntime):
+            return Store(lambda: _BlockingReader(self._runtime), {}, is_async=False)
+        context = self._context
+        if not isinstance(context, HookContext) or context.clients is None:
+            raise ClientUnavailable("only a worker has a store for sync steps: make this one async")
+        client = partial(context.clients.of_sync, context.origin)
+        # Only a node that has no thread for the step supplies values, which are always current.
+        known = context.earlier.values
+        return Store(client, {} if known is None else known, is_async=False)
+
+
+class _Entry(NamedTuple):
+    value: bytes
+
+
+class _AsyncReader:
+    """Reads keys over the connection that records the steps."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+
+    async def get(self, key: str) -> _Entry | None:
+        row = await self._runtime.request("get", [key, LINEARIZABLE])
+        return None if row is None else _Entry(row[1])
+
+
+class _BlockingReader:
+    """The same in a sync workflow, whose coroutines never yield."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._reader = _AsyncReader(runtime)
+
+    def get(self, key: str) -> _Entry | None:
+        return finish(self._reader.get(key))
