@@ -34,6 +34,16 @@ REASON_BYTES_MAX: Final = 1 * KIB  # the reason for disabling a handler: a sente
 PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then cached
 PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
 RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
+RETRY_FOR_MS_MAX: Final = 30 * 86_400_000  # `retry_for`; an event that waits holds back retention
+
+# Hooks on keys.
+KEY_ROUND_KEYS_MAX: Final = 1_000  # existing keys and retries that a hook gets at a time
+KEY_ROUND_BYTES_MAX: Final = 2 * MIB  # their values, unless one alone is larger
+KEY_RETRY_FIRST_MS: Final = 250  # the first delay of a failing key, which then doubles
+KEY_RETRY_MS_MAX: Final = 30_000  # its longest delay
+KEY_OUTAGE_FAILURES: Final = 100  # a round of this many keys that all fail means an outage
+KEY_OUTAGE_PAUSE_MS: Final = 10_000  # between two rounds in an outage, which spares the log
+KEYS_COUNTED_MAX: Final = 100_000  # remaining or failing keys that a query counts: about 5 ms
 
 # Hooks in workers.
 OWNER_HOOKS_MAX: Final = 100  # handlers of one principal, and hooks of one worker

@@ -37,6 +37,9 @@ class Decision(NamedTuple):
 
 _MATCH = Decision(Verdict.MATCH)
 OTHER_KEY = Decision(Verdict.FILTER, "the key is outside the prefixes that its worker may read")
+NO_CHANGE = Decision(
+    Verdict.FILTER, "a hook on keys gets only changes below its prefix, from its first pass on"
+)
 
 
 def decide_topic(
@@ -44,6 +47,8 @@ def decide_topic(
 ) -> Decision:
     """Decide by topic and key; `publish_topics` are the active patterns. The filter follows."""
     topic = delivery.topic
+    if definition.keys is not None:
+        return _MATCH if delivery.is_change else NO_CHANGE
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.input_description)
     # A manual trigger bypasses `publish_topics`.

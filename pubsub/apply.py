@@ -50,6 +50,8 @@ class Apply:
         "copied_bytes",
         "correction",
         "elapsed_ms",
+        "events_removed",
+        "fed_prefixes",
         "handled_revision",
         "handler",
         "job_ended",
@@ -83,6 +85,10 @@ class Apply:
         # Called when a job completes or dies, if it has one hop and a string as its correlation id.
         # Schedules submit such jobs, and count their failures here.
         self.job_ended: JobEnded = _ignore_job_end
+        # `(apply, batch, revisions that stay)`, before retention removes events of a batch.
+        self.events_removed: Callable[[Apply, Any, frozenset[int]], None] = lambda *_: None
+        # The prefixes of all hooks on keys, and perhaps others. The state decides.
+        self.fed_prefixes: tuple[str, ...] = ()
         self.jobs = JobExtension()
         self.job_statistics = JobStatistics()
         self.warnings: deque[tuple[str, dict[str, object]]] = deque(maxlen=_WARNINGS_MAX)

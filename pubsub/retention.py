@@ -199,7 +199,9 @@ class _TrimPass:
                 reached = stopped_at - 1
                 break
         for batch, kept in self._edits:
-            self._losses.count_deleted(batch, frozenset(location.revision for location in kept))
+            kept_revisions = frozenset(location.revision for location in kept)
+            self._losses.count_deleted(batch, kept_revisions)
+            self._apply.events_removed(self._apply, batch, kept_revisions)
             log.remove_events(connection, batch, kept)
         rule.gone_to = max(start, reached)
         if self._removed:

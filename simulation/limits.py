@@ -66,6 +66,7 @@ NODE_LIMITS: Choices = {
     "cluster.core.server.streams:INLINE_EVENTS_MAX": (1,),
     "cluster.features.etcd.range_index:CACHED_SEGMENTS_MAX": (1,),
     # the hook service
+    "cluster.features.handlers.key_rounds:KEY_ROUND_KEYS_MAX": (2, 7),
     "limits.hooks.attempts_in_flight_max": (4,),
     "limits.hooks.checkpoint_events": (2, 8),
     "limits.hooks.completed_ahead_max": (16,),

@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     )
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
+    from tremula.runtime.api.change import Change
     from tremula.runtime.api.context import HookContext
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
     from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
@@ -110,6 +111,7 @@ __all__ = [
     "AsyncioLease",
     "BlockingRun",
     "CertificateError",
+    "Change",
     "Client",
     "ClientOptions",
     "Closed",
@@ -218,6 +220,7 @@ _NAMES_BY_MODULE = {
     "tremula.effects": (
         "Effect compare delete increment publish publish_later put respond submit txn"
     ),
+    "tremula.runtime.api.change": "Change",
     "tremula.runtime.api.context": "HookContext",
     "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",

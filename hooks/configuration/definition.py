@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from hooks.configuration import handler_parsers, parsers, spellings, tables
+from hooks.configuration import handler_parsers, key_hooks, parsers, spellings, tables
 from hooks.configuration import job_settings as job_config
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
@@ -17,6 +17,7 @@ from hooks.configuration.tables import keys_of, setting
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope, parse_rate
 from hooks.configuration.type_settings import TypeSettings
 from hooks.configuration.webhook_settings import WebhookSettings
+from hooks.limits import RETRY_FOR_MS_MAX
 from tremula.events.topics import Pattern
 from tremula.groups.assignment import partition_of
 from tremula.jobs.states import PRIORITIES
@@ -79,6 +80,12 @@ class HandlerDefinition:
         parsers.handler_name,
         None,
         "The handler's previous name. That handler stops, and this one continues at its position.",
+    )
+    keys: str | None = setting(
+        key_hooks.prefix,
+        None,
+        "Instead of a `pattern`: handle each key with this prefix, and then each write, delete and"
+        " expiry, with the previous value. A failing key is retried until it succeeds.",
     )
     filter: str | None = setting(
         handler_parsers.condition,
@@ -173,6 +180,11 @@ class HandlerDefinition:
         "The number of attempts. `retry_count` does not count the first, so it is one less.",
         spelling=spellings.MAX_ATTEMPTS,
     )
+    retry_for_ms: int | None = setting(
+        integer(1, RETRY_FOR_MS_MAX),
+        None,
+        "Instead of `max_attempts`: retry an event for this long after its first failure.",
+    )
     on_failure: OnFailure = setting(
         choice(OnFailure),
         OnFailure.DEAD_LETTER,
@@ -251,11 +263,14 @@ class HandlerDefinition:
     def copies_state(self) -> bool:
         """Whether the handler keeps a file or a mirror current, and so ignores `publish_topics`."""
         is_mirror = isinstance(self.settings, ForwardSettings) and self.settings.keys is not None
-        return is_mirror or self.type is HandlerType.FILE
+        return is_mirror or self.type is HandlerType.FILE or self.keys is not None
 
     def matches(self, topic: str) -> bool:
         """Return whether the handler receives a topic, before its filter is applied. Job events
-        never become jobs, because each would cause another."""
+        never become jobs, because each would cause another. A hook on keys gets only the events
+        that are addressed to it."""
+        if self.keys is not None:
+            return False
         return self.pattern.matches(topic) and not (
             self.submits_jobs and topic.startswith(job_config.JOB_TOPIC_PREFIX)
         )
@@ -266,7 +281,9 @@ class HandlerDefinition:
 
     @property
     def input_description(self) -> str:
-        """The handler's input for display: its pattern, or its queue and job names."""
+        """The handler's input for display: its pattern, its keys, or its queue and job names."""
+        if self.keys is not None:
+            return f"keys {self.keys}*"
         return (
             self.pattern.text if self.gets_events else f"{self.queue}: {self.job and self.job.text}"
         )
@@ -283,8 +300,8 @@ class HandlerDefinition:
         """Return the registered fields as plain values for msgpack and JSON."""
         policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
         policy["type"] = self.registered_type.value
-        if self.is_stored:
-            del policy["renamed_from"]  # it must match the policies that earlier releases stored
+        if self.is_stored:  # it must match the policies that earlier releases stored
+            del policy["renamed_from"], policy["keys"], policy["retry_for_ms"]
         if self.defined_in is not None:
             policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
         return policy
@@ -314,6 +331,8 @@ class HandlerDefinition:
         values = {key: getattr(self, key) for key in keys_of(HandlerDefinition)}
         for settings in filter(None, (*(kind.settings() for kind in HandlerType), self.settings)):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
+        if self.keys is not None:  # `forward` has a key of the same name
+            values["keys"] = self.keys
         if self.type is not HandlerType.WEBHOOK and not values["retry_pauses"]:
             values["retry_pauses"] = (
                 WebhookSettings().retry_pauses

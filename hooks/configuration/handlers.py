@@ -25,7 +25,7 @@ def parse_handler(
     reader = TableReader(table, {**_KEYS, **own[0]} if own else _KEYS, path, limits)
     values = reader.values
     add_defaults(values)
-    if "pattern" not in table and "pattern" not in values:
+    if not (table.keys() & {"pattern", "keys"} or "pattern" in values):
         reader.problem("pattern", "is required")
     check_combinations(reader)
     if reader.problems:

@@ -27,7 +27,7 @@ _QUEUE_HANDLER_KEYS: Final = (
 """The keys that apply to a handler of a queue, in addition to the keys of its type."""
 _DIRECT_MODE_KEYS: Final[tuple[str, ...]] = (
     "on_failure", "breaker_failures", "breaker_open_ms", "batch_max", "batch_wait_ms",
-    "report_executions",
+    "report_executions", "retry_for_ms",
 )  # fmt: skip
 _EVENT_TIMEOUT: Final = integer(1, lambda limits: limits.handler_timeout_ms_max)
 _JOB_TIMEOUT: Final = integer(1, LEASE_MS_MAX)

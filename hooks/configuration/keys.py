@@ -10,7 +10,7 @@ KEYS: Final[Mapping[str, Key]] = {
     name: key
     for declaring in (HandlerDefinition, *(kind.settings for kind in HandlerType))
     for name, key in keys_of(declaring).items()
-}
+} | {"keys": keys_of(HandlerDefinition)["keys"]}  # `forward` declares it in its own way
 
 
 def shared_name(key: str) -> str:

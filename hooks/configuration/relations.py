@@ -4,10 +4,11 @@ A key that would have no effect is an error; nothing is accepted and then ignore
 I/O.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from hooks.configuration import job_settings as job_config
+from hooks.configuration import key_hooks
 from hooks.configuration.backoff_settings import BackoffSettings, check_backoff
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.tables import TableReader, keys_of, other_names
@@ -22,6 +23,7 @@ _TYPES_BY_KEY: Final = {
     key: [kind for kind in HandlerType if key in kind.settings.declared_keys()]
     for declaring in HandlerType
     for key in declaring.settings.declared_keys()
+    if key not in _COMMON_KEYS
 }
 _FUNCTION_KEYS: Final = {**_COMMON_KEYS, **keys_of(BackoffSettings)}
 DECORATOR_KEYS: Final = tuple(
@@ -32,6 +34,8 @@ DECORATOR_KEYS: Final = tuple(
 
 def add_defaults(values: dict[str, Any]) -> None:
     """Add the defaults that depend on other keys."""
+    if _is_on_keys(values):
+        key_hooks.add_defaults(values)
     if kind := values.get("type"):
         kind.settings.add_defaults(values)
     if has_one_partition(values):
@@ -46,6 +50,10 @@ def check_combinations(reader: TableReader) -> None:
         _check_type_keys(reader, kind)
         kind.settings.check(reader)
         job_config.check(reader, kind.settings.declared_keys())
+    if _is_on_keys(reader.table):
+        key_hooks.check(reader)
+    elif "retry_for_ms" in reader.table and "retry_count" in reader.table:
+        reader.problem("retry_for_ms", "cannot be combined with max_attempts")
     _check_placement(reader)
     _check_shaping(reader)
     check_backoff(reader)
@@ -55,6 +63,11 @@ def check_combinations(reader: TableReader) -> None:
         reader.problem("after", "a handler cannot wait for itself")
     if "renamed_from" in values and values["renamed_from"] == values.get("name"):
         reader.problem("renamed_from", "expected the previous name, not the handler's own")
+
+
+def _is_on_keys(table: Mapping[str, object]) -> bool:
+    """For `forward`, the same key makes a copy in another cluster."""
+    return "keys" in table and table.get("type") != HandlerType.FORWARD
 
 
 def _check_type_keys(reader: TableReader, kind: HandlerType) -> None:

@@ -27,6 +27,7 @@ from hooks.routing import Verdict
 from pubsub import history
 from tremula.events.addressing import recipient
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import Pattern, validate_pattern
 from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery, to_delivery
@@ -114,7 +115,9 @@ class Backtest:
         for event in self._events(first, last):
             next_revision = event.revision + 1
             self._examined += 1
-            if recipient(event) in self._own_groups:
+            if event.topic == KEY_CHANGED and recipient(event) in self._own_groups:
+                await self._examine(Delivery(event, event.topic, False, fact=event.revision))
+            elif recipient(event) in self._own_groups:
                 # The original event is examined separately. Other handlers see a plain event.
                 self._replayed += 1
             else:

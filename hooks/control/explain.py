@@ -18,6 +18,7 @@ from hooks.control.group_state import (
     resolve_delivery,
 )
 from hooks.control.in_flight import in_flight_state
+from hooks.control.key_progress import describe_pass
 from hooks.control.known_handlers import (
     KnownHandler,
     KnownHandlers,
@@ -37,6 +38,7 @@ from hooks.control.stage import (
 from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
 from hooks.execution.service import HookService
+from hooks.replicated import key_feeds
 from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, Verdict
 from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
@@ -115,7 +117,8 @@ async def explain(
         delivery = resolve_delivery(service, event)
         changes = await _changes_since(chosen, revision, published)
         for handler in chosen:
-            rows += await _rows(service, handlers, handler, event, changes)
+            found = await _rows(service, handlers, handler, event, changes)
+            rows += (_with_pass(service, handler, row) for row in found)
             await trio.lowlevel.checkpoint()
     return {
         "node": service.port.node,
@@ -162,6 +165,17 @@ async def _rows(
         gone = "the event that this one redelivers is gone: retention removed it"
         return [{**base, "stage": Stage.NO_MATCH.value, "because": gone}]
     return [row for row in found if row["stage"] != Stage.NO_MATCH] or found[:1]
+
+
+def _with_pass(service: HookService, handler: KnownHandler, row: Row) -> Row:
+    """Add the progress of a hook on keys to its row, while it is in a pass."""
+    if handler.definition.keys is None:
+        return row
+    group = row["group"] or handler.definition.group_of(service.port.node)
+    progress = key_feeds.describe(service.port.connection, group)
+    if progress is None or not progress["is_listing"]:
+        return row
+    return {**row, "because": "; ".join(filter(None, (row["because"], describe_pass(progress))))}
 
 
 def _is_skipped_by_template(

@@ -9,11 +9,13 @@ from hooks.configuration.terms import OnFailure
 from hooks.control.known_handlers import KnownHandler
 from hooks.control.stage import GroupEventState
 from hooks.execution.service import HookService
-from pubsub import groups
+from hooks.replicated import key_feeds
+from pubsub import groups, log
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
-from tremula.events.addressing import recipient
+from tremula.events.addressing import original_revision, recipient
 from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.values.rejection import Rejection
@@ -53,6 +55,10 @@ def deliveries(
     nothing if the original has been deleted.
     """
     own = handler.groups_in_use
+    prefix = handler.definition.keys
+    is_write = event.topic.startswith("hooks.kv.")
+    if prefix is not None and is_write and str(event.key).startswith(prefix):
+        return _changes_for(service, own, event) or [(to_delivery(event), own)]
     addressed = [group for group in own if is_addressed_to(service.port.connection, event, group)]
     others = [group for group in own if group not in addressed]
     found: list[tuple[Delivery, list[str]]] = []
@@ -63,6 +69,29 @@ def deliveries(
     if others or not addressed:
         found.append((to_delivery(event), others))
     return found
+
+
+def _changes_for(
+    service: HookService, own_groups: Sequence[str], write: Event
+) -> list[tuple[Delivery, list[str]]]:
+    """Return the events that tell a hook on keys about a change. They follow it in its entry."""
+    connection = service.port.connection
+    batch = next(log.batches(connection, write.revision))
+    found = []
+    for event in batch.events(write.revision + 1, batch.count):
+        if event.topic == KEY_CHANGED and original_revision(event) == write.revision:
+            addressed = [each for each in own_groups if is_addressed_to(connection, event, each)]
+            if addressed:
+                found.append((resolve_delivery(service, event), addressed))
+    return found
+
+
+def _held_key(service: HookService, group: str, delivery: Delivery) -> key_feeds.HeldKey | None:
+    """Return the key's row if a retry has taken the place of this change, or will."""
+    connection = service.port.connection
+    feed = key_feeds.find(connection, group) if delivery.is_change else None
+    held = feed and key_feeds.find_held(connection, feed.group_id, delivery.order_key)
+    return held if held and held.resumed_at > delivery.revision else None
 
 
 def group_states(
@@ -85,17 +114,20 @@ def group_states(
         has_dead_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
         # With node scope, each node reports its own failures.
         node = group.partition(NODE_SEPARATOR)[2] or None
+        held = _held_key(service, group, delivery)
+        revision = delivery.revision if held is None else held.resumed_at
         found.append(
             GroupEventState(
                 group=group,
                 partition=number,
                 owner=partition["owner"],
                 is_completed=bool(
-                    groups.is_completed(connection, group, delivery.order_key, delivery.revision)
+                    groups.is_completed(connection, group, delivery.order_key, revision)
                 ),
                 is_paused=described["paused"],
                 dead_letter=dead_letters[0] if has_dead_letter else None,
                 failure=(failures or {}).get((handler.name, node)),
+                key_failures=0 if held is None else held.failures,
             )
         )
     return found

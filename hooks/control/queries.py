@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
+from hooks.control import key_progress
 from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
@@ -95,6 +96,7 @@ def handler_info(service: HookService, name: str, counted: Counted) -> dict[str,
             for node, report in reports
         ],
         "groups": handler.groups_in_use,
+        **key_progress.details(service.port.connection, handler),
         "partitions": partitions,
         "member_names": sorted(members),
         "dead_letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],  # as in earlier releases
@@ -262,6 +264,7 @@ def _problems(
         found[problem] = None
     if lane is not None and lane.delay is not None:
         found[f"{service.port.node}: {lane.delay}"] = None
+    found |= dict.fromkeys(key_progress.problems(service.port, handler))
     local = handler.local
     if handler.registration is None and local is not None and described:
         pattern = described[0]["pattern"]

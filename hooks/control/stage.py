@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from hooks.attempts import history
 from hooks.configuration.definition import HandlerDefinition
-from hooks.routing import OTHER_KEY, Decision, Verdict
+from hooks.routing import NO_CHANGE, OTHER_KEY, Decision, Verdict
 from tremula.runtime.api.delivery import Delivery
 
 Row = dict[str, Any]
@@ -63,6 +63,7 @@ class GroupEventState:
     is_paused: bool
     dead_letter: Mapping[str, Any] | None = None  # its dead letter, if any
     failure: Mapping[str, Any] | None = None  # the published failure of a skipped event
+    key_failures: int = 0  # of a hook on keys, if a retry of the key has taken the event's place
 
     @property
     def owner_node(self) -> str | None:
@@ -119,7 +120,7 @@ def describe_decision(
         return f'the topic {topic} does not match "{decision.detail}"'
     if decision.kind is Verdict.NOT_PUBLISHED:
         return f"publish_topics hides {topic} from handlers; it allows {decision.detail}"
-    if decision is OTHER_KEY:
+    if decision is OTHER_KEY or decision is NO_CHANGE:
         return decision.detail
     if decision.kind is Verdict.FILTER:
         false = [clause for clause, result in clauses if result is False]
@@ -188,6 +189,9 @@ def unsettled_stage(
     if group_state.is_paused:
         return Stage.PAUSED, f"its group {group_state.group} is paused"
     owner = group_state.owner_node
+    if owner is not None and group_state.key_failures:
+        failed = f"its key has failed in {_attempts(group_state.key_failures)}"
+        return Stage.RETRYING, f"{failed}, and is retried with its newest value"
     if owner is None and switches.is_of_workers:
         return Stage.UNOWNED, "it waits for a worker that runs this handler"
     if owner is None:

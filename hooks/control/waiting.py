@@ -38,7 +38,7 @@ from tremula.values.rejection import Rejection
 
 PENDING: Final = "pending"
 _FLUSH_S: Final = 2.0  # less than the time after which a client sends a request again
-_RECHECK_S: Final = 0.1  # a conflict on this node is not announced
+_RECHECK_S: Final = 0.1  # a conflict on this node is not announced, nor the retry of a key
 # The worst outcome among a handler's groups is reported.
 _WORST_FIRST: Final = (Stage.DEAD_LETTER, Stage.SKIPPED, Stage.BEFORE, Stage.DONE)
 
@@ -151,7 +151,9 @@ async def _wait(
                     failures = failures_of(await published(FAILED, revision), revision)
                     found = _group_states(service, handler, concerned, failures)
                 return _verdict(name, revision, found)
-            if waits_for is None:  # only a change to the groups can matter
+            if handler.definition.keys is not None:  # a retry may take the place of its event
+                await trio.sleep(_RECHECK_S)
+            elif waits_for is None:  # only a change to the groups can matter
                 await waiters.wait("", 0, revision)
             else:
                 await waiters.wait(waits_for.group, waits_for.partition, revision)

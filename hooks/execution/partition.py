@@ -73,6 +73,7 @@ class Item:
 
     error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
+    first_failure_ms: int | None = None  # with `retry_for`: when its first attempt failed
     skipped = False  # failed permanently, without a dead letter
     replaced_by: int | None = None  # the revision that replaced this event
     failure: Failed | None = None  # set if its filter could not be evaluated
@@ -107,7 +108,7 @@ class Item:
         self.size_bytes = delivery.event.size_bytes
         self.partition = partition
         self.state = State.QUEUED
-        self.attempt = 1  # the number of the running or next attempt
+        self.attempt = 1 if delivery.fact is None else 1 + delivery.failures  # running or next
         self.stop: Callable[[], None] | None = None  # stops the running attempt
         self.effects: tuple[Effect, ...] = ()
         self.effects_bytes = 0
@@ -164,6 +165,7 @@ class PartitionWork(OwnedPartition):
         "attempt_records",
         "batch_head",
         "bytes",
+        "failed_keys",
         "is_reordering",
         "open",
         "paused",
@@ -182,6 +184,7 @@ class PartitionWork(OwnedPartition):
         self.batch_head: Item | None = None  # held until its batch is full or times out
         self.open: dict[int, Item] = {}  # by revision
         self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
+        self.failed_keys: dict[str, Item] = {}  # of a hook on keys, until their checkpoint
         self.unfinished = 0  # how many of `open` are unfinished
         self.attempt_records: dict[attempt_log.Key, PendingRecord] = {}  # oldest first
         self.bytes = 0  # the size of the unfinished events
@@ -239,6 +242,11 @@ class PartitionWork(OwnedPartition):
     def reopen(self, item: Item) -> None:
         """Make a finished event the first of its key again, and forget its outcome."""
         item.delivery, item.kept = item.kept, None
+        if item.delivery is not None and self.failed_keys.get(item.delivery.order_key) is item:
+            # It may succeed this time, so the events that its failure dropped are read again.
+            del self.failed_keys[item.delivery.order_key]
+            self.scanned = item.revision if self.reading else min(self.scanned, item.revision)
+            self.reading = False
         item.state = State.QUEUED
         item.effects, item.effects_bytes = (), 0
         item.error = item.took_ms = item.traceparent = None
@@ -283,6 +291,16 @@ class PartitionWork(OwnedPartition):
         for revision in included:
             del self.open[revision]
         self.record(floor, included)
+        if self.failed_keys:
+            failed = self.failed_keys.items()
+            self.failed_keys = {key: item for key, item in failed if item.revision in self.open}
+
+    def discard(self, item: Item) -> None:
+        """Drop an event that waits behind another and is obsolete. It is not read again."""
+        scanned = self.scanned
+        self.queues[item.key].remove(item)
+        self._drop(item)
+        self.scanned = scanned
 
     def _drop(self, item: Item) -> None:
         item.state = State.GONE

@@ -11,6 +11,7 @@ from typing import Final
 
 from hooks.configuration.definition import handler_of
 from hooks.execution.filters import Filters
+from hooks.execution.key_hooks import to_change
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
@@ -24,6 +25,7 @@ from pubsub.retention import compacted
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import PARTITIONS_MAX
 from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
@@ -187,12 +189,25 @@ class EventReader:
             work.offer(Delivery(notice, notice.topic, False))
         for addressee in addressees:
             self._wake([addressee], notice)
+            if addressee.definition.keys is not None or notice.topic == KEY_CHANGED:
+                self._offer_change(addressee, notice)
+                continue
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
             else:
                 addressee.offer(delivery)
         return len(others) + 1
+
+    def _offer_change(self, work: HandlerWork, event: Event) -> None:
+        """Offer an event to a hook on keys, which gets nothing but its current changes."""
+        work.matched_to = max(work.matched_to, event.revision)
+        partition = work.partitions.get(partition_of(str(event.key), work.partition_count))
+        is_change = event.topic == KEY_CHANGED and work.definition.keys is not None
+        if is_change and partition is not None and work.is_in_pass:
+            group = work.definition.group_of(self._port.node)
+            if delivery := to_change(self._port.connection, group, partition, event):
+                work.offer(delivery)
 
     def _addressees(self, group: str) -> list[HandlerWork]:
         """Return the handlers that use a group on this node, or continue it."""

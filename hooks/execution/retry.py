@@ -6,7 +6,11 @@ This is pure code: randomness is passed in as an argument.
 from typing import Final
 
 from hooks.configuration.backoff_settings import BackoffSettings
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.terms import OnFailure
 from hooks.configuration.type_settings import TypeSettings
+from hooks.execution import key_hooks
+from hooks.execution.partition import Item
 from hooks.limits import HookLimits
 from tremula.jobs.backoff import DEFAULT_DELAYS_MS
 
@@ -46,3 +50,27 @@ def _doubled_ms(first_ms: int, max_ms: int, attempt: int, random: float) -> int:
 def is_last(attempt: int, retry_count: int) -> bool:
     """Return whether `attempt` (from 1) was the last of one attempt plus `retry_count` retries."""
     return attempt > retry_count
+
+
+def gives_up(item: Item, definition: HandlerDefinition, now_ms: int) -> bool:
+    """Return whether the attempt that has just failed was the event's last."""
+    if definition.keys is not None:  # the cluster retries its keys
+        return True
+    if definition.retry_for_ms is None:
+        return is_last(item.attempt, definition.retry_count)
+    if item.first_failure_ms is None:
+        item.first_failure_ms = now_ms
+    return now_ms >= item.first_failure_ms + definition.retry_for_ms
+
+
+def blocks(definition: HandlerDefinition) -> bool:
+    """Return whether the service keeps retrying an event after its last attempt."""
+    return definition.on_failure is OnFailure.BLOCK and definition.keys is None
+
+
+def record_failure(item: Item, definition: HandlerDefinition, error: str) -> None:
+    """Prepare an event whose last attempt has failed for its checkpoint."""
+    item.error = error
+    item.skipped = definition.on_failure is OnFailure.SKIP or definition.keys is not None
+    if definition.keys is not None:
+        key_hooks.hand_over(item)

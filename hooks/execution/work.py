@@ -24,11 +24,11 @@ from typing import Final
 from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.terms import OnFailure, OrderBy
-from hooks.execution import series
+from hooks.configuration.terms import OrderBy
+from hooks.execution import retry, series
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
-from hooks.execution.retry import delay_ms, is_last
+from hooks.execution.retry import delay_ms
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.execution.transactions import Transactions
 from hooks.limits import HookLimits
@@ -354,9 +354,8 @@ class HandlerWork:
                 self._succeed(items, effects, now_ms, took_ms)
                 return
             outcome = effects
-        on_failure = self.definition.on_failure
-        is_exhausted = not is_probe and is_last(newest.attempt, self.definition.retry_count)
-        blocks = on_failure is OnFailure.BLOCK and not outcome.never_blocks
+        is_exhausted = not is_probe and retry.gives_up(newest, self.definition, now_ms)
+        blocks = retry.blocks(self.definition) and not outcome.never_blocks
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
             planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
             if outcome.retry_in_ms is not None:
@@ -367,8 +366,7 @@ class HandlerWork:
             return
         if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
             return
-        newest.error = outcome.error
-        newest.skipped = on_failure is OnFailure.SKIP
+        retry.record_failure(newest, self.definition, outcome.error)
         self._finish(items, now_ms)
 
     def _succeed(

@@ -14,8 +14,9 @@ deterministic and never raise on bad input.
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
-from hooks.replicated import attempt_log
+from hooks.replicated import attempt_log, key_feeds
 from hooks.replicated.handled_changes import split_changes
+from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.group_state import failed_changes
@@ -31,6 +32,7 @@ from tremula.values.rejection import Rejection
 
 DEAD_LETTER: Final = "dead_letter"
 SKIPPED: Final = "skipped"
+RETRY: Final = "retry"
 
 
 def checkpoint(
@@ -57,6 +59,12 @@ def checkpoint(
         node = member.rpartition("/")[0] or None
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
+        has_feeds = apply.version >= key_feeds.SINCE
+        if failed and has_feeds and (feed := key_feeds.find(apply.connection, group)):
+            key_feeds.hold_failed(apply, feed, [each.revision for each, _ in failed])
+            failed = [(each, RETRY) for each, _ in failed]
+            for refused in outcome.dead_letters:  # a redrive would bring back an old value
+                groups.delete_dead_letters(apply, group, [refused.revision])
         for dead_letter, verdict in sorted(failed):
             failure = (dead_letter.attempts, truncate_error(dead_letter.error), node, verdict)
             _emit_outcome(apply, HOOK_FAILED, group, dead_letter.revision, failure)

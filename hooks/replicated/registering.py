@@ -21,7 +21,15 @@ import msgpack
 
 from hooks.configuration.definition import group_name
 from hooks.limits import HOOKS_MAX
-from hooks.replicated import deploys, handler_groups, owners, policies, settings, worker_hooks
+from hooks.replicated import (
+    deploys,
+    handler_groups,
+    key_feeds,
+    owners,
+    policies,
+    settings,
+    worker_hooks,
+)
 from hooks.replicated.registration_report import ReportedHandler, parse
 from hooks.replicated.registrations import (
     FORGOTTEN_SINCE,
@@ -138,6 +146,7 @@ def migrate(apply: Apply, old_version: int) -> None:
         for name, registration in load(apply.connection, names).items():
             if not registration.removed:
                 _take_over(apply, name, registration.policy.get("renamed_from"))
+            key_feeds.follow_policy(apply, handler_groups.of_handler(apply.connection, name))
 
 
 def register_handler(
@@ -225,6 +234,7 @@ def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> Non
         deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
     elif apply.version < deploys.SINCE and not row.is_webhook:
         deploys.warn_without_transition(apply, msgpack.unpackb(row.policy), policy)
+    key_feeds.follow_policy(apply, handler_groups.of_handler(apply.connection, row.name))
 
 
 def _has_transitions(apply: Apply, row: StoredHandler) -> bool:
@@ -250,6 +260,7 @@ def _register_policy(
         )
         if not item.enabled:
             handler_groups.hold(apply, own_groups)
+        key_feeds.follow_policy(apply, own_groups)
         return [item.name, version, REGISTERED, None]
     reason = None
     if not policies.agrees(item.packed, row.policy):

@@ -48,6 +48,7 @@ from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
 from simulation.node.workloads.leases import Leases
 from simulation.node.workloads.locks import Locks
+from simulation.node.workloads.mirrors import Mirrors
 from simulation.node.workloads.operator import Operator
 from simulation.node.workloads.policies import Policies
 from simulation.node.workloads.publishers import Publishers
@@ -108,6 +109,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "later": DelayedEvents,
     "leases": Leases,
     "locks": Locks,
+    "mirrors": Mirrors,
     "partitioned": Partitioned,
     "publishers": Publishers,
     "queues": Queues,

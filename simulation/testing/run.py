@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random as global_random
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
@@ -26,6 +26,7 @@ from cluster.core.system.logs import NodeLog
 from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.roster import NodeInfo, is_in_scope
+from hooks.replicated import key_feeds
 from pubsub import groups
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule
@@ -294,6 +295,8 @@ class Run(Hosts):
         self.read_log()
         found: list[str] = []
         for handler in self.modules.definitions:
+            if handler.keys is not None:
+                found += self._unhandled_keys(handler)
             matching = [
                 e.revision for e in self.log if handler.pattern.matches(to_delivery(e).topic)
             ]
@@ -313,6 +316,14 @@ class Run(Hosts):
                 advice = "`advance` past any delay or backoff"
                 found.append(f"queue {queue['queue']}: {unfinished} jobs are unfinished ({advice})")
         return found
+
+    def _unhandled_keys(self, handler: HandlerDefinition) -> Iterator[str]:
+        for group in self._groups(handler):
+            progress = key_feeds.describe(self._connection(), group)
+            if progress is None or progress["is_listing"]:
+                yield f"{handler.name}: its pass over the keys is not finished"
+            elif progress["failing"]:
+                yield f"{handler.name}: {progress['failing']} keys are failing"
 
     def _resting_runs(self, queue: str) -> int:
         """Count a queue's suspended workflow runs, unless some run is about to wake."""

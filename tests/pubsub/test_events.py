@@ -46,6 +46,7 @@ def test_codes_never_change() -> None:
         36: "hooks.hook.executed",
         40: "hooks.group.event_replayed",
         41: "hooks.group.event_redriven",
+        42: "hooks.group.key_changed",
         50: "hooks.job.submitted",
         51: "hooks.job.completed",
         52: "hooks.job.dead",

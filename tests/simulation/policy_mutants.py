@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from cluster.features.handlers import key_rounds
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
-from hooks.execution import batches, coalescing, retry, roster
+from hooks.execution import batches, coalescing, key_hooks, retry, roster
 from hooks.execution.lanes import Lanes
 from hooks.execution.predecessors import Predecessors
 from hooks.execution.rates import KeyRate, SharedRate
 from hooks.execution.start_queue import StartQueue
 from hooks.execution.work import HandlerWork
 from hooks.handlers.inprocess import InlineRunner
+from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 
@@ -33,10 +35,10 @@ POLICY_MUTANTS = [
          "> retry_count", "> retry_count + 1", "follows the last attempt"),
         ("retries_do_not_back_off", retry._doubled_ms,
          "<< doublings", ">> doublings", "ignores the backoff"),
-        ("skip_keeps_a_dead_letter", HandlerWork.end,
-         "on_failure is OnFailure.SKIP", "False", "skipping gave up wrongly"),
-        ("block_gives_up", HandlerWork.end,
-         "on_failure is OnFailure.BLOCK", "False", "blocking gave up wrongly"),
+        ("skip_keeps_a_dead_letter", retry.record_failure,
+         "definition.on_failure is OnFailure.SKIP", "False", "skipping gave up wrongly"),
+        ("block_gives_up", retry.blocks,
+         "definition.on_failure is OnFailure.BLOCK", "False", "blocking gave up wrongly"),
         ("after_does_not_wait", Predecessors.is_blocked,
          "delivery is None or", "True or", "did not wait for strict"),
         ("a_selector_is_ignored", roster.is_in_scope,
@@ -73,3 +75,17 @@ POLICY_MUTANTS += [
         edit("a_cut_series_frees_a_busy_key", HandlerWork._put_back, "item.is_first", "True"),
     )
 ]
+
+SMALL_ROUNDS = {"cluster.features.handlers.key_rounds:KEY_ROUND_KEYS_MAX": 2}
+MIRRORS = {**QUIET, "workloads": ("mirrors",), "limits": SMALL_ROUNDS}
+POLICY_MUTANTS += [
+    Mutant(edit(name, function, old, new), by, pinned=MIRRORS)
+    for name, function, old, new, by in (
+        ("a_pass_resumes_after_its_next_key", key_rounds._Round._list_keys,
+         "next_key = key", "next_key = key + ' '", "mirror: the copy differs"),
+        ("an_unlisted_key_has_an_old_value", Feed.is_new_to_hook,
+         "return is_ahead and", "return False and", "mirror: .* had None"),
+        ("a_change_passes_its_failed_predecessor", key_hooks.hand_over,
+         "partition.discard(later)", "pass", "mirror: .* had"),
+    )
+]  # fmt: skip

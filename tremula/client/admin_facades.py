@@ -20,6 +20,7 @@ class HooksFacade(Facade[Hooks]):
     disable = SharedMethod(Hooks.disable)
     forget = SharedMethod(Hooks.forget)
     release = SharedMethod(Hooks.release)
+    resync = SharedMethod(Hooks.resync)
     settings = SharedMethod(Hooks.settings)
     set_publish_topics = SharedMethod(Hooks.set_publish_topics)
     events = SharedMethod(Hooks.events)

@@ -112,6 +112,10 @@ class Hooks:
         """
         return bool(await self._requesting.request("hook.release", [name], **wait))
 
+    async def resync(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Send a hook on keys all of its keys again. `info` shows the progress."""
+        await self._requesting.request("hook.resync", [name], **wait)
+
     async def settings(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the cluster-wide hook settings."""
         return dict(await self._requesting.request("hooks.settings", **wait))

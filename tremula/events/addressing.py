@@ -21,11 +21,12 @@ from tremula.events.event import (
     compress_meta,
     expand_meta,
 )
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import Pattern
 
 REPLAYED: Final = SYSTEM_TOPICS[GROUP_EVENT_REPLAYED]
 REDRIVEN: Final = SYSTEM_TOPICS[GROUP_EVENT_REDRIVEN]
-ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN))
+ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN, KEY_CHANGED))  # the last stands for itself
 KEY_CHANGES: Final = tuple(
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
 )

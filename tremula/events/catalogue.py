@@ -11,7 +11,7 @@ from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.schema import DIALECT, EventType, Field
 from tremula.events.topics import Pattern, did_you_mean, validate_pattern
 
-VERSION: Final = 7  # incremented for every type or field added to the catalogue
+VERSION: Final = 8  # incremented for every type or field added to the catalogue
 
 # A trigger is a separate event that names the topic it imitates (see
 # `tremula/runtime/api/delivery.py`). It is stored under its name instead of a code, because it
@@ -251,7 +251,11 @@ _TYPES: Final = (
             "attempts": Field("integer", "The number of attempts."),
             "error": Field("string|null", "The error of the last attempt."),
             "node": Field("string|null", "The node of the last attempt."),
-            "verdict": Field("string", "What happened to the event.", ("dead_letter", "skipped")),
+            "verdict": Field(
+                "string",
+                "What happened to the event. A hook on keys gets a `retry` of the key.",
+                ("dead_letter", "skipped", "retry"),
+            ),
         },
     ),
     EventType(
@@ -310,6 +314,29 @@ _TYPES: Final = (
             "topic": Field("string", "Its topic."),
             "data": Field("array", "Its data, including any edits."),
             "redrives": Field("integer", "How often it has been redriven."),
+        },
+    ),
+    EventType(
+        "hooks.group.key_changed",
+        "A hook on keys is told about a key that exists, or was written, deleted or has expired.",
+        {
+            "group": Field("string", "The hook's consumer group."),
+            "key": Field("string|null", "The key, or null if the reader may not see it."),
+            "revision": Field("integer", "Grows with each change of the key."),
+            "reason": Field(
+                "string",
+                "Why the hook gets the key.",
+                ("existing", "written", "deleted", "expired"),
+            ),
+            "value": Field("string|null", "The value. For the hook, null means that it is gone."),
+            "value_encoding": Field(
+                "string|null", "How `value` encodes the bytes.", ("utf-8", "base64")
+            ),
+            "old_value": Field("string|null", "The value that the hook handled last, if any."),
+            "old_value_encoding": Field(
+                "string|null", "How `old_value` encodes the bytes.", ("utf-8", "base64")
+            ),
+            "failures": Field("integer", "How often in a row the hook has failed for this key."),
         },
     ),
     EventType("hooks.job.submitted", "A job was submitted.", _JOB_FIELDS),

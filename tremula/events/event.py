@@ -41,6 +41,7 @@ HOOK_LOAD_FAILED: Final = 35
 HOOK_EXECUTED: Final = 36
 GROUP_EVENT_REPLAYED: Final = 40
 GROUP_EVENT_REDRIVEN: Final = 41
+GROUP_KEY_CHANGED: Final = 42
 JOB_SUBMITTED: Final = 50
 JOB_COMPLETED: Final = 51
 JOB_DEAD: Final = 52
@@ -115,6 +116,8 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     # [group, revision, topic, data, redrives, wall_ms, meta | nil]: a copy of the event, possibly
     # edited, because the log may no longer have the original
     GROUP_EVENT_REDRIVEN: "hooks.group.event_redriven",
+    # [group, revision, reason, value | nil, old revision, old value | nil, failures]
+    GROUP_KEY_CHANGED: "hooks.group.key_changed",
     # [queue, id, name]: the id is this event's revision
     JOB_SUBMITTED: "hooks.job.submitted",
     # [queue, id, name, attempt], also for the next two

@@ -14,6 +14,7 @@ from typing import Any, Final
 from tremula.events import cloudevents
 from tremula.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.values import exact_json, zoned_json
 from tremula.values.exact_json import refuse_constant
 from tremula.values.lease_ids import format_lease_id
@@ -56,6 +57,9 @@ def content(event: Event) -> Any:
         return decode_content(event.payload, event.content_type)
     if event.topic == _WRITTEN or event.topic in _REMOVED:
         return None if event.value is None else decode_content(event.value, None)
+    if event.topic == KEY_CHANGED:
+        value = KeyChange.of(event.data).value
+        return None if value is None else decode_content(value, None)
     return payload(event)
 
 
@@ -176,6 +180,23 @@ def _ttl_expired(event: Event) -> Payload:
     }
 
 
+def _key_changed(event: Event) -> Payload:
+    change = KeyChange.of(event.data)
+    new, encoding = (None, None) if change.value is None else as_text(change.value)
+    old, old_encoding = (None, None) if change.old_value is None else as_text(change.old_value)
+    return {
+        "group": change.group,
+        "key": event.key,
+        "revision": change.revision,
+        "reason": change.reason,
+        "value": new,
+        "value_encoding": encoding,
+        "old_value": old,
+        "old_value_encoding": old_encoding,
+        "failures": change.failures,
+    }
+
+
 def _lock_event(event: Event) -> Payload:
     value = event.data[5]
     text = (None, None) if value is None else as_text(value)
@@ -219,6 +240,7 @@ _PAYLOADS: Final[Mapping[str, Callable[[Event], Payload]]] = {
     "hooks.lock.acquired": _lock_event,
     "hooks.lock.released": _lock_event,
     "hooks.lock.lost": _lock_event,
+    KEY_CHANGED: _key_changed,
     TRIGGERED: _triggered,
 }
 

@@ -122,6 +122,26 @@ def hook_release(handler: str) -> Changed:
 
 
 @Request(
+    "hook.resync",
+    MUTATION,
+    "cluster.features.handlers.key_rounds:resync",
+    "handlers",
+    BOUNDED,
+    since=13,
+    for_deployer="handler",
+)
+def hook_resync(handler: str) -> Done:
+    """Send a hook on keys all of its keys again. A pass that is running starts over."""
+
+
+@Request(
+    "hook.feed", INTERNAL, "cluster.features.handlers.key_rounds:feed_hooks", "", GROWS, since=13
+)
+def hook_feed(elapsed_ms: Count) -> int:
+    """Send a hook on keys its next existing keys and retries, and return their number."""
+
+
+@Request(
     "hook.refuse", INTERNAL, "cluster.features.handlers.ownership:refuse", "", BOUNDED, since=13
 )
 def hook_refuse(code: str, detail: str) -> None:

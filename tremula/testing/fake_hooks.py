@@ -26,6 +26,7 @@ from tremula.runtime.loading.declarations import unstacked
 from tremula.shadowing import find, has_full_distribution
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_jobs import unsupported
+from tremula.testing.fake_keys import FakeFeed
 from tremula.testing.fake_loops import LoopCheck
 from tremula.testing.fake_state import FakeState
 from tremula.values.units import in_ms
@@ -72,6 +73,7 @@ class Progress:
     filter_errors: dict[int, str] = field(default_factory=dict)
     coalesced: dict[int, int] = field(default_factory=dict)  # how many events each has replaced
     read_until: int = 0  # the last revision that was filtered and coalesced
+    feed: FakeFeed | None = None  # of a hook on keys
 
 
 class _Hook:
@@ -90,7 +92,13 @@ class _Hook:
         self.batch_max: int = options.get("batch_max", 1)
         retries = options.get("retry_count", _DEFAULT_RETRIES)
         self._max_attempts: int = options.get("max_attempts", 1 + retries)
+        self._is_timed = bool(options.keys() & {"retry_for", "retry_for_ms"})
         self._on_failure = options.get("on_failure")
+        if "keys" in options:
+            self._on_failure = "block"
+            self.progress.feed = self.progress.feed or FakeFeed(
+                options["keys"], f"hook.{self.name}"
+            )
         self._has_one_order = options.get("order_by") == "handler"
         after = options.get("after", ())
         names = [after] if isinstance(after, str) else after
@@ -100,9 +108,14 @@ class _Hook:
             for name in ("debounce", "throttle")
         )
 
-    def read(self, log: Sequence[Delivery]) -> None:
-        """Finish the new events that the filter excludes, or that a newer one replaces."""
-        progress = self.progress
+    def read(self, log: Sequence[Delivery]) -> Sequence[Delivery]:
+        """Finish the new events that the filter excludes, or that a newer one replaces. Return the
+        log as this hook sees it."""
+        progress, last_revision = self.progress, log[-1].revision if log else 0
+        if (feed := progress.feed) is not None:
+            failed = {revision for revision, count in progress.failures.items() if count}
+            feed.supersede([*filter(self.needs, feed.changes(log))], failed)
+            log = feed.changes(log)
         unstarted: dict[str, int] = {}  # the newest such revision of each key
         for delivery in filter(self.needs, log):
             revision, key = delivery.revision, self._key(delivery)
@@ -113,7 +126,8 @@ class _Hook:
                     progress.finished.add(replaced)
                     progress.coalesced[revision] = 1 + progress.coalesced.pop(replaced, 0)
                 unstarted[key] = revision
-        progress.read_until = log[-1].revision if log else 0
+        progress.read_until = last_revision
+        return log
 
     def _passes_filter(self, delivery: Delivery) -> bool:
         """An event on which the filter fails gets an attempt of its own, which reports that."""
@@ -162,14 +176,15 @@ class _Hook:
 
     def _count_failure(self, revisions: Sequence[int], failed: Failed) -> _State:
         failures = self.progress.failures
-        if failed.never_blocks:  # its effects were rejected
+        if failed.never_blocks and self.progress.feed is None:  # its effects were rejected
             return "dead"
         if len(revisions) > 1:
             failures.update(dict.fromkeys(revisions, 0))
             return "scheduled"
         (revision,) = revisions
         failures[revision] = failures.get(revision, 0) + 1
-        is_last = failed.final or failures[revision] >= self._max_attempts
+        # The fake has no clock, so `retry_for` never ends.
+        is_last = failed.final or (failures[revision] >= self._max_attempts and not self._is_timed)
         if not is_last or self._on_failure == "block":
             return "scheduled"
         return "skipped" if self._on_failure == "skip" else "dead"
@@ -251,11 +266,10 @@ class FakeHooks:
         for _ in range(2 * len(hooks) * (EFFECT_HOPS_MAX + 1)):
             with self._state.lock:
                 log = list(map(to_delivery, self._state.events))
-            for hook in hooks:
-                hook.read(log)
+            views = [hook.read(log) for hook in hooks]
             is_idle = True
-            for hook in hooks:
-                for batch in hook.batches(log, hooks):
+            for hook, view in zip(hooks, views, strict=True):
+                for batch in hook.batches(view, hooks):
                     is_idle = False
                     before = len(self._state.events)
                     yield HookAttempt(self._state, self._client, hook, batch)

@@ -49,7 +49,7 @@ METRICS_COLUMNS = (
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
     "defined_here",
-    "enabled", "registered", "removed", "groups",
+    "enabled", "registered", "removed", "groups", "key_progress",
 )  # fmt: skip
 
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
@@ -106,6 +106,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
         )
         for title, rows in (
             ("nodes that have it", handler["nodes"]),
+            ("its keys", handler.get("key_progress")),
             ("partitions", handler["partitions"]),
             ("dead letters", handler["dead_letters"]),
             ("on the connected node", [counters]),
@@ -248,6 +249,7 @@ COMMANDS = {
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
     "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),
     "hook release": Lazy("hooks.switches", "Let another token or the nodes take over a handler."),
+    "hook resync": Lazy("hooks.switches", "Send a hook on keys all of its keys again."),
     "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
     "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
     "hook test": Lazy("hooks.history", "Test a handler on past events."),

@@ -57,6 +57,14 @@ async def _release(cli: Cli, name: HandlerName) -> None:
     cli.out.print_result(f"{name} is released", {"handler": name, "changed": is_new})
 
 
+async def _resync(cli: Cli, name: HandlerName) -> None:
+    """Send a hook on keys all of its keys again. `cluster hook info` shows the progress."""
+    async with cli.client() as client:
+        await _require_handler(client, name)
+        await client.hooks.resync(name)
+    cli.out.print_result(f"{name} gets all of its keys again", {"handler": name})
+
+
 async def _settings(
     cli: Cli,
     topics: Annotated[
@@ -113,5 +121,6 @@ COMMANDS = {
     "hook disable": _disable,
     "hook forget": _forget,
     "hook release": _release,
+    "hook resync": _resync,
     "hook settings": _settings,
 }

@@ -18,6 +18,7 @@ from hooks.configuration.terms import ExecutionMode
 from hooks.replicated.switches import FAILED_FOR_LONG
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import pattern_covers, patterns_overlap
 
 Keys = tuple[str, str | None]
@@ -56,7 +57,7 @@ def needs_for_topic(topic: str | None, key: str | None) -> Needs:
     """Return the needs for reading an event of which only the topic and the key are known."""
     if topic is None:
         return ALL_DATA
-    is_of_key = key is not None and pattern_covers(_KEY_EVENTS, topic)
+    is_of_key = key is not None and (topic == KEY_CHANGED or pattern_covers(_KEY_EVENTS, topic))
     return (Need("keys.read", key or ""),) if is_of_key else needs_for_pattern(topic)
 
 
@@ -107,6 +108,7 @@ _QUOTES: Final = {
     "hooks.hook.disabled": Quote((1,), lambda e: needs_for_disabled_reason(e.data[1])),
     "hooks.group.event_replayed": Quote((), lambda e: ALL_DATA),  # it has the original key
     "hooks.group.event_redriven": Quote((3, 6), lambda e: needs_for_topic(e.data[2], e.key)),
+    KEY_CHANGED: Quote((3, 5), lambda e: needs_for_topic(KEY_CHANGED, e.key)),
     "hooks.audit.changed": Quote((2,), _needs_for_change),
     "hooks.audit.refused": Quote((2,), _needs_for_refusal),
 }

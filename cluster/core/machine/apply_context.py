@@ -12,12 +12,13 @@ from cluster.core.machine.key_history.deferred import DeferredValues
 from cluster.core.machine.key_history.history import Recorder, restart
 from cluster.core.machine.sessions import Sessions
 from hooks import capture, routing
-from hooks.replicated import settings
+from hooks.replicated import key_feeds, settings
 from hooks.replicated.reports import AUDITED_SINCE
 from pubsub.apply import Apply, Run
 from pubsub.consumer_groups import sleeping
 from pubsub.wall_clock import correction_at
-from tremula.events.event import AUDIT_CHANGED
+from tremula.events.event import AUDIT_CHANGED, Meta
+from tremula.events.key_changes import KeyChange
 from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
 from tremula.values.rejection import Rejection
 
@@ -57,8 +58,9 @@ class ApplyContext(Apply):
 
     __slots__ = (
         "alarms", "capture", "compared_keys", "deferred", "execute", "gate", "history",
-        "is_prepaid", "is_published", "is_result_needed", "members", "next_client_id", "operation",
-        "own_leases_only", "payer", "quotas", "rows", "run_request", "sessions", "states", "term",
+        "is_prepaid", "is_published", "is_result_needed", "key_changes", "key_event_bytes",
+        "members", "next_client_id", "operation", "own_leases_only", "payer", "quotas", "rows",
+        "run_request", "sessions", "states", "term",
     )  # fmt: skip
 
     def __init__(
@@ -91,6 +93,10 @@ class ApplyContext(Apply):
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them
         sleeping.index_patterns(self)
+        self.key_changes: list[tuple[str, KeyChange, Meta | None]] = []  # see `key_events`
+        self.key_event_bytes = 0  # the values that this entry has copied into those events
+        self.fed_prefixes = tuple({feed.prefix for feed in key_feeds.load_all(connection)})
+        self.events_removed = key_feeds.hold_unread
 
     @property
     def actor(self) -> str | None:
@@ -172,5 +178,7 @@ class ApplyContext(Apply):
         if result.__class__ is Rejection:
             self.deferred.roll_back(deferred, self.revision)
             self.rows.clear()
+            while self.key_changes and self.key_changes[-1][1].revision > self.revision:
+                self.key_changes.pop()
             self.history = self.history and Recorder.load(self.connection)
         return result

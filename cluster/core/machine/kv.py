@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from cluster.core.machine import key_events
 from cluster.core.machine.apply_context import ROW_VALUE_BYTES_MAX, ApplyContext
 from cluster.core.machine.corruption import storage_error
 from cluster.core.machine.indexed_records import RECORDS, report_bypass
@@ -284,8 +285,9 @@ def store(
     With `keeps_lease` the key has `lease` already, which may be another owner's or have expired.
     """
     row, history = apply.rows.get(key), apply.history
+    is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
     if row is None:
-        select = _SELECT_WITHOUT_VALUE if history is None else _SELECT_STORED
+        select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE
         row = apply.execute(select, (key,)).get
     if lease is not None and not keeps_lease:
         for check in plugins().check_attach:
@@ -321,6 +323,9 @@ def store(
         )
     if history is not None:
         history.record(apply, revision, key, lease or 0, row)
+    if is_fed:
+        old = (0, None) if row is None else (row[2], row[6])
+        key_events.note(apply, key, "written", value, old, apply.meta)
     apply.cache_row(key, (row_id, create_revision, revision, version, expires_ms, lease, value))
     data: tuple[Any, ...] = (value, create_revision, version, previous_revision, wall_ms)
     if apply.capture is not None:
@@ -343,12 +348,14 @@ def put_each(apply: ApplyContext, items: list[Any]) -> list[int]:
     if apply.history is not None or apply.capture is not None:
         return []
     rows, meta, first = apply.rows, apply.meta, apply.revision + 1
-    updates, events = [], []
+    updates, events, fed_prefixes = [], [], apply.fed_prefixes
     for revision, item in enumerate(items, first):
         if not 2 <= len(item) <= 4 or item.count(None) != len(item) - 2:
             break
         key, value = item[0], item[1]
         if type(key) is not str or type(value) is not bytes or key not in rows or RECORDS in key:
+            break
+        if fed_prefixes and key.startswith(fed_prefixes):
             break
         row_id, created, previous, version, expires_ms, lease, _ = rows[key]
         if expires_ms is not None or lease is not None or len(value) > ROW_VALUE_BYTES_MAX:
@@ -414,9 +421,10 @@ def remove_all(apply: ApplyContext, condition: str, bindings: Mapping[str, Any])
     apply.execute(f"DELETE FROM kv WHERE {condition}", bindings)
     for key, *row in rows:
         row_id, _, revision, version, expires_ms, lease, _ = row
-        record_delete(apply, key, row)
+        is_expired = _is_expired(apply, expires_ms)
+        record_delete(apply, key, row, is_expired=is_expired)
         apply.rows.pop(key, None)
-        if _is_expired(apply, expires_ms):
+        if is_expired:
             wall_ms = expires_ms + apply.correction.offset_ms
             apply.emit(KV_TTL_EXPIRED, key, (revision, version, wall_ms), _SYSTEM_META)
         else:
@@ -427,11 +435,20 @@ def remove_all(apply: ApplyContext, condition: str, bindings: Mapping[str, Any])
             _detach(apply, key, row_id, "deleted")
 
 
-def record_delete(apply: ApplyContext, key: str, row: Any = None) -> None:
-    """Record in the history that the next event deletes a key. Without `row` it must be stored."""
-    if apply.history is not None:
+def record_delete(
+    apply: ApplyContext, key: str, row: Any = None, *, is_expired: bool = False
+) -> None:
+    """Record for the history and for hooks on keys that the next event deletes a key. Without `row`
+    it must be stored."""
+    is_fed = key.startswith(apply.fed_prefixes)
+    if is_fed or apply.history is not None:
         row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
+    if apply.history is not None:
         apply.history.record(apply, apply.revision + 1, key, None, row)
+    if is_fed and is_expired:
+        key_events.note(apply, key, "expired", None, (row[2], row[6]), _SYSTEM_META)
+    elif is_fed:
+        key_events.note(apply, key, "deleted", None, (row[2], row[6]), apply.meta)
 
 
 def expire(
@@ -499,7 +516,7 @@ def _expire_key(
     meta: Meta | None = _SYSTEM_META,
 ) -> None:
     """Delete an expired key and emit its event."""
-    record_delete(apply, key)
+    record_delete(apply, key, is_expired=True)
     apply.execute("DELETE FROM kv WHERE id = ?", (row_id,))
     apply.rows.pop(key, None)
     wall_ms = expires_ms + apply.correction.offset_ms

@@ -19,7 +19,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from cluster.core.machine import cluster_entries, idempotency, kv, state
+from cluster.core.machine import cluster_entries, idempotency, key_events, kv, state
 from cluster.core.machine.access.fingerprints import Fingerprints
 from cluster.core.machine.access.quotas import run_metered
 from cluster.core.machine.apply_context import ApplyContext
@@ -263,6 +263,8 @@ class Machine:
     def _finish_entry(self, index: int, term: int, command: bytes, results: list[Any]) -> Applied:
         """Store the events and results of an entry, and advance the position and the digest."""
         apply = self._apply
+        if apply.key_changes:
+            key_events.emit_noted(apply)
         if apply.history is not None:
             apply.history.flush()
         if apply.base_revision != self.revision:  # an operation has skipped revisions
@@ -311,6 +313,7 @@ class Machine:
         items = unseal(command[1:])
         apply = self._apply
         apply.term, self._series_calls = term, 0
+        apply.key_event_bytes = 0
         if items is None:
             apply.begin(index, self.steady_ms, self.elapsed_ms, self.revision)
             return [malformed("the entry is not in Tremula's format")] if command[1:] else []
@@ -346,6 +349,8 @@ class Machine:
         results: list[Any] = []
         add_result = results.append
         for payload in payloads:
+            if apply.key_changes:
+                key_events.emit_noted(apply)
             operation = unpack(payload, self.fingerprints, apply.version)
             if isinstance(operation, Rejection):
                 self.changed_metadata = True

@@ -23,6 +23,7 @@ from tremula.events import event as events
 from tremula.events.addressing import REDRIVEN, REPLAYED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
+from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.jobs.validation import QUEUE_PREFIX
 
 Data = tuple[Any, ...]
@@ -42,7 +43,7 @@ _QUOTED_AT: Final = {
     **dict.fromkeys(_LOCKS, 5),
 }  # fmt: skip
 """The position of the item that may quote a value, by topic."""
-_TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED)
+_TRACED: Final = (*_QUOTED_AT, REPLAYED, REDRIVEN, SUBMITTED, KEY_CHANGED)
 # A stored event starts with the header of a four-item array, and the code of its topic.
 _HAS_TRACED_EVENT: Final = re.compile(
     b"\x94[%s]" % re.escape(bytes(code for code, name in SYSTEM_TOPICS.items() if name in _TRACED))
@@ -65,6 +66,8 @@ def erased_data(topic: str, data: Sequence[Any]) -> Data:
         return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: data[2][TRIGGERED_TOPIC_HEADER]})
     if topic == REDRIVEN:
         return (*data[:3], erased_data(data[2], data[3]), *data[4:])
+    if topic == KEY_CHANGED:  # the hook service reads a value that is still current from the store
+        return tuple(KeyChange.of(tuple(data)).without_values())
     if not topic.startswith("hooks."):
         return (b"", ERASED_TYPE, None, *data[3:])
     at = _QUOTED_AT.get(topic)
@@ -145,6 +148,10 @@ class Tracer:
             return imitated == WRITTEN and key == erasure.subject and revision < erasure.id
         if topic == REDRIVEN:
             return self.reaches(event._replace(revision=data[1], topic=data[2], data=data[3]))
+        if topic == KEY_CHANGED:
+            change = KeyChange.of(data)
+            revisions = filter(None, (change.revision, change.old_revision))
+            return any(self.is_target(each, WRITTEN, key) for each in revisions)
         if topic == _FAILED:
             return self.is_target(*data[1:4]) or self.is_marked(data[1])
         if topic == _DEAD and self.follows_origins and erasure.kind == EVENT:

@@ -73,6 +73,7 @@ class Slice:
         """Advance the scan, and return whether the erasure is complete."""
         at, erasure = self._at, self._erasure
         places = self._places()
+        self._held_keys()
         while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(places) and at["repeat"]:
@@ -154,6 +155,23 @@ class Slice:
     def _count_copy(self, size_bytes: int = 0) -> None:
         self._erasure.copies += 1
         self._budget -= _CHANGE_COST + size_bytes // _BYTES_PER_COST
+
+    def _held_keys(self) -> None:
+        """Erase the previous values that hooks on keys will get with a retry. Every slice does it,
+        because a retry moves such a value to the log, and a failure brings it back."""
+        erasure = self._erasure
+        column = "old_revision" if erasure.subject is None else "key"
+        rows: list[Any] = self._connection.execute(
+            f"SELECT rowid, key, old_revision FROM held_keys WHERE {column} = ?"
+            " AND old_value IS NOT NULL ORDER BY group_id",
+            (erasure.last_revision if erasure.subject is None else erasure.subject,),
+        ).fetchall()
+        for row_id, key, revision in rows:
+            if self._tracer.is_target(revision, WRITTEN, key):
+                statement = "UPDATE held_keys SET old_value = NULL WHERE rowid = ?"
+                self._connection.execute(statement, (row_id,))
+                self._at["repeat"] = True
+                self._count_copy()
 
     # --- the places: each returns whether it is done ---
 

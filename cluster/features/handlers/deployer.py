@@ -114,6 +114,8 @@ class Deployer:
                     refusals.append(Refusal(name, "invalid", handler))
                 else:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
+                    if handler.keys is not None:
+                        prefixes = (handler.keys,)
                     handlers.append(replace(handler, key_prefixes=prefixes))
         return handlers, refusals
 

@@ -10,7 +10,14 @@ import msgpack
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
 from hooks.configuration.definition import group_name
-from hooks.replicated import deploys, handler_groups, registering, registrations, worker_hooks
+from hooks.replicated import (
+    deploys,
+    handler_groups,
+    key_feeds,
+    registering,
+    registrations,
+    worker_hooks,
+)
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:
@@ -38,6 +45,7 @@ PLUGIN: Final = MachinePlugin(
         registrations.SCHEMA,
         deploys.SCHEMA,
         worker_hooks.SCHEMA,
+        key_feeds.SCHEMA,
     ),
     owner_columns=(("worker_hooks", "owner"),),
     internal_effects=("hook.refuse",),

@@ -1,4 +1,4 @@
-"""Handlers on a node: the sessions of workers, and the permissions of those who deploy them."""
+"""Handlers on a node: the sessions of workers, their permissions, and the timer for keys."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from typing import Final
 
 from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
+from cluster.core.node.timers import Timer
+from cluster.features.handlers import key_rounds
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.workers import WorkerSessions
 
@@ -17,4 +19,5 @@ def _install(node: Node) -> None:
     node.hooks.while_stopping.append(sessions.stop)
 
 
-PLUGIN: Final = NodePlugin(access=RULES, install=_install)
+_ROUNDS: Final = Timer("hook.feed", key_rounds.next_due, is_steady=False)
+PLUGIN: Final = NodePlugin(access=RULES, timers=[_ROUNDS], install=_install)

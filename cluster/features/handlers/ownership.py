@@ -51,8 +51,8 @@ def deploy(
     if not is_takeover and (refusal := _namesake_refusal(connection, policy)):
         return refusal
     is_active = _register(apply, node, item, is_rollback=bool(is_rollback) or is_takeover)
-    if before is not None and not is_active and before.pattern != policy["pattern"]:
-        return False  # the key prefixes belong to the active pattern
+    if before is not None and not is_active and not _has_active_input(connection, policy):
+        return False  # the key prefixes belong to the active pattern or prefix
     if load_group(connection, group := group_name(item.name)) is None:  # events wait from now on
         floor = handler_groups.define(
             apply, group, policy["pattern"], policy["partitions"], policy.get("start"), 0
@@ -114,11 +114,16 @@ def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rej
     return None
 
 
+def _has_active_input(connection: apsw.Connection, policy: dict[str, Any]) -> bool:
+    active = registrations.load(connection, [policy["name"]])[policy["name"]].policy
+    return all(policy.get(key) == active.get(key) for key in ("pattern", "keys"))
+
+
 def _namesake_refusal(connection: apsw.Connection, policy: dict[str, Any]) -> Rejection | None:
     """Refuse an unrelated hook of the same owner and name, which would skip the other's events."""
     name = policy["name"]
     active = registrations.load(connection, [name])[name].policy
-    is_rival = policy["version"] == active["version"] and policy["pattern"] != active["pattern"]
+    is_rival = policy["version"] == active["version"] and not _has_active_input(connection, policy)
     if not (is_rival and policies.has_other_source(policy, active)):
         return None
     remedy = f"choose another name, or replace that one with version={active['version'] + 1}"

@@ -140,9 +140,10 @@ def _delete(apply: ApplyContext, ended: Mapping[int, int | None]) -> None:
     """
     execute_many, history = apply.connection.executemany, apply.history
     execute_many("DELETE FROM leases WHERE id = ?", zip(ended))
+    needs_values = history is not None or apply.fed_prefixes
     rows: list[Any] = execute_many(
         "SELECT key_id, create_revision, mod_revision, version, kv.key, lease,"
-        f" {'NULL' if history is None else 'value'}, size_bytes FROM lease_keys"
+        f" {'value' if needs_values else 'NULL'}, size_bytes FROM lease_keys"
         " JOIN kv ON kv.id = key_id WHERE lease = ? ORDER BY lease_keys.key",
         zip(ended),
     ).fetchall()
@@ -153,10 +154,11 @@ def _delete(apply: ApplyContext, ended: Mapping[int, int | None]) -> None:
     for row in rows:
         _, _, revision, version, key, lease, _, size = row
         expired_ms = ended[lease]
-        if history is not None:
-            if lease != previous_lease:  # for etcd's clients, its keys go at one revision
-                history.shared, previous_lease = apply.revision + 1, lease
-            kv.record_delete(apply, key, row[:7])
+        if history is not None and lease != previous_lease:
+            # For etcd's clients, the keys of a lease go at one revision.
+            history.shared, previous_lease = apply.revision + 1, lease
+        if needs_values:
+            kv.record_delete(apply, key, row[:7], is_expired=expired_ms is not None)
         apply.rows.pop(key, None)
         if expired_ms is None:
             apply.emit(KV_DELETE_COMMITTED, key, (revision, version, lease), apply.meta)

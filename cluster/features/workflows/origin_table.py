@@ -10,7 +10,8 @@ from cluster.features.workflows.table import Task, add_task
 from pubsub.group_state.dead_letter_copies import Read
 from tremula.events.addressing import original_revision, resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
-from tremula.events.event import Event
+from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS, Event
+from tremula.events.key_changes import KEY_CHANGED
 
 SINCE: Final = 12  # entry version
 
@@ -57,6 +58,9 @@ def of_event(delivered: Event, read: Read) -> Origin:
     if resolved is None:
         return Origin(revision=original_revision(delivered), key=delivered.key)
     event = resolved.event
+    if event.topic == KEY_CHANGED:
+        written = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
+        return Origin(revision=original_revision(event), topic=written, key=event.key)
     topic = event.data[2][TRIGGERED_TOPIC_HEADER] if event.topic == TRIGGERED else event.topic
     return Origin(revision=event.revision, topic=topic, key=event.key)
 

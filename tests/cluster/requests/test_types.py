@@ -26,8 +26,9 @@ UNANSWERED = {
     "leader.transfer",
     "hook.forget",
     "hook.release",
+    "hook.resync",
 }
-"""Requests that cannot succeed here: they need a second node, a removed handler or a worker's."""
+"""Requests that cannot succeed here: they need a second node, or a certain kind of handler."""
 
 
 async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path) -> None:

@@ -53,6 +53,7 @@ CHANGES = {
     "batch_wait_ms": Change({"batch_max": 4}, {"batch_wait_ms": 10}),
     "timeout_ms": Change({}, {"timeout_ms": 29_000}),
     "retry_count": Change({}, {"retry_count": 0}),
+    "retry_for_ms": Change({}, {"retry_for_ms": 60_000}),
     "on_failure": Change({}, {"on_failure": "block"}),
     "breaker_failures": Change({}, {"breaker_failures": 5}),
     "breaker_open_ms": Change({"breaker_failures": 5}, {"breaker_open_ms": 100}),

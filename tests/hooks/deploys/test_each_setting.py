@@ -142,7 +142,10 @@ def _is_per_node(name: str, is_new: bool) -> bool:
 
 def test_each_setting_has_a_change() -> None:
     """A new setting must be added to `CHANGES`. A function cannot change its type."""
-    assert keys_of(HandlerDefinition).keys() - CHANGES.keys() == {"type"}
+    assert keys_of(HandlerDefinition).keys() - CHANGES.keys() == {
+        "type",
+        "keys",
+    }  # see test_key_hooks
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from tremula.events.event import SYSTEM_TOPICS
 
 # The released version and fields of each type. Fields are only ever appended. Doing so raises the
 # versions of the type and of the catalogue, so update all three here together.
-RELEASED_VERSION = 7
+RELEASED_VERSION = 8
 RELEASED: dict[str, tuple[int, str]] = {
     "hooks.kv.write_committed": (
         2,
@@ -41,6 +41,10 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.hook.load_failed": (1, "handler node problem"),
     "hooks.group.event_replayed": (1, "group revision"),
     "hooks.group.event_redriven": (1, "group revision topic data redrives"),
+    "hooks.group.key_changed": (
+        1,
+        "group key revision reason value value_encoding old_value old_value_encoding failures",
+    ),
     "hooks.job.submitted": (1, "queue id name"),
     "hooks.job.completed": (1, "queue id name attempt"),
     "hooks.job.dead": (1, "queue id name attempt error"),

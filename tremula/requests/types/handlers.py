@@ -73,6 +73,17 @@ Counters = Annotated[
 ]
 
 
+class KeyProgress(TypedDict):
+    """How far a group of a hook on keys has got. The last two counts stop at 100,000."""
+
+    group: str
+    pass_number: Annotated[int, Doc("1 for the first pass; `hook.resync` starts another.")]
+    is_listing: Annotated[bool, Doc("Whether the pass has keys left to send.")]
+    listed: Annotated[int, Doc("The keys that it has passed.")]
+    remaining: int
+    failing: Annotated[int, Doc("The keys that are being retried.")]
+
+
 class HandlerDetails(_HandlerFields):
     """A handler with its configuration, partitions and dead letters."""
 
@@ -82,6 +93,7 @@ class HandlerDetails(_HandlerFields):
     groups: list[str]
     partitions: list[HandlerPartition]
     member_names: list[str]
+    key_progress: NotRequired[Annotated[list[KeyProgress], Doc("Only for a hook on keys.")]]
     letters: list[HandlerDeadLetter]
     dead_letters: Annotated[list[HandlerDeadLetter], Doc("The same as `letters`.")]
     node_metrics: Counters

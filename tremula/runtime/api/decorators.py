@@ -26,6 +26,7 @@ from typing import (
 )
 
 from tremula.effects import Effects, WithEffects
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
@@ -66,7 +67,10 @@ def hook(
     The function gets a `HookContext`. A second parameter without a default gets the payload, as
     the type of its annotation, or with `batch_max` a list of payloads.
 
-    Without a pattern, the function runs only if a `[[hooks.handlers]]` table names it. The
+    With `keys` instead of a pattern, that parameter gets a `Change` for each key with this prefix,
+    and then for each write, delete and expiry (docs/guides/key-hooks.md).
+
+    Without either, the function runs only if a `[[hooks.handlers]]` table names it. The
     arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
     validated when the node starts. Unknown arguments are reported then too, because raising here
     would keep the module's other handlers from loading.
@@ -79,6 +83,8 @@ def hook(
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
     known = HookKeywords.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
+    if pattern is None and "keys" in given:
+        pattern = KEY_CHANGED
     declared = Mark(pattern, name, format_timedeltas(given))
 
     def mark(function: _F) -> _F:

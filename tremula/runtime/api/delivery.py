@@ -17,6 +17,7 @@ from tremula.events import publisher
 from tremula.events.addressing import resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
+from tremula.events.key_changes import KeyChange
 from tremula.events.topics import is_reserved
 from tremula.values import exact_json, zoned_json
 
@@ -35,7 +36,7 @@ class Delivery(NamedTuple):
     event: Event
     topic: str  # what patterns are matched against
     triggered: bool
-    fact: int | None = None  # the revision of the replay or redrive event, if there is one
+    fact: int | None = None  # the revision of the event that is addressed to the group, if any
     redrives: int = 0  # how often it was redriven from the dead letters
     is_job: bool = False  # a job, presented as an event
 
@@ -47,7 +48,17 @@ class Delivery(NamedTuple):
     @property
     def replayed(self) -> bool:
         """Whether the event is being delivered again, by a replay or a redrive."""
-        return self.fact is not None
+        return self.fact is not None and self.fact != self.event.revision
+
+    @property
+    def is_change(self) -> bool:
+        """Whether this is the change of a key, on its way to the hook on keys that it is for."""
+        return self.fact == self.event.revision
+
+    @property
+    def failures(self) -> int:
+        """How often in a row a hook on keys has failed for this key before."""
+        return KeyChange.of(self.event.data).failures if self.is_change else 0
 
     @property
     def order_key(self) -> str:

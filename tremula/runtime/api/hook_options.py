@@ -13,6 +13,7 @@ IN_WORKER: Final = "worker:"  # in `after`, marks a name that a node cannot find
 class HookOptions(TypedDict, total=False):
     """The options of a hook; see docs/guides/hooks.md. None means the default."""
 
+    keys: str | None  # instead of a pattern: get the keys with this prefix, and their changes
     filter: str | None  # a condition; events for which it is false are skipped
     start: Literal["latest", "earliest"] | int | None  # where a new handler starts in the log
     order_by: Literal["key", "handler"] | None  # which events run one at a time, in order
@@ -21,6 +22,7 @@ class HookOptions(TypedDict, total=False):
 
     timeout: Duration | None  # the time limit of one attempt; default "5s"
     max_attempts: int | None  # the number of attempts; default 4
+    retry_for: Duration | None  # instead of `max_attempts`: retry for this long, such as "1h"
     backoff: Duration | Sequence[Duration] | None  # the delays between attempts; the last repeats
     backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
     on_failure: Literal["dead_letter", "skip", "block"] | None  # what follows the last attempt
@@ -59,6 +61,7 @@ class HookKeywords(HookOptions, total=False):
     rate_limit_per_key: str | None  # `rate_per_key`
     job: str | None  # with `queue` and no pattern: the `names` of `@job`
     timeout_ms: int | None  # `timeout` in milliseconds
+    retry_for_ms: int | None  # `retry_for` in milliseconds
     backoff_max_ms: int | None  # `backoff_max` in milliseconds
     breaker_open_ms: int | None  # `breaker_open` in milliseconds
     debounce_ms: int | None  # `debounce` in milliseconds

@@ -8,11 +8,15 @@ from types import NoneType
 from typing import Any, Final
 
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
+from tremula.events.key_changes import KeyChange
+from tremula.events.publisher import decode_content
 from tremula.jobs.definition import definition_of
 from tremula.jobs.parameters import is_decorated, is_required
+from tremula.runtime.api.change import Change
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Refused
+from tremula.runtime.api.marks import MARK
 from tremula.values import typed_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
@@ -28,6 +32,11 @@ class PayloadType:
     """The annotation of one event's payload."""
 
     def __init__(self, hint: Any) -> None:
+        kind, arguments = hints.resolve(hint)
+        self._is_change = kind is Change
+        self.takes_changes = kind in (Change, Any)
+        if self._is_change:
+            hint = arguments[0] if arguments else Any
         self._hint = hint
         kinds = {kind for kind, _ in hints.alternatives(hint)} - {NoneType}
         self._is_bytes = kinds == {bytes}
@@ -36,6 +45,8 @@ class PayloadType:
     def decode(self, delivery: Delivery) -> object:
         """Raises Refused, because another attempt would get the same payload. Hot path."""
         event = delivery.event
+        if delivery.is_change or self._is_change:
+            return self._decode_change(delivery)
         if event.is_erased:
             raise Refused("the payload was erased")
         if event.topic == _WRITTEN and event.value is None:
@@ -52,11 +63,31 @@ class PayloadType:
             return body
         if body is None or not (event.is_system or event.content_type is None):
             return decode_complete(delivery.content(), self._hint)
+        return self._decode_untyped(body)
+
+    def _decode_change(self, delivery: Delivery) -> Change[object]:
+        if not (delivery.is_change and self.takes_changes):
+            raise Refused("a parameter of the type Change and the option `keys` need each other")
+        change = KeyChange.of(delivery.event.data)
+        new = old = None
+        if change.value is not None:
+            try:
+                new = self._decode_untyped(change.value)
+            except Exception as error:  # the validators of models may raise anything
+                raise Refused(f"the value does not fit the function: {error}") from None
+        if change.old_value is not None:
+            with suppress(Exception):  # otherwise no write could repair the key
+                old = self._decode_untyped(change.old_value)
+        return Change(delivery.order_key, new, old, change.revision, change.reason)
+
+    def _decode_untyped(self, body: bytes) -> object:
         # Without a content type, only the annotation says whether "123" is a number or a string.
+        if self._is_bytes:
+            return body
         if self._is_text:
             return decode_complete(body.decode(), self._hint)
         try:
-            return decode_complete(delivery.content(), self._hint)
+            return decode_complete(decode_content(body, None), self._hint)
         except (TypeError, ValueError):
             if not body.lstrip().startswith((b"{", b"[")):
                 with suppress(TypeError, ValueError):
@@ -84,6 +115,10 @@ class PayloadParameter:
                 f'with batch_max, "{self._parameter.name}" gets a list: annotate it as list[...]'
             )
         return self._item
+
+    def takes_changes(self, *, is_batch: bool) -> bool:
+        """Return whether a hook on keys can have this parameter. Raises TypeError."""
+        return (self.item_type() if is_batch else self._single).takes_changes
 
     def call(self, function: Callable[..., Any], context: HookContext) -> object:
         """Hot path."""
@@ -113,12 +148,14 @@ def validate_hook(function: Callable[..., Any], batch_max: object = None) -> str
     definition = definition_of(function)
     if definition is not None and (definition.arguments or is_decorated(function)):
         return None  # the submitter or the decorator supplies the other parameters
+    is_batch = isinstance(batch_max, int) and batch_max > 1
     try:
         parameter = _find_parameter(function)
-        if parameter is not None and isinstance(batch_max, int) and batch_max > 1:
-            parameter.item_type()
+        takes_changes = parameter is None or parameter.takes_changes(is_batch=is_batch)
     except Exception as error:  # an annotation is an arbitrary expression
         return f"cannot get its payload: {error}"
+    if not takes_changes and "keys" in getattr(getattr(function, MARK, None), "options", ()):
+        return "gets the changes of keys: annotate its parameter as Change[...]"
     if parameter is None and not _takes_only_a_context(function):
         return "takes no event: a handler has one argument, the context, or also the payload"
     if parameter is None and definition is None and not is_decorated(function):

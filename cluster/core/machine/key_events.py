@@ -1,0 +1,73 @@
+"""Emit the events for hooks on keys (hooks/replicated/key_feeds.py).
+
+They follow the whole operation that made the changes, so that the revisions of a batch or a
+transaction stay consecutive.
+"""
+
+from __future__ import annotations
+
+from cluster.core.machine.apply_context import ApplyContext
+from hooks import capture
+from hooks.replicated import key_feeds
+from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
+from tremula.events.event import GROUP_KEY_CHANGED, Meta
+from tremula.events.key_changes import KeyChange, Reason
+from tremula.limits.events import REPLACED_BYTES_MAX
+
+
+def note(
+    apply: ApplyContext,
+    key: str,
+    reason: Reason,
+    value: bytes | None,
+    old: tuple[int, bytes | None],
+    meta: Meta | None,
+) -> None:
+    """Note that the next event changes a key. `old` is its previous revision and value."""
+    change = KeyChange("", apply.revision + 1, reason, value, *old, failures=0)
+    apply.key_changes.append((key, change, meta))
+
+
+def emit_noted(apply: ApplyContext) -> None:
+    """Emit the changes of an operation to each hook on their keys."""
+    feeds = key_feeds.load_all(apply.connection)
+    apply.fed_prefixes = tuple({feed.prefix for feed in feeds})
+    for key, change, meta in apply.key_changes:
+        for feed in feeds:
+            if not key.startswith(feed.prefix):
+                continue
+            held = key_feeds.find_held(apply.connection, feed.group_id, key)
+            if held is not None and held.resumed_at == NOT_RESUMED:
+                resume(apply, feed, held, change, meta)
+            elif feed.is_new_to_hook(key, change.old_revision):
+                emit(apply, feed, key, change._replace(old_revision=0, old_value=None), meta)
+            else:
+                emit(apply, feed, key, change, meta)
+    apply.key_changes.clear()
+
+
+def resume(
+    apply: ApplyContext, feed: Feed, held: HeldKey, change: KeyChange, meta: Meta | None
+) -> None:
+    """Emit the change of a held key, from the value that the hook handled last."""
+    change = change._replace(
+        old_revision=held.old_revision, old_value=held.old_value, failures=held.failures
+    )
+    emit(apply, feed, held.key, change, meta)
+    apply.execute(
+        "UPDATE held_keys SET resumed_at = ?, old_value = NULL WHERE key = ? AND group_id = ?",
+        (apply.revision, held.key, feed.group_id),
+    )
+
+
+def emit(apply: ApplyContext, feed: Feed, key: str, change: KeyChange, meta: Meta | None) -> None:
+    """Emit one change. Where it has no value, the hook service reads that from the store."""
+    rule = None if apply.capture is None else apply.capture.of(key)
+    size = len(change.value or b"") + len(change.old_value or b"")
+    # Small requests can replace many large values. Copying them all would stall the node.
+    is_too_large = apply.key_event_bytes + size > REPLACED_BYTES_MAX
+    if is_too_large or (rule is not None and rule.mode != capture.FULL):
+        change = change.without_values()
+    else:
+        apply.key_event_bytes += size
+    apply.emit(GROUP_KEY_CHANGED, key, (feed.group, *change[1:]), meta)

@@ -1,0 +1,155 @@
+"""A hook on keys that is added while its keys change, and fails for some of their values.
+
+Its effects show what it has handled. For each key they form a chain from nothing to the value that
+the store has at the end, in which each change starts at the value before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Final
+
+import msgpack
+import trio
+
+from hooks.configuration.definition import group_name
+from hooks.replicated import key_feeds
+from pubsub import groups
+from simulation.node.environment import Environment
+from simulation.node.hook_worker import HookWorker
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.violation import Violation
+from tremula import effects
+from tremula.client import Client
+from tremula.errors import TremulaError
+from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED, KeyChange
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.runner.protocol import Request
+
+WRITER: Final = 2_810
+WORKERS: Final = (2_811, 2_812)
+NAME: Final = "mirror"
+PREFIX: Final = "mirrored/"
+DONE: Final = "mirror.done"
+HOOK: Final = {"name": NAME, "keys": PREFIX, "partitions": 2}
+KEYS: Final = [f"{PREFIX}{number:02}" for number in range(24)]
+CHANGING_KEYS: Final = KEYS[1::4]  # the hook learns of the others only from its pass
+BAD: Final = b"bad"
+SESSION_S_MAX: Final = 6.0
+FAILURE_PROBABILITY: Final = 0.1
+
+
+class Mirrors(ClientsWorkload):
+    """One writer, and workers that start once there are keys."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Writer, [WRITER])
+        self.has_keys = trio.Event()
+        self.tasks = [partial(self._work, number, self.fork_random()) for number in WORKERS]
+
+    async def _work(self, number: int, random: Random) -> None:
+        await self.has_keys.wait()
+        while True:
+            worker = HookWorker([HOOK], self._handle)
+            async with (
+                self.world.open_client(number, random) as client,
+                trio.open_nursery() as nursery,
+            ):
+                nursery.start_soon(self._disturb, worker, random)
+                with suppress(TremulaError):
+                    await worker.run(client)
+                nursery.cancel_scope.cancel()
+            await trio.sleep(random.random())
+
+    async def _disturb(self, worker: HookWorker, random: Random) -> None:
+        await trio.sleep(random.random() * SESSION_S_MAX)
+        if not self.stopping:
+            random.choice([worker.drain, worker.disconnect])()
+
+    async def _handle(self, request: Request, delivery: Delivery) -> Outcome:
+        change = KeyChange.of(delivery.event.data)
+        await trio.sleep(self.random.random() * 0.02)
+        is_unlucky = not change.failures and self.random.random() < FAILURE_PROBABILITY
+        if change.value == BAD or is_unlucky:
+            return Failed("a planned failure")
+        handled = msgpack.packb([change.revision, change.old_value, change.value])
+        return Succeeded((effects.publish(DONE, handled, key=delivery.order_key),))
+
+    def is_done(self) -> bool:
+        """See `Workload`."""
+        node = self.world.any_node()
+        if node is None or not super().is_done():
+            return False
+        connection, group = node.machine.connection, group_name(NAME)
+        progress = key_feeds.describe(connection, group)
+        if progress is None or progress["is_listing"]:
+            return False
+        newest = {e.key: e.revision for e in self.world.archive.events if e.topic == KEY_CHANGED}
+        return all(
+            groups.is_completed(connection, group, str(key), revision)
+            and key_feeds.resumed_at(connection, group, str(key)) <= revision
+            for key, revision in newest.items()
+        )
+
+    def check(self, events: Sequence[Event]) -> None:
+        """See `Workload`."""
+        stored: dict[str, bytes | None] = dict.fromkeys(KEYS)
+        mirrored, revisions = dict(stored), dict.fromkeys(KEYS, 0)
+        for event in events:
+            key = str(event.key)
+            if event.topic.startswith("hooks.kv.") and key in stored:
+                stored[key] = event.value
+            elif event.topic == DONE:
+                revision, old, new = msgpack.unpackb(event.payload)
+                if revision <= revisions[key]:
+                    raise Violation(f"{NAME}: {key} went from {revisions[key]} to {revision}")
+                if old != mirrored[key]:
+                    raise Violation(f"{NAME}: {key} had {mirrored[key]!r}, and not {old!r}")
+                mirrored[key], revisions[key] = new, revision
+        if differing := [key for key in KEYS if stored[key] != mirrored[key]]:
+            raise Violation(f"{NAME}: the copy differs from the store in {differing}")
+
+
+class Writer(RoundsClient[Mirrors]):
+    """Writes all keys once, and then changes some of them in bursts."""
+
+    ROUNDS = 20
+
+    def __init__(self, world: Environment, number: int, random: Random, workload: Mirrors) -> None:
+        super().__init__(world, number, random, workload)
+        self._values = map(str, count())
+
+    async def play_round(self, client: Client) -> None:
+        """See `RoundsClient`."""
+        if not self.workload.has_keys.is_set():
+            await self._overwrite(client, KEYS)
+            return
+        changes = [self._change(key) for key in self.random.choices(CHANGING_KEYS, k=6)]
+        await self.send(client, "txn", [], effects.items(changes), [])
+
+    def _change(self, key: str) -> effects.Effect:
+        written = effects.put(key, next(self._values))
+        expiring = effects.put(key, next(self._values), ttl="200ms")
+        others = (effects.put(key, BAD), effects.delete(key), expiring)
+        return self.random.choice([written, written, *others])
+
+    async def _overwrite(self, client: Client, keys: Sequence[str]) -> bool:
+        puts = [effects.put(key, next(self._values)) for key in keys]
+        if is_written := (await self.send(client, "txn", [], effects.items(puts), [])).is_ok:
+            self.workload.has_keys.set()
+        return is_written
+
+    async def finish(self, client: Client) -> bool:
+        """Replace the bad and the expiring values."""
+        for key in CHANGING_KEYS:
+            found = await self.send(client, "get", key)
+            is_open = found.result and (found.result[1] == BAD or found.result[5])
+            if not found.is_ok or (is_open and not await self._overwrite(client, [key])):
+                return False
+        return self.workload.has_keys.is_set() or await self._overwrite(client, KEYS)

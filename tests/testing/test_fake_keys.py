@@ -1,0 +1,87 @@
+"""Hooks on keys in the fake cluster, and the options that they refuse."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from hooks.configuration.handlers import parse_handler
+from hooks.limits import DEFAULT_LIMITS
+from hooks.webhooks.stored_handlers import build_handler
+from tremula import Change, HookContext, hook
+from tremula.testing import FakeCluster
+
+
+@dataclass
+class Account:
+    balance: int
+
+
+def test_a_hook_gets_the_existing_keys_and_then_their_changes(fake_cluster: FakeCluster) -> None:
+    """A newer value replaces one that does not fit, and follows the last one that did."""
+    seen, client = [], fake_cluster.client
+
+    @hook(keys="accounts/")
+    def mirror(context: HookContext, change: Change[Account]) -> None:
+        seen.append((change.key[-1], change.reason, change.old, change.new))
+
+    for key, balance in (("accounts/b", 1), ("accounts/a", 2), ("accounts/b", 3), ("other", 4)):
+        client.put(key, Account(balance))
+    fake_cluster.run_hooks(mirror)
+    client.put("accounts/a", "no account")
+    client.delete("accounts/b")
+    fake_cluster.run_hooks(mirror, raise_errors=False)
+    client.put("accounts/a", Account(5))
+    fake_cluster.run_hooks(mirror)
+    assert seen == [
+        ("a", "existing", None, Account(2)),
+        ("b", "existing", None, Account(3)),
+        ("b", "deleted", Account(3), None),
+        ("a", "written", Account(2), Account(5)),
+    ]
+    assert not fake_cluster.dead_letters("mirror")
+
+
+@pytest.mark.parametrize("option", [{"keys": "a/"}, {"retry_for": "1h"}])
+def test_a_stored_webhook_cannot_have_keys_or_retry_for(option: dict[str, Any]) -> None:
+    """Its policy would not have them, and its owner's grants cover only its pattern."""
+    _, (problem,) = build_handler(
+        "ep_1", 1, {"url": "https://a.example", **option}, {}, DEFAULT_LIMITS
+    )
+    assert "only a handler in a configuration file" in problem.message
+
+
+def test_the_parameter_must_be_a_change(fake_cluster: FakeCluster) -> None:
+    """The mistake is reported when the hook loads, not for each key."""
+
+    @hook(keys="accounts/")
+    def mirror(context: HookContext, account: Account) -> None: ...
+
+    with pytest.raises(TypeError, match=r"annotate its parameter as Change\["):
+        fake_cluster.run_hooks(mirror)
+
+
+@pytest.mark.parametrize(
+    ("options", "wrong"),
+    [
+        ({"keys": ""}, None),
+        ({"keys": 1}, "keys"),
+        ({"keys": "a/", "pattern": "t"}, "pattern"),
+        ({"keys": "a/", "max_attempts": 2}, "max_attempts"),
+        ({"keys": "a/", "debounce": "1s"}, "debounce"),
+        ({"keys": "a/", "start": "latest"}, "start"),
+        ({"keys": "a/", "execution_mode": "job"}, "execution_mode"),
+        ({"pattern": "t", "retry_for": "1h"}, None),
+        ({"pattern": "t", "retry_for": "1h", "max_attempts": 2}, "retry_for"),
+        ({"pattern": "t", "retry_for": "1h", "execution_mode": "job"}, "retry_for"),
+    ],
+)
+@pytest.mark.parametrize(
+    "kind", [{"type": "shell", "command": "true"}, {"type": "webhook", "url": "https://a.example"}]
+)
+def test_options_that_could_not_apply_are_refused(
+    kind: dict[str, Any], options: dict[str, Any], wrong: str | None
+) -> None:
+    """Commands and webhooks take the same options as functions."""
+    _, problems = parse_handler({"name": "h", **kind, **options})
+    assert [problem.path[-1] for problem in problems] == ([wrong] if wrong else [])
