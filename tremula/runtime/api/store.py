@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from contextlib import suppress
 from typing import Any, Final, SupportsIndex
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.events.publisher import decode_content
 from tremula.limits.keys import TRANSACTION_READS_MAX
+from tremula.runtime.api.value_types import ValueType
 from tremula.values import read_sets
 from tremula.values.counters import incremented
-from tremula.values.typed_json import hints
-from tremula.values.typed_json.decoding import decode_complete
 from tremula.values.units import Duration
 
 
@@ -153,28 +150,10 @@ def _value_of(entry: Any) -> bytes | None:
 
 
 def _decode(key: str, value: bytes | None, hint: Any) -> Any:
-    if value is None or hint is bytes:
-        return value
+    if value is None:
+        return None
     try:
-        return decode_value(value, hint)
+        return ValueType(hint).decode(value)
     except (TypeError, ValueError) as error:
         name = getattr(hint, "__name__", hint)
         raise ValueError(f'the value of the key "{key}" does not fit {name}: {error}') from None
-
-
-def decode_value(body: bytes, hint: Any) -> Any:
-    """Decode data without a content type. Only the annotation says whether "123" is a string."""
-    if hint is Any:
-        return decode_content(body, None)
-    kinds = {kind for kind, _ in hints.alternatives(hint)} - {type(None)}
-    if kinds == {bytes}:
-        return body
-    if kinds == {str}:
-        return decode_complete(body.decode(), hint)
-    try:
-        return decode_complete(decode_content(body, None), hint)
-    except (TypeError, ValueError):
-        if not body.lstrip().startswith((b"{", b"[")):
-            with suppress(TypeError, ValueError):
-                return decode_complete(body.decode(), hint)
-        raise

@@ -4,12 +4,10 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from inspect import Parameter
-from types import NoneType
 from typing import Any, Final
 
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
 from tremula.events.key_changes import KeyChange
-from tremula.events.publisher import decode_content
 from tremula.jobs.definition import definition_of
 from tremula.jobs.parameters import is_decorated, is_required
 from tremula.runtime.api.change import Change
@@ -17,6 +15,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Refused
 from tremula.runtime.api.marks import MARK
+from tremula.runtime.api.value_types import ValueType
 from tremula.values import typed_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
@@ -37,10 +36,7 @@ class PayloadType:
         self.takes_changes = kind in (Change, Any)
         if self._is_change:
             hint = arguments[0] if arguments else Any
-        self._hint = hint
-        kinds = {kind for kind, _ in hints.alternatives(hint)} - {NoneType}
-        self._is_bytes = kinds == {bytes}
-        self._is_text = kinds == {str}
+        self._value = ValueType(hint)
 
     def decode(self, delivery: Delivery) -> object:
         """Raises Refused, because another attempt would get the same payload. Hot path."""
@@ -59,11 +55,11 @@ class PayloadType:
     def _decode(self, delivery: Delivery) -> object:
         event = delivery.event
         body = event.value if event.is_system else event.payload
-        if body is not None and self._is_bytes:
+        if body is not None and self._value.is_bytes:
             return body
         if body is None or not (event.is_system or event.content_type is None):
-            return decode_complete(delivery.content(), self._hint)
-        return self._decode_untyped(body)
+            return decode_complete(delivery.content(), self._value.hint)
+        return self._value.decode(body)
 
     def _decode_change(self, delivery: Delivery) -> Change[object]:
         if not (delivery.is_change and self.takes_changes):
@@ -72,27 +68,13 @@ class PayloadType:
         new = old = None
         if change.value is not None:
             try:
-                new = self._decode_untyped(change.value)
+                new = self._value.decode(change.value)
             except Exception as error:  # the validators of models may raise anything
                 raise Refused(f"the value does not fit the function: {error}") from None
         if change.old_value is not None:
             with suppress(Exception):  # otherwise no write could repair the key
-                old = self._decode_untyped(change.old_value)
+                old = self._value.decode(change.old_value)
         return Change(delivery.order_key, new, old, change.revision, change.reason)
-
-    def _decode_untyped(self, body: bytes) -> object:
-        # Without a content type, only the annotation says whether "123" is a number or a string.
-        if self._is_bytes:
-            return body
-        if self._is_text:
-            return decode_complete(body.decode(), self._hint)
-        try:
-            return decode_complete(decode_content(body, None), self._hint)
-        except (TypeError, ValueError):
-            if not body.lstrip().startswith((b"{", b"[")):
-                with suppress(TypeError, ValueError):
-                    return decode_complete(body.decode(), self._hint)
-            raise
 
 
 class PayloadParameter:
