@@ -19,8 +19,9 @@ Later formats add:
 - 11: an idempotency key, the message of a rejection in a session, an alarm, an initial token,
   an operation with a precondition, a token that was created again, and a waiting workflow run
 - 12: that run's status, fingerprints and order, its child's origin, and jobs with timed options
-- 13: a worker's hook,
-  a result above 64 KiB, a debounced job behind its running version, and a timer of that run
+- 13: a worker's hook, a hook on keys with a failing key, a key change among the dead letters,
+  a reserved key, a result above 64 KiB, a debounced job behind its running version, and a timer
+  of that run
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import shutil
 import sys
 import tempfile
 import time
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 import trio
@@ -41,7 +42,7 @@ from simulation.node.hook_worker import HookWorker
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
-from tremula import Run, workflow
+from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
 from tremula.runtime.calls.outcomes import DONE, Outcome
@@ -73,6 +74,21 @@ name = "sorting"
 pattern = "letters.*"
 type = "shell"
 command = ["true"]
+
+[[hooks.handlers]]
+name = "mirror"
+keys = "key/19"
+type = "shell"
+command = ["false"]
+
+[[hooks.handlers]]
+name = "copy"
+pattern = "hooks.kv.write_committed"
+filter = 'event.key == "key/18"'
+start = "earliest"
+type = "shell"
+command = ["false"]
+max_attempts = 1
 
 [hooks.webhooks]
 open_networks = ["127.0.0.0/8"]
@@ -120,6 +136,7 @@ async def make(target: Path) -> None:
                 await make_job_versions(client)
                 await make_worker_hook(client)
                 await make_job_definitions(client)
+                await make_key_failures(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -297,6 +314,22 @@ async def make_worker_hook(client: Client) -> None:
         nursery.start_soon(worker.run, client)
         await until(lambda: worker.is_ready, "the worker has joined")
         worker.drain()
+
+
+async def make_key_failures(client: Client) -> None:
+    """Format 13: wait until two hooks have failed for a key, and let a job lose a conflict."""
+
+    async def have_failed() -> bool:
+        (progress,) = (await client.hooks.info("mirror"))["key_progress"]
+        return bool(progress["failing"] and await client.group("hook.copy").dead_letters())
+
+    await until(have_failed)
+    await client.submit("contended", "add")
+    async with client.jobs("contended") as jobs:
+        job = await anext(jobs)
+        await client.queue("contended").pause()
+        with suppress(Rejected):
+            await job.complete(effects=[Effect("kv.check", ([["key/17", None]], 60_000))])
 
 
 async def make_run(client: Client) -> None:

@@ -46,7 +46,7 @@ CLUSTER_IDS = {
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
-    "format-13": "f11735c82e6ebcf3df8ff3c34d6d5048",
+    "format-13": "fe07f2eb7cbfb2068b7f7a5060ded5e5",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -112,6 +112,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_runs(machine)
     check_job_options(machine)
     check_job_versions(machine)
+    check_key_failures(machine)
     storage.close()
     raft_log.close()
     directory.close()
@@ -215,6 +216,19 @@ def check_job_versions(machine: Machine) -> None:
     assert isinstance(found, list)
     assert [job["state"] for job in found] == ["completed", "running", "held"]
     assert "x" * 70_000 in repr(listing.show(machine.connection, "versions", found[0]["id"]))
+
+
+def check_key_failures(machine: Machine) -> None:
+    """Format 13 has a hook on keys with a failing key, a failed change and a reserved key."""
+    execute = machine.connection.execute
+    found = [
+        execute("SELECT prefix FROM key_feeds").fetchall(),
+        execute("SELECT key FROM held_keys").fetchall(),
+        execute("SELECT key FROM failed_changes").fetchall(),
+        execute("SELECT until_ms > 0 FROM key_reservations").fetchall(),
+    ]
+    expected = [[("key/19",)], [("key/19",)], [("key/18",)], [(1,)]]
+    assert found == (expected if machine.entry_version >= 13 else [[], [], [], []])
 
 
 def check_access(machine: Machine) -> None:
