@@ -118,7 +118,7 @@ class PeerCluster(ABC):
         return [_cpu_seconds(process.pid) if process else 0.0 for process in self._processes]
 
     def resident_mib(self) -> list[float]:
-        return [_resident_mib(process.pid) if process else 0.0 for process in self._processes]
+        return [resident_mib(process.pid) if process else 0.0 for process in self._processes]
 
 
 def free_ports(count: int) -> list[int]:
@@ -142,6 +142,6 @@ def _cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def _resident_mib(pid: int) -> float:
+def resident_mib(pid: int) -> float:
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
