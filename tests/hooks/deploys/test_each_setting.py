@@ -23,12 +23,10 @@ from tremula.errors import Rejected
 PLACES = ("a", "b")
 KEYS = (STUCK_KEY, "k1", "k2", "k3")
 APPLICATION = "from tests.hooks.deploys import changes\nglobals().update(changes.handlers{!r})\n"
+LONG_LEASE = "[limits.hooks]\nmember_ttl_ms = 60000\n"  # a busy machine must not cause repeats
 NODE = """
 [node.labels]
 at = "{place}"
-
-[limits.hooks]
-member_ttl_ms = 60000  # a busy machine must not cause repeats
 
 [hooks]
 directory = "{directory}"
@@ -156,7 +154,7 @@ async def test_deploy_and_rollback_on_nodes(tmp_path: Path, ways: tuple[str, str
     cluster = RealCluster(tmp_path)  # the third node only keeps the quorum
     for place in PLACES:
         directory = application.write(place, is_new=False)
-        cluster.nodes[place].settings = NODE.format(place=place, directory=directory)
+        cluster.nodes[place].settings = LONG_LEASE + NODE.format(place=place, directory=directory)
     async with cluster, cluster.client() as client:
         await application.until_active(client, is_new=False)
         for is_new, way in zip((True, False), ways, strict=True):
@@ -180,7 +178,10 @@ async def test_deploy_and_rollback_in_workers(tmp_path: Path, ways: tuple[str, s
         await trio.to_thread.run_sync(worker.wait_for, HOOKS_READY)
         return worker
 
-    async with RealCluster(tmp_path, ["a"]) as cluster, cluster.client() as client:
+    async with (
+        RealCluster(tmp_path, ["a"], settings=LONG_LEASE) as cluster,
+        cluster.client() as client,
+    ):
         with ExitStack() as stack:
             workers = {place: await start(place, is_new=False) for place in PLACES}
             for is_new, way in zip((True, False), ways, strict=True):
