@@ -50,6 +50,18 @@ def test_delayed_jobs_run_in_the_order_of_their_times(fake_cluster: FakeCluster)
     assert [each.id for each in fake_cluster.run_jobs(count_down, scheduled=True)] == ids[::-1]
 
 
+def test_a_returned_retry_is_raised(fake_cluster: FakeCluster) -> None:
+    """Celery's tasks write `return self.retry()`, which must not complete the job."""
+
+    @job("numbers")
+    def hesitate(job: JobContext) -> object:
+        return tremula.Retry("1s")
+
+    fake_cluster.client.submit(hesitate)
+    with pytest.raises(tremula.Retry):
+        fake_cluster.run_jobs(hesitate)
+
+
 def test_an_endless_chain_of_jobs_fails(fake_cluster: FakeCluster) -> None:
     """The test would otherwise hang."""
     fake_cluster.client.submit(count_down, -1)

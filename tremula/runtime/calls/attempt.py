@@ -256,6 +256,8 @@ class _JobAttempt(_Attempt):
         if decided:
             returned = decided[0]
             decided.clear()
+        if isinstance(returned, Retry | Snooze | GiveUp):  # as in Celery's `return self.retry()`
+            raise returned
         if isinstance(returned, Outcome):
             self.outcome = returned
         elif returned is not None:
