@@ -102,6 +102,14 @@ class _AsyncClosing:
 class AsyncioSubscription(SubscriptionFacade, _AsyncClosing):
     """An iterator of events. Close it with `async with` or `aclose`."""
 
+    async def __aenter__(self) -> Self:
+        try:
+            await asyncio.wrap_future(self._portal.call(self._wait_started))
+        except asyncio.CancelledError:
+            self.close()
+            raise
+        return self
+
     def __aiter__(self) -> AsyncIterator[Event]:
         return self
 

@@ -101,6 +101,10 @@ class _Closing:
 class BlockingSubscription(SubscriptionFacade, _Closing):
     """An iterator of events. Close it with `with` or `close`."""
 
+    def __enter__(self) -> Self:
+        wait_for_result(self._portal.call(self._wait_started))
+        return self
+
     def __iter__(self) -> Iterator[Event]:
         return self
 

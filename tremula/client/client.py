@@ -113,7 +113,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     def _after(self, barrier: Barrier) -> Client:
         """Return a view of this client for a hook that must see uncommitted effects."""
         client = self.with_meta()
-        client.barrier = barrier
+        client._barrier = barrier
         return client
 
     def _with_key(self, key: str, context: bytes) -> Client:
@@ -154,8 +154,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             if isinstance(timeout_ms, str):
                 raise Malformed(f"timeout_ms: expected a number; use timeout={timeout_ms!r}")
         name, args, trace = self._apply_view(name, list(args), trace)
-        if self.barrier is not None:
-            await self.barrier.wait(self.driver.request)
+        if self._barrier is not None:
+            await self._barrier.wait(self.driver.request)
         result = await self.driver.request((name, args, timeout_ms, trace, identity))
         if isinstance(result, TremulaError):
             raise result

@@ -131,6 +131,10 @@ class SubscriptionFacade:
         """End the subscription."""
         self._portal.call_soon(lambda: self._created[0].close())
 
+    async def _wait_started(self) -> None:
+        if self._created:  # otherwise its arguments were invalid, which iterating reports
+            await self._created[0].__aenter__()
+
     async def _current_position(self) -> int | None:
         return self._created[0].position if self._arrivals.is_empty else None
 

@@ -63,8 +63,8 @@ async def request_all(client: Requesting, name: str, arguments: list[list[Any]])
     """Send one read per list of arguments, concurrently. Return the results in that order."""
     if not arguments:
         return []
-    if client.barrier is not None:
-        await client.barrier.wait(client.driver.request)
+    if client._barrier is not None:
+        await client._barrier.wait(client.driver.request)
     results = await client.driver.request_all(
         [(name, args, None, None, None) for args in arguments]
     )

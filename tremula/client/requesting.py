@@ -79,7 +79,7 @@ class Requesting(ABC):
     consumers: dict[Any, None]  # open consumers, which the client closes before it closes itself
     renewer: Renewer
     open_leases: dict[Any, None]  # which the client also closes before it closes itself
-    barrier: Barrier | None = None  # of a hook's client
+    _barrier: Barrier | None = None  # of a hook's client
     settings: ConnectionSettings | None = None  # of a client with `open_another`
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""

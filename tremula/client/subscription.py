@@ -7,9 +7,10 @@ credits that it has granted.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from tremula.client.dispatcher import Dispatcher
 from tremula.client.link import Link
@@ -26,6 +27,9 @@ from tremula.errors import (
 )
 from tremula.events import ancestry
 from tremula.lazy_imports import trio
+
+_START_S_MAX: Final = 5.0  # a program may start before its cluster does
+log: Final = logging.getLogger("tremula.client")
 
 Start = int | str | list[Any]
 """A revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]."""
@@ -86,6 +90,17 @@ class Subscription:
             await self._changed.wait()
 
     async def __aenter__(self) -> Subscription:
+        """Wait until "latest" is a revision, so that the block's own writes cannot precede it."""
+        try:
+            with trio.move_on_after(_START_S_MAX):
+                while self._start == "latest" and self._ended is None:
+                    self._changed = trio.Event()
+                    await self._changed.wait()
+                return self
+        except BaseException:
+            self.close()
+            raise
+        log.warning('no node has started the subscription to "%s" yet', self._pattern)
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -155,6 +170,8 @@ class Subscription:
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`."""
+        if self._start == "latest":
+            self._changed.set()
         self._resume_at(revision + 1)
         if self._received and isinstance(self._received[-1], int):
             self._received[-1] = revision

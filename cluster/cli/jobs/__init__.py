@@ -64,7 +64,7 @@ BackoffMax = Annotated[
     duration_option("--backoff-max", help="Double the --backoff up to this delay, with jitter."),
 ]
 _FILTERS = {
-    "state": f"Select jobs in this state: {', '.join(NAMES)}.",
+    "state": f"Select jobs in this state: {', '.join(NAMES)}. A waiting run is scheduled.",
     "name": "Select jobs with this name.",
     "tag": "Select jobs with this tag.",
     "key": "Select jobs with this ordering key.",

@@ -225,6 +225,16 @@ def test_veto_rules_are_managed_and_see_every_item_of_a_batch(endpoint: Endpoint
             client.vetoes.info("positive")
 
 
+def test_a_watch_gets_what_another_client_writes_in_its_block(endpoint: Endpoint) -> None:
+    """Its start is fixed when the block begins, although it needs a new connection."""
+    with blocking.open_client([endpoint]) as writer:
+        for key in ("race/1", "race/2", "race/3"):
+            with blocking.open_client([endpoint]) as client, client.watch(key) as changes:
+                writer.put(key, "first")
+                writer.put(key, "second")
+                assert next(changes).value == b"first"
+
+
 def test_blocking_subscribes(endpoint: Endpoint) -> None:
     """Existing and new events arrive in order."""
     with blocking.open_client([endpoint]) as client:
