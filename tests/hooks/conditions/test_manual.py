@@ -127,7 +127,7 @@ def handler_tables() -> Iterator[dict[str, Any]]:
             yield from tomllib.loads(block)["hooks"]["handlers"]
 
 
-@pytest.mark.parametrize("table", [*handler_tables()], ids=lambda table: table["name"])
+@pytest.mark.parametrize("table", [*handler_tables()])
 def test_a_handler_table_is_valid(table: dict[str, Any]) -> None:
     """The files and programs that it names need not exist."""
     handler, problems = parse_handler(table)
