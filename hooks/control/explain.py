@@ -210,7 +210,7 @@ async def _group_row(
     if lane is not None and lane.definition.group_of(node) == group_state.group:
         awaited = await _pending_predecessor(service, handlers, lane.definition, delivery)
         in_flight = in_flight_state(lane.work, delivery, service.port.monotonic_ms(), awaited)
-    return explain_stage(
+    row = explain_stage(
         group_state,
         switches(handler),
         in_flight,
@@ -221,6 +221,9 @@ async def _group_row(
         coalesces=bool(definition.debounce_ms or definition.throttle_ms),
         changed=changes.last_change(handler.name, delivery),
     )
+    if definition.submits_jobs and row["stage"] == Stage.DONE and row["because"] is None:
+        row["because"] = f"it became a job in the queue {definition.queue}, which has its outcome"
+    return row
 
 
 def switches(handler: KnownHandler) -> HandlerFlags:

@@ -35,7 +35,7 @@ def test_dead_jobs_are_dead_letters_of_their_handler() -> None:
         async with cluster.client() as client:
             await client.put("broken", b"")
             for number in range(5):
-                await client.publish("orders.placed", b"", key=str(number))
+                revision = await client.publish("orders.placed", b"", key=str(number))
             await client.publish("refunds.made", b"")
             await cluster.settle()
             assert await counts(client, "ship") == (0, 0, 5, 5)
@@ -46,6 +46,8 @@ def test_dead_jobs_are_dead_letters_of_their_handler() -> None:
             events = 'tremula_handler_events_total{handler="ship",outcome='
             expected = {f'{events}"completed"}} 0.0', f'{events}"dead_letter"}} 5.0'}
             assert expected <= set(await scrape(cluster))
+            (row,) = (await client.hooks.explain(revision, handler="ship"))["handlers"]
+            assert "became a job" in row["because"]
             letters = (await client.hooks.info("ship"))["letters"]
             assert [each["group"] for each in letters] == ["job.hooks"] * 5
             ids = [each["revision"] for each in letters]
