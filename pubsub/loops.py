@@ -13,6 +13,7 @@ import msgpack
 from pubsub.apply import Apply
 from tremula.events.addressing import KEY_CHANGES
 from tremula.events.event import JOB_SUBMITTED, SYSTEM_TOPICS, expand_meta, topic_name
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.limits.keys import LOOP_DEPTH_MIN, LOOP_WRITES_MAX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
@@ -150,7 +151,7 @@ class LoopGuard:
         event = self._apply.event_at(revision)
         if event is None:
             return None
-        key = event.key if event.topic in KEY_CHANGES else None
+        key = event.key if event.topic in (*KEY_CHANGES, KEY_CHANGED) else None
         job_name = event.data[2] if event.topic == SYSTEM_TOPICS[JOB_SUBMITTED] else None
         return _Ancestor(revision, event.topic, key, job_name, event.causation_id)
 

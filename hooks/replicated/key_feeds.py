@@ -56,8 +56,9 @@ CREATE TABLE IF NOT EXISTS held_keys(
     resumed_at INTEGER NOT NULL,     -- the key's events before this revision are obsolete
     due_ms INTEGER NOT NULL,         -- on the elapsed clock
     failures INTEGER NOT NULL,
-    revision INTEGER NOT NULL,       -- these four are from the change that was not handled
+    revision INTEGER NOT NULL,       -- these five are from the change that was not handled
     reason TEXT NOT NULL,
+    meta BLOB NOT NULL,              -- msgpack
     old_revision INTEGER NOT NULL,
     old_value BLOB,
     UNIQUE(key, group_id)
@@ -111,6 +112,7 @@ class HeldKey(NamedTuple):
     failures: int
     revision: int
     reason: Reason
+    meta: bytes
     old_revision: int
     old_value: bytes | None
 
@@ -249,8 +251,8 @@ def _inherit(apply: Apply, group: Group) -> Feed | None:
                 store(connection, own.with_new_pass(apply.revision))
             connection.execute(
                 "INSERT OR IGNORE INTO held_keys SELECT key, ?, resumed_at, due_ms, failures,"
-                " revision, reason, old_revision, old_value FROM held_keys WHERE group_id = ?"
-                " ORDER BY key",
+                " revision, reason, meta, old_revision, old_value FROM held_keys"
+                " WHERE group_id = ? ORDER BY key",
                 (heir.id, source.id),
             )
         _end(connection, source.id)
@@ -336,7 +338,8 @@ def _hold(apply: Apply, group_id: int, event: Event) -> None:
         failures=change.failures + 1,
         revision=change.revision,
         reason=change.reason,
+        meta=msgpack.packb(apply.meta_at(event.revision)),
         old_revision=change.old_revision,
         old_value=change.old_value,
     )
-    connection.execute("REPLACE INTO held_keys VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)", held)
+    connection.execute("REPLACE INTO held_keys VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", held)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from tremula.events.addressing import KEY_CHANGES
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.limits.keys import LOOP_DEPTH_MIN, LOOP_WRITES_MAX
 
 
@@ -36,4 +37,5 @@ class LoopCheck:
 
 
 def _is_same_key(one: Event, other: Event) -> bool:
-    return one.key == other.key and one.topic in KEY_CHANGES and other.topic in KEY_CHANGES
+    is_change = one.topic in (*KEY_CHANGES, KEY_CHANGED)
+    return one.key == other.key and is_change and other.topic in KEY_CHANGES

@@ -61,7 +61,10 @@ class _Round:
             held = key_feeds.find_held(apply.connection, feed.group_id, key)
             assert held is not None, "its row was just read"
             change = self._current_change(held)
-            key_events.resume(apply, feed, held, change, apply.meta)
+            # A retry keeps the hop count of its change, or a loop would start over with it.
+            is_newer = change.revision != held.revision
+            meta = (is_newer and apply.meta_at(change.revision)) or msgpack.unpackb(held.meta)
+            key_events.resume(apply, feed, held, change, meta)
             self._count(key, len(change.value or b"") + len(held.old_value or b""))
 
     def _current_change(self, held: HeldKey) -> KeyChange:

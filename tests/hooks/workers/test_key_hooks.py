@@ -14,6 +14,7 @@ from tests.hooks.workers.teams import Teams, Worker, simulated
 from tremula import Change, Effect, HookContext, effects, hook
 from tremula.errors import Rejected
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
+from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import Request
@@ -273,6 +274,47 @@ def test_a_total_of_the_differences_is_exact_on_nodes() -> None:
             assert {each.node for each in cluster.attempts("everywhere")} == {*cluster.names}
 
     SimulatedCluster(1).run(scenario, hooks=[total, everywhere])
+
+
+@hook(keys="loop/")
+async def again(context: HookContext, change: Change[int]) -> Effect:
+    return effects.put(change.key, (change.new or 0) + 1)
+
+
+def test_a_loop_stays_stopped_although_its_key_is_retried() -> None:
+    """A retry does not reset the hop count."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.put("loop/a", 0)
+            await cluster.eventually(lambda: len(cluster.events("hooks.hook.failed")) >= 3)
+        assert len(cluster.events("hooks.kv.write_committed")) <= 1 + EFFECT_HOPS_MAX
+        assert 'key "loop/a"' in cluster.events("hooks.hook.failed")[-1].data[5]
+
+    SimulatedCluster(1).run(scenario, hooks=[again], nodes=1)
+
+
+@hook(keys="numbers/")
+async def add_up(context: HookContext, change: Change[int]) -> None:
+    stored = await context.store.get("sum", int) or 0
+    if change.new == 2 and stored < 100:
+        raise ValueError("only until the other writer has come")
+    context.store.put("sum", stored + (change.new or 0) - (change.old or 0))
+
+
+def test_a_conflict_before_a_failure_loses_no_change() -> None:
+    """The failed event runs again and succeeds, so the one that it had dropped is needed."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.batch([effects.put("numbers/a", value) for value in (1, 2, 3)])
+            while sum(not each.is_running for each in cluster.attempts("add_up")) < 2:
+                await cluster.sleep(0.001)
+            await client.increment("sum", 100)
+            await cluster.settle()
+            assert getattr(await client.get("sum"), "value", None) == b"103"
+
+    SimulatedCluster(1).run(scenario, hooks=[add_up], nodes=1)
 
 
 @hook("t", retry_for="40s")

@@ -1,0 +1,47 @@
+"""The state machine's part of hooks on keys."""
+
+from hooks.configuration.handlers import parse_handler
+from hooks.limits import KEY_ROUND_KEYS_MAX
+from tests.cluster.entries import Driver
+from tremula.events.key_changes import KEY_CHANGED
+
+
+def deploy(driver: Driver) -> None:
+    handler, _ = parse_handler({"name": "h", "type": "shell", "command": "true", "keys": "a/"})
+    assert handler is not None
+    driver.do("hook.register", "node", [[handler.policy(), True, None]])
+    driver.do("group.define", "hook.h", KEY_CHANGED, handler.partitions, "latest", 0)
+
+
+def test_a_hook_starts_with_the_upgrade() -> None:
+    """Older entries emit nothing for it, and its first pass then has their keys."""
+    driver = Driver(version=12)
+    deploy(driver)
+    driver.do("put", "a/1", b"1")
+    assert KEY_CHANGED not in {event.topic for event in driver.log()}
+    driver.version = 13
+    assert driver.do("hook.feed", 0) == 1
+    assert driver.log()[-1].data[2:4] == ("existing", b"1")
+
+
+def test_each_round_of_a_pass_costs_the_same() -> None:
+    """So a pass is linear. A round waits until the hook has finished the one before."""
+    driver, steps = Driver(), [0]
+    for batch in range(4):
+        puts = [["put", f"a/{batch}/{number}", b"v"] for number in range(KEY_ROUND_KEYS_MAX)]
+        driver.do("batch", puts)
+    deploy(driver)
+
+    def count_step() -> bool:
+        steps[-1] += 1
+        return False
+
+    for _ in range(4):
+        steps.append(0)
+        driver.connection.set_progress_handler(count_step, 1)
+        assert driver.do("hook.feed", 0) == KEY_ROUND_KEYS_MAX
+        driver.connection.set_progress_handler(None)
+        assert driver.do("hook.feed", 0) == 0
+        driver.do("group.seek", "hook.h", "latest")
+    assert max(steps[1:]) < 1.2 * min(steps[1:])
+    assert driver.do("hook.feed", 0) == 0
