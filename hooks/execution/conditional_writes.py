@@ -1,7 +1,7 @@
 """Treat the `expected_revision` of an effect as a read, so that a lost race runs again."""
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from hooks.execution.uncommitted import read_set
 from hooks.ports import Keys
@@ -40,22 +40,26 @@ def without_conditions(effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
     return (Effect(check.name, (reads, *check.arguments[1:])), *writes) if reads else tuple(writes)
 
 
-def conditions_of(effects: Sequence[Effect]) -> dict[str, Any]:
-    """Return the expected revision of each key in a read set."""
-    return {key: expected for key, expected in read_set(effects) or () if type(expected) is int}
+def failed_conditions(effects: Sequence[Effect], keys: Keys) -> dict[str, int]:
+    """Return the expected revisions of a read set that their keys do not have."""
+    failed = {}
+    for key, expected in read_set(effects) or ():
+        if type(expected) is int:
+            stored = keys.read_key(key)
+            if expected != (0 if stored is None else stored.mod_revision):
+                failed[key] = expected
+    return failed
 
 
 def can_never_hold(
-    conditions: dict[str, int], previous: dict[str, int], since: int, keys: Keys
+    failed: dict[str, int], previous: dict[str, int], since: int, keys: Keys
 ) -> bool:
     """Return whether a condition has failed although no other writer came first.
 
-    The attempt began after the revision `since`, and the one before it had `previous`.
+    The attempt began after the revision `since`, and `previous` failed for the one before it.
     """
-    for key, expected in conditions.items():
+    for key, expected in failed.items():
         stored = keys.read_key(key)
-        if expected == (0 if stored is None else stored.mod_revision):
-            continue
         if expected and (previous.get(key) == expected or expected > keys.revision):
             return True
         if stored is not None:

@@ -128,8 +128,8 @@ def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
         return None
     revision = delivery.revision
     if (item := partition.open.get(revision)) is not None:
-        # A batch's effects are stored on its newest event.
-        may_have_effects = item.effects or work.definition.batch_max > 1
+        # A batch's effects are stored on its newest event, and a kept event may run again.
+        may_have_effects = item.effects or item.kept or work.definition.batch_max > 1
         return item.state is State.FINISHED and not may_have_effects
     if revision <= partition.floor or revision in partition.completed_above:
         return True

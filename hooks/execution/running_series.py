@@ -58,15 +58,18 @@ class RunningSeries:
         """Hot path."""
         outcomes = outcomes[: len(self._waiting)]
         self._work.begin_following(len(outcomes))
+        is_unavailable = self._work.transactions.is_unavailable
         for outcome in outcomes:
             item = self._current
             self._current = self._waiting.popleft()
             if item.key in self._refused:
+                item.stop = None
                 self._overtakers.append(item)
-            elif isinstance(outcome, Succeeded):
+            elif isinstance(outcome, Succeeded) and not is_unavailable(outcome):
                 self._record_success(item, outcome, self._elapsed_us // 1000)
                 self._elapsed_us += outcome.took_us or 0
             else:
+                item.stop = None  # it has ended, so `hooks.flush` does not wait for it
                 self._refused[item.key] = item, outcome
         if not self._waiting:  # no cut will follow, however long the last attempt takes
             self._on_cut()

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Final
 
 from hooks.execution import conditional_writes
-from hooks.execution.partition import Item, State
+from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.start_queue import StartQueue
 from hooks.execution.uncommitted import Uncommitted, read_set
 from hooks.ports import Keys
@@ -29,10 +29,14 @@ STARVING_FROM: Final = 3  # conflicts of one event
 _BACKOFF_FROM: Final = 12  # conflicts; only a writer outside of transactions causes so many
 _BACKOFF_FIRST_MS: Final = 4
 _BACKOFF_MS_MAX: Final = 500
+_FAILURES_REPEATED_MAX: Final = 10  # a function may always fail, while its keys keep changing
 _EAGER_MS: Final = 5_000  # after a conflict, checkpoints do not wait for more events
 _HOLDING_ATTEMPTS: Final = 256  # after one whose client had to wait, or might have
 _UNAVAILABLE: Final = Failed(
     "context.store needs all nodes on this release: finish the upgrade, and confirm it"
+)
+_MALFORMED: Final = Failed(
+    "the read set of the effects is malformed", final=True, never_blocks=True
 )
 _revision_of: Final = attrgetter("revision")
 
@@ -56,7 +60,8 @@ class Transactions:
         self._keys: Keys = keys or _NoKeys()
         self.uncommitted = Uncommitted(self._keys, by_partition=starts.definition.batch_max > 1)
         self.on_conflict: Callable[[int, str], None] = lambda revision, reason: None
-        self.losers: dict[Item, None] = {}  # events that run again, until they are committed
+        # Events that run again, until they are committed, and how often after a final failure.
+        self.losers: dict[Item, int] = {}
         self._starts = starts
         self._finished = finished
         self._alone: Item | None = None  # the starving event that was started last
@@ -65,8 +70,17 @@ class Transactions:
 
     def update(self) -> None:
         """Follow a new policy. Batches of an earlier one may still be running."""
-        self.uncommitted.by_partition |= self._starts.definition.batch_max > 1
-        self.uncommitted.rebuild(self._finished)
+        if not self._must_merge_chains:
+            return
+        if self.uncommitted.chains:  # a pending checkpoint may list them separately
+            self.hold_keys()
+        else:
+            self.uncommitted.by_partition = True
+
+    @property
+    def _must_merge_chains(self) -> bool:
+        """Whether batches were enabled, and must wait until the chains of keys are committed."""
+        return not self.uncommitted.by_partition and self._starts.definition.batch_max > 1
 
     # --- starting ---
 
@@ -91,7 +105,7 @@ class Transactions:
         self._starts.awaits_commit = self._awaits_commit
 
     def _awaits_commit(self, item: Item) -> bool:
-        return self.uncommitted.follows(item) > 0
+        return self.uncommitted.follows(item) > 0 or self._must_merge_chains
 
     def is_commit_awaited(self, now_ms: int) -> bool:
         """Return whether the next checkpoint is due at once."""
@@ -101,19 +115,25 @@ class Transactions:
 
     # --- outcomes ---
 
+    def is_unavailable(self, success: Succeeded) -> bool:
+        """Return whether `prepare` will fail an attempt, to be retried after an upgrade."""
+        effects = success.effects
+        has_reads = bool(effects) and effects[0].name == read_sets.CHECK
+        return has_reads and not self._keys.has_transactions
+
     def prepare(self, success: Succeeded, took_ms: int) -> tuple[Effect, ...] | Failed:
         """Return the effects to commit for a success that has some. Hot path."""
         effects = success.effects
         if success.used_client:
             self.hold_keys()
-        elif self._holding_left:
+        elif self._holding_left and not self._must_merge_chains:
             self._holding_left -= 1
             if not self._holding_left:
                 self._starts.awaits_commit = None
                 self._starts.release_committed()
         if effects[0].name == read_sets.CHECK:
             if not (effects[0].arguments and read_sets.are_reads(effects[0].arguments[0])):
-                return Failed("the read set of the effects is malformed", final=True)
+                return _MALFORMED
             if not self._keys.has_transactions:
                 return _UNAVAILABLE
         elif not self._keys.has_transactions:
@@ -138,7 +158,8 @@ class Transactions:
     def repeats_failure(self, items: Sequence[Item], failure: Failed, now_ms: int) -> bool:
         """Put an event back instead of giving up on it, unless what it read is committed."""
         (item,) = items
-        if item.conflicts >= _BACKOFF_FROM or not read_sets.are_reads(failure.reads):
+        repeats = self.losers.get(item, 0)
+        if repeats >= _FAILURES_REPEATED_MAX or not read_sets.are_reads(failure.reads):
             return False
         for key, expected in failure.reads:
             if not self._keys.may_read_key(key):
@@ -146,6 +167,7 @@ class Transactions:
             stored = self._keys.read_key(key)
             if read_sets.fingerprint(None if stored is None else stored.value) != expected:
                 item.conflicts = max(item.conflicts, STARVING_FROM)
+                self.losers[item] = repeats + 1
                 self._repeat(items, f'it failed, but the key "{key}" was being changed', now_ms)
                 return True
         return False
@@ -172,6 +194,11 @@ class Transactions:
         included = ([item for item in chain if item.included] for chain in chains)
         return [chain for chain in included if chain]
 
+    def may_reopen(self, partition: PartitionWork) -> bool:
+        """Return whether a finished event of a partition may have to run again."""
+        chains = self.uncommitted.chains.items()
+        return any(chain.tentative for (owner, _), chain in chains if owner is partition)
+
     def on_rejected(self, item: Item, code: str, reason: str, now_ms: int) -> None:
         """Handle the first event of a chain that the cluster has not completed."""
         chain = self.uncommitted.chain_of(item)
@@ -180,12 +207,13 @@ class Transactions:
         later = chain.tentative[chain.tentative.index(item) :]
         for each in later:
             each.included = False
-        if code == read_sets.CONFLICT and (found := conditional_writes.conditions_of(item.effects)):
+        failed = conditional_writes.failed_conditions(item.effects, self._keys)
+        if code == read_sets.CONFLICT and failed:
             since = max(item.revision, item.repeated_after)
-            if conditional_writes.can_never_hold(found, item.conditions or {}, since, self._keys):
+            if conditional_writes.can_never_hold(failed, item.conditions or {}, since, self._keys):
                 item.effects = conditional_writes.without_conditions(item.effects)
                 return
-            item.conditions, item.repeated_after = found, self._keys.revision
+            item.conditions, item.repeated_after = failed, self._keys.revision
             self.hold_keys()
         for each in sorted(later, key=_revision_of, reverse=True):
             each.partition.reopen(each)
@@ -194,9 +222,11 @@ class Transactions:
     def on_settled(self) -> None:
         """Follow the removal of events from `finished`."""
         self.uncommitted.rebuild(self._finished)
+        self.update()
         self._starts.release_committed()
         if self.losers:
-            self.losers = {item: None for item in self.losers if item.state is not State.GONE}
+            losers = self.losers.items()
+            self.losers = {item: count for item, count in losers if item.state is not State.GONE}
 
     # --- running again ---
 
@@ -215,18 +245,20 @@ class Transactions:
         backoffs = loser.waits if is_reserved else loser.conflicts - _BACKOFF_FROM
         for item in items:
             item.state = State.QUEUED
+        firsts = []
         for key in dict.fromkeys(item.key for item in items):
-            queue = loser.partition.queues.get(key, ())
+            queue = loser.partition.queues[key]
             for item in queue:
                 if item.state is State.RUNNING:
                     item.is_stale = True
                 else:
                     item.state = State.QUEUED
-            if queue:
-                first = queue[0]
-                first.conflict, first.due_ms = reason, now_ms + _backoff_ms(backoffs)
-                first.conflicts = max(first.conflicts, loser.conflicts)
-                self.losers[first] = None
+            firsts.append(queue[0])
+        for first in firsts:  # only now, because resuming may drop the events of any key
+            first.conflict, first.due_ms = reason, now_ms + _backoff_ms(backoffs)
+            first.conflicts = max(first.conflicts, loser.conflicts)
+            self.losers.setdefault(first, 0)
+            if first.state is not State.GONE:
                 self._resume(first)
 
     def put_back_stale(self, item: Item) -> None:
@@ -242,6 +274,8 @@ class Transactions:
             return
         if partition.is_quiet:
             partition.drop_unstarted()
+        elif first.failure is not None:  # waking it would replace that with its filter's decision
+            self._starts.make_ready(first)
         else:
             self._starts.delay(first, State.WAITING, first.due_ms)
 

@@ -16,6 +16,7 @@ from tremula.values.read_sets import Read
 
 _REMEMBERED_KEYS_MAX: Final = 8_192  # event keys whose last reads are remembered
 _PREDICTED_MAX: Final = 16  # of those reads
+_PREDICTED_LENGTH_MAX: Final = 256  # of one such key, which a worker may have made up
 _VALUES_BYTES_MAX: Final = 128 * 1024  # sent with one attempt or series
 
 
@@ -90,7 +91,9 @@ class Uncommitted:
     def remember_reads(self, item: Item, reads: Sequence[Read]) -> None:
         """The next event of the same key will probably read the same keys. Hot path."""
         self._last_reads.pop(item.key, None)
-        self._last_reads[item.key] = [key for key, _ in reads[:_PREDICTED_MAX]]
+        self._last_reads[item.key] = [
+            key for key, _ in reads[:_PREDICTED_MAX] if len(key) <= _PREDICTED_LENGTH_MAX
+        ]
         if len(self._last_reads) > _REMEMBERED_KEYS_MAX:
             del self._last_reads[next(iter(self._last_reads))]
 

@@ -254,7 +254,9 @@ def _apply_effects(
         is_undone = unit.revision in conflicts.undone.get(unit.partition, ())
         if is_undone or stored[unit.partition].is_completed(unit.revision):
             continue
-        result = apply_unit(apply, unit.revision, unit.operations, traceparent=unit.traceparent)
+        result = apply_unit(
+            apply, unit.revision, unit.operations, traceparent=unit.traceparent, others=unit.others
+        )
         if isinstance(result, Rejection) and not conflicts.cut(unit.revision, result):
             refused += [
                 [unit.partition, revision, result.code, result.detail]

@@ -77,23 +77,33 @@ def too_costly(cost: str, limit: int) -> Rejection:
 
 
 def apply_unit(
-    apply: Apply, revision: int, operations: Any, hop: int = 1, traceparent: str | None = None
+    apply: Apply,
+    revision: int,
+    operations: Any,
+    hop: int = 1,
+    traceparent: str | None = None,
+    others: Sequence[int] = (),
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
     `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
-    `traceparent` replaces that of the cause.
+    `traceparent` replaces that of the cause. `others` are the other events of its batch.
     """
     meta = apply.meta
     apply.handled_revision = revision if hop else None
-    result = _apply_unit(apply, revision, operations, hop, traceparent)
+    result = _apply_unit(apply, revision, operations, hop, traceparent, others)
     apply.handled_revision = None
     apply.meta = meta
     return result
 
 
 def _apply_unit(
-    apply: Apply, revision: int, operations: Any, hop: int, traceparent: str | None
+    apply: Apply,
+    revision: int,
+    operations: Any,
+    hop: int,
+    traceparent: str | None,
+    others: Sequence[int],
 ) -> Any:
     problem = validate_operations(operations)
     if problem is not None:
@@ -113,13 +123,14 @@ def _apply_unit(
         traceparent or cause_traceparent,
     )
     if operations and operations[0][0] == read_sets.CHECK and apply.version >= read_sets.SINCE:
-        return _run_transaction(apply, revision, operations)
+        return _run_transaction(apply, (revision, *others), operations)
     return run_atomically(apply, operations)
 
 
-def _run_transaction(apply: Apply, revision: int, operations: Any) -> Any:
+def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> Any:
     """Apply writes if the reads before them hold. A conflict changes only reservations."""
     check, *writes = operations
+    revision = min(events)  # a batch that runs again may have newer events
     if problem := _reads_problem(apply, check):
         return problem
     has_reservations = reservations.exist(apply)
@@ -134,7 +145,7 @@ def _run_transaction(apply: Apply, revision: int, operations: Any) -> Any:
             reservations.reserve(apply, revision, [key for key, _ in reads], *reserve_ms)
         return result
     if has_reservations:
-        reservations.release(apply, revision)
+        reservations.release(apply, events)
     return result or (run_atomically(apply, writes) if writes else None)
 
 

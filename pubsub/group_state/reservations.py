@@ -55,8 +55,10 @@ def reserve(apply: Apply, revision: int, keys: Iterable[str], duration_ms: int) 
     )
 
 
-def release(apply: Apply, revision: int) -> None:
-    apply.connection.execute("DELETE FROM key_reservations WHERE revision = ?", (revision,))
+def release(apply: Apply, revisions: Iterable[int]) -> None:
+    """End the reservations of these events."""
+    rows = [(revision,) for revision in revisions]
+    apply.connection.executemany("DELETE FROM key_reservations WHERE revision = ?", rows)
 
 
 def _digest(key: str) -> bytes:
