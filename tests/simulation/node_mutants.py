@@ -345,9 +345,9 @@ def effects_leave_the_cursor_behind(patch: pytest.MonkeyPatch) -> None:
     apply_effects = pubsub.consumer_groups.checkpoint._apply_effects
     had_effects: list[bool] = [False]
 
-    def note(apply: Apply, units: Any, stored: Any) -> Any:
+    def note(apply: Apply, units: Any, *rest: Any) -> Any:
         had_effects[0] = bool(units)
-        return apply_effects(apply, units, stored)
+        return apply_effects(apply, units, *rest)
 
     def keep(connection: Any, group: Any, progress: Any, stored: Any) -> int:
         return int(group.token if had_effects[0] else store(connection, group, progress, stored))
