@@ -33,6 +33,12 @@ async def awaited(context): pass
 def write(context): return put(f"seen/{context.key}", b"1")
 @hook("batch", batch_max=128)
 def batch(context): return put(f"sizes/{context.revision}", str(len(context.events)))
+@hook("total")
+def total(context):
+    key = f"totals/{context.key}"
+    if not hasattr(context, "store"):  # 0.5
+        return put(key, b"1")
+    context.store.put(key, (context.store.get(key, int) or 0) + 1)
 """ + "".join(f'@hook("ten")\ndef ten{number}(context): pass\n' for number in range(10))
 HANDLERS = HOOKS.count("@hook")
 BATCH = 100  # events per publish request
@@ -54,6 +60,8 @@ WORKLOADS = {
     "returned put": Workload("write", 16_000, 1.4),
     "ten handlers": Workload("ten", 5_000, 2),
     "one key": Workload("empty", 5_000, 4, keys=1),
+    "exact total": Workload("total", 16_000, 1),
+    "exact total, one key": Workload("total", 5_000, 1, keys=1),
 }
 WORKER_TARGET = 0.7
 BACKLOG = Workload("batch", 20_000, 1)
@@ -105,6 +113,12 @@ async def median_batch(client: TrioClient) -> float:
     return median([int(entry.value) async for entry in client.every_key("sizes/")])
 
 
+async def check_totals(client: TrioClient) -> None:
+    described = await client.group("hook.total").describe()
+    counted = sum([int(entry.value) async for entry in client.every_key("totals/")])
+    assert counted == described["completed"], f"the totals add up to {counted}"
+
+
 async def warm_up(client: TrioClient) -> None:
     async def has_handlers() -> bool:
         return len(await client.hooks.list()) == HANDLERS
@@ -139,6 +153,8 @@ async def measure(folder: Path, rounds: int, only: str) -> None:
                     found["worker"],
                     found["nodes"],
                 )
+        for client in (new, worker):
+            await check_totals(client)
         for label, client in sides.items():
             print(f"median batch of 128: {label} {await median_batch(client):.0f}", flush=True)
 
