@@ -82,10 +82,10 @@ POLICY_MUTANTS += [
     Mutant(edit(name, function, old, new), by, pinned=MIRRORS)
     for name, function, old, new, by in (
         ("a_pass_resumes_after_its_next_key", key_rounds._Round._list_keys,
-         "next_key = key", "next_key = key + ' '", "mirror: the copy differs"),
+         "next_key = key", "next_key = key + ' '", "on_keys: the copy differs"),
         ("an_unlisted_key_has_an_old_value", Feed.is_new_to_hook,
-         "return is_ahead and", "return False and", "mirror: .* had None"),
+         "return is_ahead and", "return False and", "on_keys: .* had None"),
         ("a_change_passes_its_failed_predecessor", key_hooks.hand_over,
-         "partition.discard(later)", "pass", "mirror: .* had"),
+         "partition.discard(later)", "pass", "on_keys: .* had"),
     )
 ]  # fmt: skip

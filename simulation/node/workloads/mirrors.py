@@ -34,7 +34,7 @@ from tremula.runtime.runner.protocol import Request
 
 WRITER: Final = 2_810
 WORKERS: Final = (2_811, 2_812)
-NAME: Final = "mirror"
+NAME: Final = "on_keys"
 PREFIX: Final = "mirrored/"
 DONE: Final = "mirror.done"
 HOOK: Final = {"name": NAME, "keys": PREFIX, "partitions": 2}

@@ -294,16 +294,17 @@ def test_a_loop_stays_stopped_although_its_key_is_retried() -> None:
     SimulatedCluster(1).run(scenario, hooks=[again], nodes=1)
 
 
-@hook(keys="numbers/")
-async def add_up(context: HookContext, change: Change[int]) -> None:
-    stored = await context.store.get("sum", int) or 0
-    if change.new == 2 and stored < 100:
-        raise ValueError("only until the other writer has come")
-    context.store.put("sum", stored + (change.new or 0) - (change.old or 0))
-
-
 def test_a_conflict_before_a_failure_loses_no_change() -> None:
     """The failed event runs again and succeeds, so the one that it had dropped is needed."""
+    failing = {2}
+
+    @hook(keys="numbers/")
+    async def add_up(context: HookContext, change: Change[int]) -> None:
+        if change.new in failing:
+            failing.clear()
+            raise ConnectionError
+        stored = await context.store.get("sum", int) or 0
+        context.store.put("sum", stored + (change.new or 0) - (change.old or 0))
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
