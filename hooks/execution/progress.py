@@ -153,9 +153,9 @@ class Progress:
         self.delay_ms = self._limits.checkpoint_ms
         work, metrics = self.work, self.work.metrics
         revisions: dict[int, list[int]] = {}
-        dead_letters = 0
+        dead_letters = skipped = 0
         for item in sent.items:
-            metrics.skipped += item.skipped
+            skipped += item.skipped
             dead_letters += item.error is not None and not item.skipped
             if item.state is State.FINISHED:
                 revisions.setdefault(item.partition.number, []).append(item.revision)
@@ -167,12 +167,16 @@ class Progress:
             partition.attempt_records = dict(islice(partition.attempt_records.items(), count, None))
         work.forget_settled()
         metrics.checkpoints += 1
+        metrics.effects_refused += refused_effects
+        if work.definition.keys is not None:  # the key of a failed event is retried
+            metrics.completed += len(sent.items) - skipped - refused_effects
+            return
+        metrics.skipped += skipped
         if work.definition.submits_jobs:  # an event with a job is counted when that ends
             metrics.completed += sum(not item.effects for item in sent.items) - dead_letters
         else:
             metrics.completed += len(sent.items) - dead_letters - refused_effects
         metrics.dead_letters += dead_letters + refused_effects
-        metrics.effects_refused += refused_effects
 
     def on_refused(self) -> None:
         """Put back the events of a checkpoint that was rejected as a whole."""

@@ -65,6 +65,7 @@ def checkpoint(
             failed = [(each, RETRY) for each, _ in failed]
             for refused in outcome.dead_letters:  # a redrive would bring back an old value
                 groups.delete_dead_letters(apply, group, [refused.revision])
+            key_feeds.uncount(apply, feed, len(outcome.skipped), len(outcome.dead_letters))
         for dead_letter, verdict in sorted(failed):
             failure = (dead_letter.attempts, truncate_error(dead_letter.error), node, verdict)
             _emit_outcome(apply, HOOK_FAILED, group, dead_letter.revision, failure)

@@ -295,6 +295,15 @@ def hold_failed(apply: Apply, feed: Feed, revisions: Collection[int]) -> None:
     )
 
 
+def uncount(apply: Apply, feed: Feed, skipped: int, dead: int) -> None:
+    """Take failed events out of their group's totals, because their keys are retried."""
+    apply.connection.execute(
+        "UPDATE consumer_groups SET completed = max(0, completed - ?), dead = dead - ?"
+        " WHERE id = ?",
+        (skipped, dead, feed.group_id),
+    )
+
+
 def hold_unread(apply: Apply, batch: Batch, kept: Collection[int]) -> None:
     """Hold the keys of the events that retention removes before their hook has finished them."""
     if apply.version < SINCE or _EVENT_START not in batch.blob:

@@ -22,6 +22,7 @@ from pubsub.lookup import EventLookup
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import Pattern
 from tremula.limits.events import BACKLOG_COUNTED_MAX, BACKLOG_SCANNED_BYTES_MAX
 
@@ -104,7 +105,7 @@ def _find(
         if source is None or topics is None:
             found = _find_scanned(state, group, matches, first, last)
         else:
-            found = _find_indexed(state, source, topics, group, matches, first, last)
+            found = _find_indexed(state, source, topics, group, pattern, first, last)
         kept = found.revisions[: BACKLOG_COUNTED_MAX - len(revisions)]
         revisions += kept
         more += found.more + len(found.revisions) - len(kept)
@@ -117,21 +118,26 @@ def _find_indexed(
     source: Source,
     topics: Sequence[str],
     group: str,
-    matches: Callable[[str], bool],
+    pattern: str,
     first: int,
     last: int,
 ) -> _Matches:
     revisions: list[int] = []
     more, event_at = 0, EventLookup().event_at
+    matches = Pattern(pattern).matches
     for topic in topics:
         if topic not in ADDRESSED and not matches(topic):
             continue
+        if topic == KEY_CHANGED != pattern:  # these are many, and only for hooks on keys
+            continue
         term = Term(TOPIC, topic)
         found = source.revisions(term, first, last, BACKLOG_COUNTED_MAX, descending=False)
+        examined = len(found)
         if topic in ADDRESSED:
             found = [each for each in found if _is_for(event_at(state, each), group)]
-        elif len(found) >= BACKLOG_COUNTED_MAX:
-            more += max(source.estimate(term, first, last) - len(found), 0)
+        if examined >= BACKLOG_COUNTED_MAX:
+            rest = max(source.estimate(term, first, last) - examined, 0)
+            more += rest * len(found) // examined
         revisions += found
     revisions.sort()
     return _Matches(revisions, more, next(iter(revisions), None))

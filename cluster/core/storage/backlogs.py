@@ -12,6 +12,7 @@ import apsw
 from cluster.core.storage.indexing import IndexView
 from hooks.configuration.definition import handler_of
 from hooks.control.selection import selector_of
+from hooks.replicated import key_feeds
 from pubsub.group_state import competing_tables, group_settings, inheritance, job_tables
 from pubsub.group_state.group_tables import Group, load_group
 from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog, waiting_among
@@ -71,7 +72,10 @@ def lag_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> i
     """Return the unfinished events of a group, or the ready and held jobs of a queue."""
     if job_tables.is_queue(state, group):
         return job_tables.count_due(state, group.removeprefix(QUEUE_PREFIX))
-    return count_backlog(group).events
+    lag = count_backlog(group).events
+    if (feed := key_feeds.find(state, group)) is not None:  # a failing key may have no event
+        return max(lag, key_feeds.count_failing(state, feed))
+    return lag
 
 
 class _BudgetedReader:

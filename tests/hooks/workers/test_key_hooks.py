@@ -153,6 +153,10 @@ async def test_a_bad_value_holds_only_its_key_until_a_newer_one_exists(teams: Te
     await teams.cluster.sleep(20)
     info = await admin.hooks.info(NAME)
     assert (info["problem"].partition(";")[0], info["dead_letters"]) == ("failing keys: 2", [])
+    (counts,) = await admin.hooks.metrics(NAME)
+    assert (counts["lag"], counts["dead_letters"]) == (2, 0)
+    await teams.cluster.sleep(40)  # both keys fail again
+    assert (await admin.hooks.metrics(NAME))[0]["completed"] == counts["completed"]
     assert (await admin.hooks.explain(revision))["handlers"][0]["stage"] == "retrying"
     await admin.batch([effects.put("shop/x", value) for value in (b"bad", b"2", b"3")])
     await admin.delete("shop/y")
