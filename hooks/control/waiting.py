@@ -31,7 +31,7 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
-from hooks.execution.partition import State
+from hooks.execution.partition import Item, State
 from hooks.execution.service import HookService
 from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
@@ -83,7 +83,7 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
                 if lane is not None and (item := partition.open.get(revision)):
                     lane.work.transactions.hold_keys()
                     member.visit(name)
-                    while item.state in (State.RUNNING, State.FINISHED) and not item.is_stale:
+                    while item.state is State.FINISHED or _may_succeed(item):
                         with trio.move_on_after(_RECHECK_S):
                             await member.changed.wait()
                     return True
@@ -91,6 +91,11 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
         await _wait_completed(service, waiters, name, revision)
         return True
     return False
+
+
+def _may_succeed(item: Item) -> bool:
+    """Return whether an event's attempt is still running, and its outcome will count."""
+    return item.state is State.RUNNING and item.stop is not None and not item.is_stale
 
 
 async def _wait_completed(service: HookService, waiters: Waiters, name: str, revision: int) -> None:

@@ -227,7 +227,7 @@ class HandlerWork:
             return
         if (
             partition.unfinished >= self._limits.partition_events_max
-            or (partition.unsettled >= self._limits.completed_ahead_max and partition.unfinished)
+            or (partition.unsettled >= self._limits.completed_ahead_max and self._waits(partition))
             or partition.bytes >= self._partition_bytes_max
         ):
             partition.scanned = revision - 1
@@ -522,8 +522,12 @@ class HandlerWork:
         if not partition.is_quiet:
             self._resume_reading(partition)
 
+    def _waits(self, partition: PartitionWork) -> bool:
+        """Return whether an event that it has read may keep a partition's floor from advancing."""
+        return partition.unfinished > 0 or self.transactions.may_reopen(partition)
+
     def _is_half_empty(self, partition: PartitionWork) -> bool:
-        if not partition.unfinished:
+        if not self._waits(partition):
             return True  # the next event may be the one that keeps the floor from advancing
         limits = self._limits
         return (

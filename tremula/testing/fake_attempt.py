@@ -53,7 +53,7 @@ class FakeAttempt(ABC, Generic[R]):
         """Store how the attempt has ended. The caller holds the state's lock."""
 
     def put_back(self) -> None:
-        """Undo the start of an attempt whose caller was cancelled."""
+        """Let an attempt start again at once, after a conflict or a cancellation of its caller."""
 
     def call(self) -> Outcome | Awaitable[Outcome]:
         """Call a sync function."""
@@ -93,9 +93,11 @@ class FakeAttempt(ABC, Generic[R]):
                 try:
                     self._state.apply_atomically(items(outcome.effects))
                 except DefiniteError as error:
-                    outcome = Failed(str(error), final=True, never_blocks=True, cause=error)
                     if error.code == CONFLICT:
-                        outcome = Postponed()
+                        settled = self.record(Postponed())
+                        self.put_back()
+                        return settled
+                    outcome = Failed(str(error), final=True, never_blocks=True, cause=error)
             settled = self.record(outcome)
         if not isinstance(outcome, Failed):
             return settled

@@ -226,6 +226,9 @@ class HookAttempt(FakeAttempt[HookRun]):
         __tracebackhide__ = True
         return super().settle(within_limits(outcome, DefaultLimits()), raise_errors=raise_errors)
 
+    def put_back(self) -> None:
+        self._hook.progress.scheduled -= {each.revision for each in self._context.deliveries}
+
     def record(self, outcome: Outcome) -> HookRun:
         log_failure(self._context, outcome)
         events = self._context.events

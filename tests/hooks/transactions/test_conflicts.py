@@ -1,7 +1,10 @@
 """A conflict, together with each other thing that can happen to an event."""
 
+from dataclasses import replace
+
 from hooks.execution.partition import State
 from hooks.execution.predecessors import is_done
+from hooks.limits import DEFAULT_LIMITS
 from simulation.node.models import programs
 from tests.hooks.transactions.fleet import GROUP, Cluster, Member, finish
 from tremula.effects import Effect
@@ -181,3 +184,21 @@ def test_a_false_read_set_harms_only_its_event() -> None:
         assert false in cluster.dead_letters()
         assert honest == committed(cluster)[-1]
     assert not any(member.work.transactions.uncommitted._last_reads.values())
+
+
+def test_a_starving_event_bounds_the_completions_after_it() -> None:
+    """Otherwise the cluster would in the end reject every checkpoint of its partition."""
+    limits = replace(DEFAULT_LIMITS, completed_ahead_max=4, partition_events_max=4)
+    cluster = Cluster()
+    member = Member(cluster, limits=limits)
+    cluster.publish("k", READ_A)
+    for _ in range(30):
+        cluster.publish("l", WRITE_B)
+        member.run_attempts()
+        member.run_attempts()
+        change(cluster, A)
+        member.commit()
+        cluster.elapsed_ms += 1_000
+    assert len(committed(cluster)) <= 8
+    finish(cluster, [member])
+    assert len(committed(cluster)) == 31
