@@ -24,7 +24,7 @@ from rich.progress import Progress
 
 from cluster.core.node.process import settle
 from simulation.history import to_edn
-from simulation.node.world import INCOMPATIBLE, WORKLOADS, choose_small_subsets
+from simulation.node.world import INCOMPATIBLE, NAMED_WORKLOADS, WORKLOADS, choose_small_subsets
 from simulation.replay import LEVELS, Outcome, RunSpec, run, run_world, story, timeline
 from simulation.shrinking import shrink
 
@@ -107,13 +107,14 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 def _workloads(text: str) -> tuple[str, ...]:
     names = set(text.split(",")) - {"registers"}  # which always run
+    choices = {*WORKLOADS, *NAMED_WORKLOADS}
     for name in sorted(names):
-        if name and name not in WORKLOADS:
-            known = ", ".join(sorted(["registers", *WORKLOADS]))
+        if name and name not in choices:
+            known = ", ".join(sorted(["registers", *choices]))
             raise argparse.ArgumentTypeError(f"{name!r} is not a workload: choose from {known}")
     if INCOMPATIBLE.issubset(names):
         raise argparse.ArgumentTypeError("event_jobs expects intact jobs: run erasures separately")
-    return tuple(sorted(names & WORKLOADS.keys()))
+    return tuple(sorted(names & choices))
 
 
 def _levels(arguments: argparse.Namespace) -> tuple[str, ...]:

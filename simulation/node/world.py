@@ -51,6 +51,7 @@ from simulation.node.workloads.locks import Locks
 from simulation.node.workloads.mirrors import Mirrors
 from simulation.node.workloads.operator import Operator
 from simulation.node.workloads.policies import Policies
+from simulation.node.workloads.programs import Programs
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.queues import Queues
 from simulation.node.workloads.quotas import Quotas
@@ -135,6 +136,8 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "hook_workers": HookWorkers,
 }
 """The workloads that a run may have in addition to the registers."""
+NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {"programs": Programs}
+"""These run only if they are named. Adding one to `WORKLOADS` changes what every seed does."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
     "rollbacks": Rollbacks,
@@ -177,9 +180,10 @@ class World(Environment):
         initial_members = [chr(ord("a") + number) for number in range(nodes)]
         super().__init__(random, options, initial_members, trace or Trace())
         self.registers = Registers(self, self.fork_random())
+        known = WORKLOADS | NAMED_WORKLOADS
         self.workloads: list[Workload] = [
             self.registers,
-            *(WORKLOADS[name](self, self.fork_random()) for name in self.options.workloads),
+            *(known[name](self, self.fork_random()) for name in self.options.workloads),
         ]
         if self.has_operator:
             self.workloads.append(Operator(self, self.fork_random()))

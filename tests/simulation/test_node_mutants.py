@@ -30,6 +30,7 @@ from tests.simulation.lease_mutants import LEASE_MUTANTS
 from tests.simulation.mutant import Mutant
 from tests.simulation.node_mutants import MUTANTS
 from tests.simulation.policy_mutants import POLICY_MUTANTS
+from tests.simulation.program_mutants import PROGRAM_MUTANTS
 from tests.simulation.request_mutants import REQUEST_MUTANTS
 from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
 from tests.simulation.space_mutants import SPACE_MUTANTS
@@ -46,7 +47,7 @@ ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
-    *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS,
+    *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS, *PROGRAM_MUTANTS,
 )  # fmt: skip
 IN_CI = 2
 SINGLE_NODE_SEEDS = 6

@@ -1,0 +1,114 @@
+"""Hooks that run random programs as transactions, beside a client that writes the same keys.
+
+The commits have a serial order (`simulation.node.models.programs`), which keeps the order of each
+key. Each program commits once, and only one that gives up becomes a dead letter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Any, Final
+
+import trio
+
+from hooks.configuration.definition import group_name
+from pubsub import groups
+from simulation.node.environment import Environment
+from simulation.node.machine import Machine
+from simulation.node.models import programs
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.handler_checks import check_key_order, check_once
+from simulation.violation import Violation
+from tremula import effects
+from tremula.client import Client
+from tremula.events import decoded
+from tremula.events.event import Event
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import hook
+from tremula.runtime.loading.registry import Registry
+
+NUMBER: Final = 2_900
+HANDLERS: Final[dict[str, dict[str, Any]]] = {
+    "single": {"partitions": 4},
+    "in_batches": {"partitions": 2, "batch_max": 4},
+}
+BURST: Final = 12
+WRITES: Final = 4  # by the client, while the programs of a burst run
+WRITE_PAUSE_S: Final = 0.05
+SLOW_PROBABILITY: Final = 0.1
+SLOW_S: Final = 0.1
+
+
+class Programs(ClientsWorkload):
+    """One client, and the handlers on every node."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Writer, [NUMBER])
+
+    def register(self, machine: Machine, registry: Registry) -> None:
+        """See `Workload`."""
+        for name, options in HANDLERS.items():
+
+            @hook(programs.TOPICS + name, name=name, start="earliest", retry_count=10, **options)
+            async def handle(context: HookContext) -> list[effects.Effect]:
+                returned = await programs.run(context.events, context)
+                if self.random.random() < SLOW_PROBABILITY:
+                    await trio.sleep(SLOW_S)
+                return returned
+
+            registry.add(handle)
+
+    def is_done(self) -> bool:
+        """See `Workload`."""
+        node = self.world.any_node()
+        if node is None or not super().is_done():
+            return False
+        return all(
+            groups.is_completed(node.machine.connection, group_name(name), e.key or "", e.revision)
+            for e in reversed(self.world.archive.events)
+            if (name := e.topic.removeprefix(programs.TOPICS)) in HANDLERS
+        )
+
+    def check(self, events: Sequence[Event]) -> None:
+        """See `Workload`."""
+        committed = programs.check_serial_order([*map(decoded.Event._make, events)])
+        connection = self.world.final_node().machine.connection
+        for name in HANDLERS:
+            topic = programs.TOPICS + name
+            done = [(event.key, event.revision) for event in committed if event.topic == topic]
+            check_key_order(name, done)
+            sent = [event for event in events if event.topic == topic]
+            letters = groups.dead_letters(connection, group_name(name), 0, len(sent))
+            dead = {letter["revision"]: letter["error"] for letter in letters}
+            for event in sent:
+                if event.revision in dead and not programs.gives_up(event):
+                    raise Violation(f"{name}: a needless dead letter: {dead[event.revision]}")
+            check_once(name, [*dead, *(each for _, each in done)], (e.revision for e in sent))
+
+
+class Writer(RoundsClient[Programs]):
+    """Publishes bursts of programs, and writes their keys."""
+
+    ROUNDS = 5
+
+    async def play_round(self, client: Client) -> None:
+        """See `RoundsClient`."""
+        random = self.random
+        keys = random.choice(("k", "kl", "klmnop"))
+        events = [
+            effects.publish(
+                programs.TOPICS + random.choice(list(HANDLERS)), program, key=random.choice(keys)
+            )
+            for program in programs.generate(random, BURST)
+        ]
+        await self.send(client, "txn", [], effects.items(events), [])
+        for _ in range(WRITES):
+            await trio.sleep(random.random() * WRITE_PAUSE_S)
+            key, number = random.choice(programs.KEYS), random.randrange(100)
+            writes = effects.put(key, number), effects.increment(key, number), effects.delete(key)
+            await self.send(client, "txn", [], effects.items([random.choice(writes)]), [])
+
+    async def finish(self, client: Client) -> bool:
+        """See `RoundsClient`."""
+        return True
