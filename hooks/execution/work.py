@@ -421,7 +421,7 @@ class HandlerWork:
     def unpark(self) -> None:
         """Resume reading for parked partitions that are below half of their limits."""
         for partition in self.partitions.values():
-            if partition.is_reordering and not partition.open:  # nothing can run in the old order
+            if partition.is_reordering and not self._waits(partition):  # none has the old order
                 partition.is_reordering = False
             stopped = not partition.reading and not partition.is_quiet
             if stopped and self._is_half_empty(partition):
