@@ -422,6 +422,8 @@ def _value(value: object) -> bytes:
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
+    if type(value) is int:  # as JSON, but several times as fast
+        return b"%d" % value
     data, _ = _content(value, None)
     return data
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
+from functools import lru_cache
 from typing import Any, Final, SupportsIndex
 
 from tremula import effects
@@ -23,6 +24,7 @@ class _Done:
 
 
 _DONE: Final = _Done()
+_value_type: Final = lru_cache(256)(ValueType)  # for classes; other annotations may be unhashable
 
 
 class Store:
@@ -152,8 +154,9 @@ def _value_of(entry: Any) -> bytes | None:
 def _decode(key: str, value: bytes | None, hint: Any) -> Any:
     if value is None:
         return None
+    value_type = _value_type(hint) if isinstance(hint, type) else ValueType(hint)
     try:
-        return ValueType(hint).decode(value)
+        return value_type.decode(value)
     except (TypeError, ValueError) as error:
         name = getattr(hint, "__name__", hint)
         raise ValueError(f'the value of the key "{key}" does not fit {name}: {error}') from None
