@@ -1,6 +1,6 @@
 """End and name the loops in which handlers keep rewriting a key (docs/adr/0083-loops.md).
 
-The hop limit bounds the length of a chain, but two handlers that answer every change of a key
+The hop limit bounds the length of a chain, but two handlers that react to every change of a key
 double its width at each hop. So the changes of a key that descend from several earlier changes of
 the same key are counted, for each change that began such a loop.
 """

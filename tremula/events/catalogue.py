@@ -318,7 +318,7 @@ _TYPES: Final = (
     ),
     EventType(
         "hooks.group.key_changed",
-        "A hook on keys is told about a key that exists, or was written, deleted or has expired.",
+        "For a hook on keys: a key exists, or was written, deleted or has expired.",
         {
             "group": Field("string", "The hook's consumer group."),
             "key": Field("string|null", "The key, or null if the reader may not see it."),
