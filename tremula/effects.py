@@ -29,7 +29,6 @@ from typing import (
 from tremula.groups.steps import operation_steps
 from tremula.jobs.functions import DEFINITION, WORKFLOW, Submittable, shows_first_overload
 from tremula.limits.events import INTEGER_MAX
-from tremula.values.counters import COUNTER_MIN
 from tremula.values.lease_ids import parse_lease_id
 from tremula.values.units import Duration, in_ms
 
@@ -130,7 +129,7 @@ def increment(key: str, amount: int = 1) -> Effect:
     A missing key counts as 0, and an existing one keeps its TTL or lease. It is rejected if the
     value is not a decimal integer, or if the sum does not fit into 64 bits.
     """
-    if _number("amount", amount, COUNTER_MIN) is None:
+    if _number("amount", amount, -INTEGER_MAX - 1) is None:
         raise TypeError("amount: expected an integer, got None")
     return Effect("increment", (_text("key", key), amount))
 

@@ -21,7 +21,7 @@ import httpx
 import trio
 import typer
 
-from tests.cleanup import scratch_folder
+from tests.cleanup import kill_at_exit, scratch_folder
 from tests.peers.peer_cluster import HOST, free_ports
 from tests.peers.workers import ON_NODES, compare, open_cluster
 from tests.waiting import until, until_sync
@@ -108,7 +108,10 @@ def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
 
     with ExitStack() as stack, (folder / "restate.log").open("w") as log:
         for command in ([server, "--base-dir", folder], [python, *hypercorn, application]):
-            process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            process = subprocess.Popen(
+                command, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
+            kill_at_exit(process.pid)
             stack.enter_context(process)
             stack.callback(process.kill)
         until_sync(is_serving, "Restate serves")

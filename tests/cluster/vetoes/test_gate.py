@@ -65,7 +65,7 @@ async def test_every_effect_is_checked() -> None:
 
     A new effect has to be added to `OPERATIONS` or listed here as harmless.
     """
-    harmless = {"delayed.cancel", "job.cancel"}
+    harmless = {"delayed.cancel", "job.cancel", "kv.check"}
     others = {"group.checkpoint", "group.settle", "lease.revoke", "lock.acquire", "lock.release"}
     others |= {"workflow.step", "workflow.spawn", "workflow.restart"}
     effects = {name for name, row in REQUESTS.items() if row.effect}

@@ -13,7 +13,6 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Protocol
 
 from tremula.events.event import Event
-from tremula.values.arguments import is_count
 
 VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
@@ -64,6 +63,8 @@ def from_environment() -> Cause | None:
         cause = Cause(*json.loads(os.environ.get(VARIABLE, "")))
     except (ValueError, TypeError):
         return None
+    from tremula.values.arguments import is_count  # most programs never get here
+
     is_correlation = isinstance(cause.correlation_id, str) or is_count(cause.correlation_id)
     is_valid = is_correlation and is_count(cause.causation_id) and is_count(cause.hops)
     return cause if is_valid else None
