@@ -74,6 +74,13 @@ type = "shell"
 command = ["false"]
 retry_count = 0
 """
+ON_KEYS: Final = """
+[[hooks.handlers]]
+name = "on-keys"
+keys = "fed/"
+type = "shell"
+command = ["true"]
+"""
 REPORTS: Final = """
 [[hooks.handlers]]
 name = "reports"
@@ -151,6 +158,7 @@ def settings(folder: Path, node: str, version: int, hold_ms: int | None, more: s
     text = (
         SETTINGS.format(module="tests.real.recording_handler")
         + FAILS
+        + ON_KEYS
         + REPORTS
         + UNREACHABLE
         + more
@@ -267,6 +275,8 @@ class EventScenario:
         await self._handlers()
         await self._invalid_token(leader)
         await self._vetoes()
+        await self.client.put("fed/1", b"")
+        await self.until("hooks.group.key_changed")
         await self._locks()
         await self._webhooks()
         await self._jobs()

@@ -19,7 +19,7 @@ topics = st.sampled_from(["orders.created", "a", *SYSTEM_TOPICS, 99])
 
 
 def packed(topic: Any, key: str | None, data: Any) -> bytes:
-    data = ["g", *data] if topic in (40, 41) else data
+    data = ["g", *data] if topic in (40, 41, 42) else data
     return bytes(msgpack.packb((topic, key, data, None)))
 
 
