@@ -8,11 +8,11 @@ from tremula.values.typed_json.changes import warn_once
 _TIMER_LIBRARIES: Final = ("asyncio", "trio", "anyio", "async_timeout", "tremula")  # they need it
 
 
-def warn_of_clock(caller: FrameType, clock: str, timeout: str) -> None:
-    """`timeout` names the loop's own way to limit a wait."""
+def warn_of_clock(caller: FrameType, clock: str, alternative: str) -> None:
+    """`alternative` names the loop's own way to limit a wait."""
     module = caller.f_globals.get("__name__", "")
     if module.partition(".")[0] not in _TIMER_LIBRARIES:
         warn_once(
             f"{module}, line {caller.f_lineno}: {clock} differs in each replay, so a workflow"
-            f" cannot measure its waits with it: use run.now, or {timeout}"
+            f" cannot measure its waits with it: use run.now, or {alternative}"
         )
