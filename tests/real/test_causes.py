@@ -1,12 +1,12 @@
 """Every client of a hook or of its child processes continues the hook's chain."""
 
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 import tremula
+from tests.waiting import until_sync
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.tasks import causes
 from tremula.testing import LocalCluster
@@ -34,10 +34,8 @@ def test_own_clients_pass_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
         go = client.publish("go", cluster.endpoint.encode())
         first = client.with_meta(hops=EFFECT_HOPS_MAX - 1).put("loop", b"")
         keys = ["blocking", "subprocess", "system", "asyncio", "child"]
-        deadline = time.monotonic() + 120
-        while not (all(map(client.get, keys)) and client.group("hook.again").dead_letters()):
-            assert time.monotonic() < deadline, cluster.log()
-            time.sleep(0.05)
+        until_sync(lambda: all(map(client.get, keys)), "the hooks have written", timeout_s=120)
+        until_sync(lambda: client.group("hook.again").dead_letters(), timeout_s=120)
 
         monkeypatch.setenv(causes.VARIABLE, causes.Cause("another", 1, 1, 3).to_variable())
         with tremula.open_client() as foreign:

@@ -69,8 +69,9 @@ POLICY_MUTANTS += [
         edit(
             "a_series_passes_a_failure",
             InlineRunner._execute_series,
-            " or not isinstance(outcome, Succeeded)",
-            "",
+            "if is_stopped or is_late or not isinstance(outcome, Succeeded):",
+            "outcome = outcome if isinstance(outcome, Succeeded) else Succeeded()\n"
+            "            if is_stopped or is_late:",
         ),
         edit("a_cut_series_frees_a_busy_key", HandlerWork._put_back, "item.is_first", "True"),
     )
