@@ -46,6 +46,7 @@ class LocalRequests(Requesting):
         self._replica = replica
         self._client = client
         self._fetches = fetches
+        self._unanswered: dict[trio.Event, None] = {}  # of `request_nowait`, oldest first
 
     async def request(
         self,
@@ -58,6 +59,12 @@ class LocalRequests(Requesting):
         identity: tuple[int, int] | None = None,
     ) -> Any:
         """See `Requesting`. The local client's timeout is long enough for all of these."""
+        # Keep the order that a connection has, or a job's outcome could overtake its log.
+        for answered in list(self._unanswered):
+            await answered.wait()
+        return await self._serve(name, args, identity)
+
+    async def _serve(self, name: str, args: Sequence[Any], identity: tuple[int, int] | None) -> Any:
         if name == "group.describe":
             return consumption.describe_group(
                 self._replica.machine.connection, self._replica.open_index, *args
@@ -81,13 +88,18 @@ class LocalRequests(Requesting):
         return result
 
     def request_nowait(self, name: str, args: list[Any], done: Done) -> None:
-        """See `Requesting`. Unlike on a connection, a later request may overtake this one."""
+        """See `Requesting`. A later `request` waits for the response to this one."""
+        answered = trio.Event()
+        self._unanswered[answered] = None
 
         async def send() -> None:
             try:
-                response = await self.request(name, args)
+                response = await self._serve(name, args, None)
             except TremulaError as error:
                 response = error
+            finally:
+                del self._unanswered[answered]
+                answered.set()
             done(response)
 
         self.nursery.start_soon(send)
