@@ -33,7 +33,6 @@ from tremula.protocol import (
     Reader,
 )
 from tremula.runtime.tasks.causes import CausedTrace
-from tremula.values.containers import containers_by_depth
 
 LARGE_BYTES = SERIES_BYTES_MAX
 """Requests above this size count against the byte limit.
@@ -180,6 +179,8 @@ class Link:
             raise LimitExceeded("request_bytes_max", len(data), self.request_bytes_max)
         if len(data) <= REQUEST_ITEMS_MAX:  # an item takes at least one byte
             return
+        from tremula.values.containers import containers_by_depth  # few programs need it
+
         values = _ENVELOPE_VALUES
         for level in containers_by_depth(args):
             if (items := max(map(len, level))) > REQUEST_ITEMS_MAX:
