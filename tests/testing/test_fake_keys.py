@@ -42,6 +42,29 @@ def test_a_hook_gets_the_existing_keys_and_then_their_changes(fake_cluster: Fake
     assert not fake_cluster.dead_letters("mirror")
 
 
+def test_a_previous_value_that_does_not_fit_is_logged(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A new version of the hook has a stricter type than the one that handled the value."""
+    seen = []
+
+    @hook(keys="accounts/")
+    def mirror(context: HookContext, change: Change[Any]) -> None:
+        pass
+
+    fake_cluster.client.put("accounts/a", "no account")
+    fake_cluster.run_hooks(mirror)
+
+    @hook(keys="accounts/", name="mirror")
+    def typed(context: HookContext, change: Change[Account]) -> None:
+        seen.append((change.old, change.new))
+
+    fake_cluster.client.put("accounts/a", Account(5))
+    fake_cluster.run_hooks(typed)
+    assert seen == [(None, Account(5))]
+    assert "change.old of 'accounts/a' is None" in caplog.text
+
+
 @pytest.mark.parametrize("option", [{"keys": "a/"}, {"retry_for": "1h"}])
 def test_a_stored_webhook_cannot_have_keys_or_retry_for(option: dict[str, Any]) -> None:
     """Its policy would not have them, and its owner's grants cover only its pattern."""

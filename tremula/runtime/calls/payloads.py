@@ -16,6 +16,7 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Refused
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.api.value_types import ValueType
+from tremula.runtime.calls.logs import log
 from tremula.values import typed_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
@@ -72,8 +73,14 @@ class PayloadType:
             except Exception as error:  # the validators of models may raise anything
                 raise Refused(f"the value does not fit the function: {error}") from None
         if change.old_value is not None:
-            with suppress(Exception):  # otherwise no write could repair the key
+            try:
                 old = self._value.decode(change.old_value)
+            except Exception as error:  # not refused, or no write could repair the key
+                log.warning(
+                    "change.old of %r is None, because the previous value does not fit: %s",
+                    delivery.order_key,
+                    error,
+                )
         return Change(delivery.order_key, new, old, change.revision, change.reason)
 
 
