@@ -24,7 +24,6 @@ from cluster.core.node.installation import conflicts
 from cluster.core.node.nonblocking_output import NonBlockingStreams
 from cluster.core.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.core.storage.datadir import IDENTITY, LOCK, DataDirError, WrongDirectory
-from cluster.core.storage.divergence import Diverged
 from cluster.core.storage.scan import scan_stopped
 from hooks.configuration.terms import Problem
 from hooks.execution.runtime import HooksRefused
@@ -33,7 +32,7 @@ from tremula.net.identity import CertificateError
 
 # Errors that are not bugs. Their message says what to do, and a traceback would hide it.
 _EXPECTED_ERRORS = (
-    CertificateError, CorruptLog, CorruptState, DataDirError, Diverged, ForgottenEntries,
+    CertificateError, CorruptLog, CorruptState, DataDirError, ForgottenEntries,
     HooksRefused, StorageFailed, UnsupportedEntry, UnsupportedState,
 )  # fmt: skip
 # Errors caused by the environment, such as a port in use or a directory without access.

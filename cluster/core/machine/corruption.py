@@ -18,7 +18,11 @@ RECOVERY_ADVICE = (
 
 
 class CorruptState(Exception):
-    """`state.db` is corrupt, and the node must stop using it."""
+    """`state.db` is damaged, and the node must stop using it.
+
+    This is the only way to report damage: raise it while the state is opened, or in any task of the
+    node. The check that found it needs to do nothing else.
+    """
 
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {RECOVERY_ADVICE}")
@@ -50,6 +54,14 @@ def translate_errors(path: str | Path) -> Iterator[None]:
         yield
     except apsw.Error as error:
         raise storage_error(str(path), error) from error
+
+
+def find_damage(error: BaseException, path: str | Path) -> CorruptState | None:
+    """Return the damage to the state at `path` that an error, or any in a group, stands for."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, (find_damage(each, path) for each in error.exceptions)), None)
+    found = storage_error(str(path), error) if isinstance(error, apsw.Error) else error
+    return found if isinstance(found, CorruptState) else None
 
 
 def storage_error(path: str, error: apsw.Error) -> Exception:

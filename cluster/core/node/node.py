@@ -19,6 +19,7 @@ from cluster.core.access import operator_token
 from cluster.core.config import NodeConfig
 from cluster.core.config.startup_errors import attribute_errors_to
 from cluster.core.machine.access import secrets
+from cluster.core.machine.corruption import find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.weights import weigh
 from cluster.core.members.administration import Administration, Request
@@ -189,7 +190,18 @@ class Node:
     # --- startup and shutdown ---
 
     async def run(self, stop: trio.Event) -> None:
-        """Serve until `stop` is set; then hand over leadership, drain, and close."""
+        """Serve until `stop` is set; then hand over leadership, drain, and close.
+
+        Raises CorruptState, whichever task has found that the state is damaged.
+        """
+        try:
+            await self._run(stop)
+        except Exception as error:
+            if damage := find_damage(error, self.directory.state_path):
+                raise damage from None
+            raise
+
+    async def _run(self, stop: trio.Event) -> None:
         if self.directory.lost_data is not None:
             self.log.error(
                 "this node forgot what it may have acknowledged: it does not vote until you run "

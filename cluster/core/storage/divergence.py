@@ -12,21 +12,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from cluster.core.machine.corruption import CorruptState
+from cluster.core.storage.datadir import STATE
+
 EVERY_ENTRIES = 64
 """Digests are sent at multiples of this index."""
 REPORTS_MAX = 64
 """The number of indexes for which the peers' digests are kept."""
 
 
-class Diverged(Exception):
-    """This node's state differs from the majority's, so it must stop serving."""
+class Diverged(CorruptState):
+    """This node's state differs from the majority's."""
 
     def __init__(self, index: int, peers: Sequence[str]) -> None:
-        super().__init__(
-            f"the state of this node differs from that of {', '.join(peers)} at log index {index}: "
-            "stop it, move its data directory away, remove the node and add it again with "
-            "`cluster member replace`; please report it, with the directory"
-        )
+        super().__init__(STATE, f"it differs from that of {', '.join(peers)} at log index {index}")
         self.index = index
         self.peers = tuple(peers)
 

@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from cluster.core.machine import kv, state
-from cluster.core.machine.corruption import CorruptState, UnsupportedState
+from cluster.core.machine.corruption import CorruptState, UnsupportedState, find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION_MIN
 from cluster.core.raft.log import StorageFailed
@@ -389,3 +389,12 @@ def test_unopenable_path_is_not_reported_as_corruption(tmp_path: Path) -> None:
     it."""
     with pytest.raises(StorageFailed):
         state.open_state(tmp_path)
+
+
+def test_damage_is_found_among_the_errors_of_several_tasks() -> None:
+    """SQLite's own error counts as damage, also inside a group. A full disk does not."""
+    errors = [apsw.FullError("full"), ExceptionGroup("", [apsw.CorruptError("malformed")])]
+    damage = find_damage(ExceptionGroup("", errors), "state.db")
+    assert damage is not None
+    assert (damage.path, damage.detail) == ("state.db", "malformed")
+    assert find_damage(errors[0], "state.db") is None
