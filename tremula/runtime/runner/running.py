@@ -87,7 +87,7 @@ class Running:
     def call_in_thread(self, function: Function) -> Outcome | Awaitable[Outcome]:
         """Hot path."""
         self._note_begin()
-        self._interruption = Interruption(Stopped)
+        self._interruption = Interruption(Stopped, protocol.STOP_SIGNAL)
         self.obey_signal()  # it may have come too early
         try:
             return self._interruption.run(
@@ -157,9 +157,8 @@ class Running:
         self._is_overdue = is_overdue
         self._was_stopped = True
         self.cancel(cancels_task=True)
-        interruption = self._interruption
-        if interruption is not None and not interruption.signal_main_thread(protocol.STOP_SIGNAL):
-            interruption.request()
+        if self._interruption is not None:
+            self._interruption.request()
 
     def obey_signal(self, *, is_certain: bool = False) -> None:
         """Interrupt the function if it must stop."""

@@ -1,22 +1,46 @@
 """Raise an exception in a sync function that another thread is running."""
 
+import _thread
 import signal
+import sys
 import threading
+import time
+import traceback
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
+
+_RETRY_S: Final = 0.002
+_LOCK_FUNCTIONS: Final = frozenset(
+    (
+        *("_acquireLock", "_releaseLock", "Handler.acquire", "Handler.release"),  # logging
+        *("Condition.__enter__", "Condition.__exit__", "Condition._is_owned"),  # also queues
+        *("Condition._release_save", "Condition._acquire_restore"),
+        *("Condition.notify", "Condition.notify_all"),
+        *("Semaphore.__exit__", "Semaphore.release", "BoundedSemaphore.release"),
+        *("_AcquireFutures.__enter__", "_AcquireFutures.__exit__"),  # concurrent.futures.wait
+        *("_ModuleLockManager.__enter__", "_ModuleLockManager.__exit__"),  # import
+        *("_ModuleLock.acquire", "_ModuleLock.release"),
+    )
+)
+"""The standard library's functions that take or release a lock for their caller. An exception in
+one of them would leave the lock held, and every other thread that needs it would hang."""
 
 
 class Interruption:
     """Stops one call. The exception is raised at most once, and only inside `run`."""
 
-    __slots__ = ("_error", "_is_requested", "_lock", "_thread")
+    __slots__ = ("_error", "_is_requested", "_lock", "_signal", "_thread", "_was_raised")
 
-    def __init__(self, error: type[BaseException]) -> None:
+    def __init__(self, error: type[BaseException], signal: int | None = None) -> None:
+        """The handler of `signal` must call `request`. It can end a blocking call, but only in the
+        main thread."""
         self._thread: int | None = None  # the one that is in `run`
         self._error = error
+        self._signal = signal
         self._is_requested = False
+        self._was_raised = False
         self._lock = threading.Lock()
 
     def run(self, function: Callable[[], T]) -> T:
@@ -24,6 +48,7 @@ class Interruption:
         try:
             self._thread = threading.get_ident()
             if self._is_requested:
+                self._was_raised = True
                 raise self._error
             return function()
         finally:
@@ -31,31 +56,58 @@ class Interruption:
                 self._thread = None
             _receive_pending_exception()
 
-    def signal_main_thread(self, number: int) -> bool:
-        """Send a signal if the call runs in the main thread, and return whether it does."""
-        with self._lock:  # or the signal could cut short the thread's next call
-            thread = self._thread
-            if thread is None or thread != threading.main_thread().ident:
-                return False
-            signal.pthread_kill(thread, number)
-            return True
-
     def request(self) -> None:
-        """In a signal handler of that thread, this ends even a blocking call.
-
-        From another thread, it takes effect between two lines of Python.
-        """
-        if self._is_requested:
-            return
+        """Raise the exception between two lines of Python, as soon as that is safe."""
+        is_repeated = self._is_requested
         self._is_requested = True
         if self._thread == threading.get_ident():
-            raise self._error
-        if self._thread is not None:
-            import ctypes  # slow to import
+            self._raise_in_signal_handler()
+        elif not is_repeated:
+            self._send()
 
-            with self._lock:
-                thread = ctypes.c_ulong(self._thread or 0)
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(self._error))
+    def _raise_in_signal_handler(self) -> None:
+        if self._was_raised:
+            return
+        frames = traceback.walk_stack(sys._getframe())  # signal handlers can be nested
+        if any(frame.f_code.co_qualname in _LOCK_FUNCTIONS for frame, _ in frames):
+            return self._send_later()
+        self._was_raised = True
+        raise self._error
+
+    def _send(self) -> None:
+        with self._lock:  # or it could hit the thread's next call
+            thread = self._thread
+            if thread is None or self._was_raised:
+                return
+            if self._signal is not None and thread == threading.main_thread().ident:
+                signal.pthread_kill(thread, self._signal)
+            elif _raise_if_safe(thread, self._error):
+                self._was_raised = True
+            else:
+                self._send_later()
+
+    def _send_later(self) -> None:
+        def send() -> None:
+            time.sleep(_RETRY_S)
+            self._send()
+
+        _thread.start_new_thread(send, ())  # `threading` takes locks, which a signal handler cannot
+
+
+def _raise_if_safe(thread: int, error: type[BaseException]) -> bool:
+    """Raise an exception in another thread, unless that is taking or releasing a lock."""
+    import ctypes  # slow to import
+
+    set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    target, exception = ctypes.c_ulong(thread), ctypes.py_object(error)
+    # The thread must not move between the check and the exception. Python may switch threads after
+    # a call, but not after the step of an iterator, so the frames come from one.
+    for frames in iter(sys._current_frames, None):
+        if thread in frames and frames[thread].f_code.co_qualname in _LOCK_FUNCTIONS:
+            break
+        set_exception(target, exception)
+        return True
+    return False
 
 
 def _receive_pending_exception() -> None:
