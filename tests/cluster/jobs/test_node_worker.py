@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 from typing import Any, NamedTuple
 
 import pytest
 import trio
+from trio.testing import MockClock
 
+from cluster.features.jobs.node_worker import LocalRequests
 from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
 from tests.waiting import until
@@ -282,6 +285,24 @@ async def test_completions_are_counted_per_handler(site: Site) -> None:
         await until(condition_holds, "the node has counted every completion")
         rows = {row["handler"]: row["queue"] for row in await client.hooks.list()}
         assert (rows["double"], rows["bill"]) == ("work", None)
+
+
+async def test_an_outcome_does_not_overtake_a_log_report(autojump_clock: MockClock) -> None:
+    """The report is slow to commit, as when it is resent. After the outcome it would be fenced."""
+    applied: list[object] = []
+
+    class SlowReports:
+        async def submit(self, name: str, args: list[str]) -> None:
+            await trio.sleep(1 if name == "job.note" else 0)
+            applied.extend(args)
+
+    unused: Any = None
+    client: Any = SlowReports()
+    async with trio.open_nursery() as nursery:
+        requests = LocalRequests(unused, client, unused, Random(0), nursery)
+        requests.request_nowait("job.note", ["log"], lambda response: None)
+        await requests.request("group.settle", ["outcome"])
+    assert applied == ["log", "outcome"]
 
 
 async def test_a_job_with_a_malformed_event_is_dead(site: Site) -> None:
