@@ -1,6 +1,6 @@
 """The input of one attempt to handle an event."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -66,6 +66,7 @@ class Attempt:
     series: Series | None = None
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only
+    safe_until: Callable[[], float] | None = None  # jobs only: when its code must have ended
 
     @property
     def is_job(self) -> bool:

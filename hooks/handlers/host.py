@@ -7,6 +7,7 @@ built-in handlers share one process. Jobs have others, unless they share globals
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 import trio
@@ -22,7 +23,7 @@ from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.program import WorkerError
-from tremula.runtime.processes.process_tree import GRACE_S, describe_status
+from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Observer
@@ -48,10 +49,19 @@ class _HostCall(Call):
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
         self.output_max = limits.output_shown_bytes_max
+        self.has_ended = False  # its code no longer runs
         self._attempt = attempt
+        self._safe_until = -inf
         self._caller: OnEnd | None = on_end
         self._pool = pool
         self._limits = limits
+
+    def safe_until(self) -> float:
+        """A lease that is cut short only stops the job, which spares a process that it shares."""
+        if self._attempt.safe_until is None:
+            return inf
+        self._safe_until = max(self._safe_until, self._attempt.safe_until())
+        return self._safe_until
 
     def is_cancelled(self) -> bool:
         return self._attempt.cancel_signal is not None and self._attempt.cancel_signal.is_set()
@@ -75,11 +85,15 @@ class _HostCall(Call):
         """Stop it without waiting. Another node may run it after the lease's margin."""
         if self._caller is not None:
             self._pool.stop(self, self._limits.host_grace_ms / 1000)
-            self._end(None)
+            self._notify(None)
 
     def _end(self, outcome: Outcome | None) -> None:
-        caller, self._caller = self._caller, None
+        self.has_ended = True
         self.on_end = _ignore  # without a reference cycle, the events are freed at once
+        self._notify(outcome)
+
+    def _notify(self, outcome: Outcome | None) -> None:
+        caller, self._caller = self._caller, None
         if caller is not None:
             caller(outcome)
 
@@ -101,6 +115,7 @@ class Host(Runner, Observer):
         self._output = OutputForwarder(log, _NAME, code.limits)
         self._pools: list[Pool] = []
         self._is_wanted = trio.Event()
+        self._is_running = True
 
     @property
     def restarts(self) -> int:
@@ -137,6 +152,8 @@ class Host(Runner, Observer):
                 await self._keep_loaded(None if on_demand else task_status)
         except BaseExceptionGroup as group:
             raise unwrap_single(group) from None
+        finally:
+            self._is_running = False
 
     async def shut_down(self, *, is_last: bool = True) -> None:
         """Run the shut-down callbacks in all processes. Call this after the last attempt."""
@@ -223,16 +240,24 @@ class Host(Runner, Observer):
 
     async def execute(self, attempt: Attempt) -> Outcome:
         result: CallbackResult[Outcome | None] = CallbackResult()
-        stop = self._start(attempt, result.set)
+        call = self._start(attempt, result.set)
         try:
             return await result.wait() or Postponed()
         finally:
-            stop()
+            call.abandon()
+            if attempt.is_job and not call.has_ended:
+                await self._wait_for_end(call)
+
+    async def _wait_for_end(self, call: _HostCall) -> None:
+        """Keep a stopped job leased while its code runs, or its next attempt could overlap it."""
+        with trio.move_on_after(self._limits.host_grace_ms / 1000 + KILL_WAIT_S, shield=True):
+            while self._is_running and not call.has_ended:  # noqa: ASYNC110 - it is rare
+                await trio.sleep(POLL_S)
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        return self._start(attempt, on_end)
+        return self._start(attempt, on_end).abandon
 
-    def _start(self, attempt: Attempt, on_end: OnEnd) -> Stop:
+    def _start(self, attempt: Attempt, on_end: OnEnd) -> _HostCall:
         """Hot path."""
         self._is_wanted.set()
         is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
@@ -243,7 +268,7 @@ class Host(Runner, Observer):
         call = _HostCall(attempt, request, on_end, pool, self._limits)
         call.may_share = function_id in self.code.sync_workflows
         pool.start(call)
-        return call.abandon
+        return call
 
     # --- Observer ---
 

@@ -25,6 +25,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.work.attempt import margin_s
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -107,6 +108,7 @@ class JobAttempts:
             traceparent=None if span is None else span.traceparent,
             cancel_signal=job.cancelling,
             job_output=job.output.add,
+            safe_until=lambda: job.until - margin_s(job) / 4,  # the pool stops it before
         )
         metrics.attempts += 1
         metrics.retries += job.attempt > 1

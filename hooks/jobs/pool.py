@@ -17,6 +17,7 @@ from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
 from tremula.client.jobs.consumer import Jobs
 from tremula.client.jobs.handle import Job
+from tremula.client.jobs.work.attempt import margin_s
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
@@ -26,7 +27,7 @@ RETRY_S: Final = 5.0
 POLL_S: Final = 0.5
 """How often a pool checks that its jobs should still run on this node."""
 LEASE_MARGIN_S: Final = 0.1
-"""A job is stopped when its lease has only this much time left.
+"""A job is stopped at the latest when its lease has this much time left.
 
 The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
 """
@@ -127,15 +128,19 @@ class Pool:
         """Send logs, signal cancelled jobs, and stop expiring ones before another node has them."""
         while True:
             now = trio.current_time()
-            next_end = min((job.until for job in self.in_flight), default=now + POLL_S)
-            await trio.sleep(min(max(next_end - LEASE_MARGIN_S - now, LEASE_MARGIN_S / 2), POLL_S))
+            next_stop = min(map(_stop_at, self.in_flight), default=now + POLL_S - LEASE_MARGIN_S)
+            await trio.sleep(min(max(next_stop - now, LEASE_MARGIN_S / 2), POLL_S))
             for job, scope in self.in_flight.items():
                 job.report_nowait(job.output.take_if_due(trio.current_time()))
                 is_running, is_cancelling = tables.running_state(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()
-                if not is_running or job.until <= trio.current_time() + LEASE_MARGIN_S:
+                if not is_running or _stop_at(job) <= trio.current_time():
                     scope.cancel()
+
+
+def _stop_at(job: Job) -> float:
+    return job.until - max(LEASE_MARGIN_S, margin_s(job))
 
 
 def _routes_of(

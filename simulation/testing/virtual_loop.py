@@ -102,7 +102,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             task.cancel()
             with trio.move_on_after(CLEANUP_S, shield=True):
                 await ended.wait()
-            raise
+            has_ended = task.done() and not task.cancelled()
+            if not (has_ended and isinstance(task.result(), outcome.Value)):  # it has caught that
+                raise
         try:
             return task.result().unwrap()
         except asyncio.CancelledError as error:

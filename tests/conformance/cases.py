@@ -33,7 +33,8 @@ class Case(NamedTuple):
 
     def was_cut_short(self, trace: Path) -> bool:
         """On a busy machine, a function may miss its time limit's start or its grace period."""
-        return self.trace == OVERRAN and len(trace.read_text().splitlines()) < len(OVERRAN)
+        overruns = self.trace[:2] == OVERRAN[:2]
+        return overruns and len(trace.read_text().splitlines()) < len(self.trace)
 
     def check(self, trace: Path, dead_letter: object) -> None:
         lines = trace.read_text().splitlines()
@@ -51,6 +52,8 @@ CASES: Final = [
     Case("overruns", OVERRAN, failure=("200",), not_in=NO_THREADS),
     Case("overruns_on_trio", OVERRAN, failure=("200",), not_in=("fake",)),
     Case("overruns_on_asyncio", OVERRAN, failure=("200",), not_in=("fake",)),
+    Case("catches_on_trio", OVERRAN, failure=("200",), not_in=("fake",)),
+    Case("catches_on_asyncio", OVERRAN, failure=("200",), not_in=("fake",)),
     Case("pays", ["refund"], not_in=NO_THREADS),
     Case("pays_on_trio", ["refund"], not_in=NO_THREADS),
     Case("pays_on_asyncio", ["refund"], not_in=NO_THREADS),
@@ -66,4 +69,6 @@ CASES: Final = [
     Case("snoozes", ["attempt 1", "attempt 1"], is_hook=True),
     Case("raises", ["saw KeyError"], failure=("KeyError",), is_hook=True),
     Case("hook_overruns", OVERRAN, failure=("200",), is_hook=True, not_in=NO_THREADS),
+    Case("falls_back_on_trio", OVERRAN[:2], is_hook=True, not_in=("fake",)),
+    Case("falls_back", OVERRAN[:2], is_hook=True, not_in=("fake",)),
 ]

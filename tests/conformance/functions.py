@@ -121,6 +121,21 @@ async def overruns_on_asyncio(job: JobContext) -> None:
     await overrun_async(job, asyncio.Event())
 
 
+async def catch_cancellation(context: Any, event: Any) -> None:
+    with suppress(BaseException):
+        await overrun_async(context, event)
+
+
+@job("typed", timeout="200ms", max_attempts=1, loop="trio")
+async def catches_on_trio(job: JobContext) -> None:
+    await catch_cancellation(job, trio.Event())
+
+
+@job("typed", timeout="200ms", max_attempts=1, loop="asyncio")
+async def catches_on_asyncio(job: JobContext) -> None:
+    await catch_cancellation(job, asyncio.Event())
+
+
 @job("typed", timeout="300ms", max_attempts=1)
 def misses_its_stop_signal(job: JobContext) -> None:
     """As if another thread had got the signal. The keeper's SIGTERM then ends the sleep."""
@@ -229,6 +244,43 @@ async def blocks_until_its_timeout(run: Run, path: str) -> None:
     await run.step(action, use_account, path, action, max_attempts=1)
 
 
+@workflow("typed", max_attempts=1, loop="asyncio")
+async def blocks_when_restarted(run: Run, path: str) -> None:
+    if Path(path).exists():  # noqa: ASYNC240
+        await run.step("refund", use_account, path, "refund", max_attempts=1)
+        return
+    charge = asyncio.ensure_future(run.step("charge", use_account, path, "charge"))
+    await run.step("begun", wait_for_text, path)
+    await run.restart(path)
+    await charge
+
+
+def wait_for_text(path: str) -> None:
+    while not (Path(path).exists() and Path(path).read_text()):
+        time.sleep(0.02)  # sleep: polls for another step
+
+
+def hold_account(path: str) -> None:
+    """Keep the account's lock until the test opens the gate."""
+    with Path(path).open("a", buffering=1) as account:
+        fcntl.flock(account, fcntl.LOCK_SH)
+        account.write("charge\n")
+        wait_for_text(str(Path(path).with_name("gate")))
+
+
+@workflow("typed")
+def holds(run: BlockingRun, path: str) -> None:
+    run.step("charge", hold_account, path, timeout="1h")
+
+
+async def hold(run: Run, path: str) -> None:
+    await run.step("charge", hold_account, path)
+
+
+holds_on_trio = workflow("typed", name="holds_on_trio", loop="trio")(hold)
+holds_on_asyncio = workflow("typed", name="holds_on_asyncio", loop="asyncio")(hold)
+
+
 def swallow_the_stop() -> None:
     with suppress(BaseException):
         hang()
@@ -279,6 +331,16 @@ def _open_ledger() -> None:
 @hook("case.hook_overruns", start="earliest", max_attempts=1, timeout="200ms")
 def hook_overruns(context: HookContext) -> None:
     overrun(context)
+
+
+@hook("case.falls_back_on_trio", start="earliest", max_attempts=1, timeout="200ms", loop="trio")
+async def falls_back_on_trio(context: HookContext) -> None:
+    await catch_cancellation(context, trio.Event())
+
+
+@hook("case.falls_back", start="earliest", max_attempts=1, timeout="200ms", loop="asyncio")
+async def falls_back(context: HookContext) -> None:
+    await catch_cancellation(context, asyncio.Event())
 
 
 @hook("case.hook_is_stuck", start="earliest", max_attempts=1, timeout="200ms")

@@ -127,6 +127,8 @@ def test_a_blocked_step_ends_before_its_run_continues(
 ) -> None:
     """A supervisor kills its process, and `client.work` waits for it. Neither costs an attempt."""
     names = ["blocks", "blocks_on_trio", "blocks_when_interrupted", "blocks_until_its_timeout"]
+    if place != "threads":  # nothing would show when to open the gate; see test_left_steps.py
+        names.append("blocks_when_restarted")
     with (tmp_path / "gate").open("w") as gate:
         fcntl.flock(gate, fcntl.LOCK_EX)
         runs = [client.start_workflow(getattr(functions, n), str(tmp_path / n)) for n in names]

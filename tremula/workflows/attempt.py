@@ -66,11 +66,6 @@ class Attempt:
         self._channel = None if context is None else context.job
         self._lease = [QUEUE_PREFIX + queue, job_id, token]
 
-    @property
-    def is_resumable(self) -> bool:
-        """Whether it has stopped, and another attempt may continue its journal."""
-        return isinstance(self.outcome, Snooze) and not self.has_restarted
-
     def stop(self, outcome: Exception) -> Suspended:
         """End the attempt as if it had raised `outcome`. The caller raises the result."""
         if self.outcome is None:
@@ -137,6 +132,7 @@ class Attempt:
                 return await self.runtime.request(request, args)
             except errors.TremulaError as error:
                 if error.code in ("fenced", "closed"):
+                    self.left_steps.stop_now()  # another worker may have the run
                     raise self.stop(Snooze()) from None
                 if error.code == "journal_full":
                     raise self.give_up(error.message()) from None

@@ -220,10 +220,4 @@ class Execution:
         except REFUSALS as error:
             raise self.attempt.give_up(f'"run.restart" was refused: {error.message()}') from None
         self.attempt.has_restarted = True
-        suspended = self.attempt.stop(Snooze())
-        for name in self.attempt.left_steps.running_names():
-            self.attempt.warn(
-                f'step "{name}" has outlasted run.restart, and may run beside the restarted run:'
-                " await it before the restart"
-            )
-        raise suspended
+        raise self.attempt.stop(Snooze())

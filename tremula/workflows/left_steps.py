@@ -38,15 +38,26 @@ class LeftSteps:
         self._runtime = runtime
         self._job_id = job_id
         self._steps: dict[StepThread, _LeftStep] = {}
+        self._has_grace = True
 
     @property
     def are_running(self) -> bool:
         """Hot path."""
-        return bool(self._steps) and bool(self.running_names())
+        # The worker may ask from another thread, so the steps are copied.
+        return bool(self._steps) and not all(each.ended.done() for each in list(self._steps))
 
     def add(self, name: str, step: RunningStep) -> None:
-        if step.thread is not None:
-            self._steps.setdefault(step.thread, _LeftStep(name, self._runtime.now() + GRACE_S))
+        if step.thread is None:
+            return
+        self._steps.setdefault(step.thread, _LeftStep(name, self._runtime.now() + GRACE_S))
+        if not self._has_grace:
+            step.thread.stop()
+
+    def stop_now(self) -> None:
+        """Stop the threads, also those that are added later, without a grace period."""
+        self._has_grace = False
+        for thread in list(self._steps):
+            thread.stop()
 
     async def wait_for_grace(self) -> None:
         """Wait for the threads, and stop each one that outlasts its grace period."""
@@ -78,7 +89,3 @@ class LeftSteps:
         context = CURRENT.get()
         if self.are_running and context is not None and isinstance(context.job, SupervisedChannel):
             context.job.report_stuck(lambda: self.are_running)
-
-    def running_names(self) -> list[str]:
-        steps = list(self._steps.items())  # the worker may ask from another thread
-        return [step.name for thread, step in steps if not thread.ended.done()]

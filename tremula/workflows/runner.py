@@ -52,14 +52,16 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
         return await _execute(definition, job, journal)
     except Suspended:
         assert attempt.outcome is not None, "`stop` has set it"
-        if attempt.is_resumable:
+        if isinstance(attempt.outcome, Snooze):
             await attempt.left_steps.wait_for_end()
+        else:  # the worker must get the outcome before it kills the process
+            await attempt.left_steps.wait_for_grace()
         raise attempt.outcome from None
     finally:
         usage.in_workflow = False  # for middleware
         attempt.stop(Snooze())  # for tasks that outlive the function
-        if attempt.is_resumable:  # it may have been cancelled, and so could not wait
-            attempt.left_steps.report_if_running()
+        attempt.left_steps.stop_now()  # it may have been cancelled, and so could not wait
+        attempt.left_steps.report_if_running()
 
 
 async def _execute(definition: Definition, job: LeasedRun, journal: Journal) -> Any:

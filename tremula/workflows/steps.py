@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from tremula.effects import Effect
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
-from tremula.runtime.api.exceptions import GiveUp, retry_delay_ms
+from tremula.runtime.api.exceptions import GiveUp, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.tasks.callables import NotRun
@@ -185,6 +185,9 @@ class StepCall(Call):
                 running.thread.stop()
             self.attempt.left_steps.add(self.name, running)
             await self.attempt.left_steps.wait_for_grace()
+            raise
+        except Stopped:
+            self.attempt.left_steps.add(self.name, running)
             raise
         finally:
             if running.thread is not None and self.attempt.runtime.is_worker_stopping():

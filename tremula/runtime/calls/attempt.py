@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 
 from tremula.errors import Rejected
 from tremula.jobs.arguments import UnknownArgument
@@ -29,7 +29,7 @@ from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
-from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
+from tremula.runtime.calls.outcomes import DONE, Failed, FailureKind, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.payloads import call_hook
 from tremula.runtime.calls.results import (
     hook_outcome,
@@ -38,6 +38,8 @@ from tremula.runtime.calls.results import (
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
+
+_TIMED_OUT: Final = "the attempt exceeded its timeout"
 
 Function = Callable[..., Any]
 IsOverdue = Callable[[], bool]
@@ -69,6 +71,7 @@ async def call_async(
 ) -> Outcome:
     """Like `call_sync`, for an async function, under trio or asyncio."""
     with _attempt(function, context, is_overdue) as attempt:
+        attempt.is_async = True
         attempt.enter_middleware()
         attempt.accept(await resolve(attempt.call(function) if begun is None else begun))
     return attempt.outcome
@@ -109,6 +112,7 @@ class _Attempt:
     """
 
     middleware: ClassVar[Middleware] = OrderedDict()
+    is_async = False
 
     def __init__(
         self, function: Function, context: HookContext, is_overdue: IsOverdue | None
@@ -144,6 +148,8 @@ class _Attempt:
         if error is not None and not is_stopped:
             self.outcome = self._outcome_of_error(error)
         try:
+            if self.is_async and not is_stopped and self._is_overdue and self._is_overdue():
+                self._on_late_end()
             if self._entered is not None:
                 self._exit_middleware(self._entered, error if is_stopped else None)
             self._finish(has_raised=error is not None and not is_stopped)
@@ -154,6 +160,9 @@ class _Attempt:
             CURRENT.set(self._outer_context)
             causes.CURRENT.set(self._outer_hook)
         return not is_stopped
+
+    def _on_late_end(self) -> None:
+        """An async function has ended after its timeout. It may have caught its cancellation."""
 
     def _finish(self, *, has_raised: bool) -> None:
         if self._context.exchange and not isinstance(self.outcome, Postponed):
@@ -176,7 +185,7 @@ class _Attempt:
             error = self.outcome.cause if isinstance(self.outcome, Failed) else None
             return error.original if isinstance(error, Refused) and error.original else error
         if self._is_overdue is not None and self._is_overdue():
-            return TimedOut("the attempt exceeded its timeout").with_traceback(user_traceback(stop))
+            return TimedOut(_TIMED_OUT).with_traceback(user_traceback(stop))
         return stop
 
     def _outcome_of_error(self, error: BaseException) -> Outcome:
@@ -217,6 +226,11 @@ class _HookAttempt(_Attempt):
 
     def call(self, function: Function) -> object:
         return call_hook(function, self._context)
+
+    def _on_late_end(self) -> None:
+        """Released hooks may catch their cancellation to return a fallback, so that counts."""
+        if isinstance(self.outcome, Succeeded):
+            self._context.log.warning("the hook returned after its timeout, and counts as done")
 
     def _failure(self, error: BaseException) -> Failed:
         failed = failure_of(error)
@@ -262,6 +276,11 @@ class _JobAttempt(_Attempt):
             self.outcome = returned
         elif returned is not None:
             self.outcome = job_outcome(self._function, self._context, returned)
+
+    def _on_late_end(self) -> None:
+        error = TimedOut(_TIMED_OUT)
+        self.outcome = Failed(error_text(error), kind=FailureKind.TIMEOUT, cause=error)
+        self._context.decided.clear()
 
     def _finish(self, *, has_raised: bool) -> None:
         cancel_alarm(self._context)

@@ -24,6 +24,13 @@ LOST: Final = "lost"
 STOPPED: Final = "stopped"
 
 
+def margin_s(job: Job) -> float:
+    """Return how long before the end of its lease a job is stopped."""
+    lease = job.delivery.origin
+    assert isinstance(lease, EventsLease), "see `CompetingIntake`"
+    return min(MARGIN_S, lease.length / 8)
+
+
 class WorkerChannel(JobChannel, Protocol):
     """The channel of a job that runs in a worker program."""
 
@@ -49,9 +56,7 @@ class Attempt:
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
         self.has_left_threads: Callable[[], bool] = lambda: False  # see `report_stuck`
-        lease = job.delivery.origin
-        assert isinstance(lease, EventsLease), "see `CompetingIntake`"
-        self.margin_s = min(MARGIN_S, lease.length / 8)
+        self.margin_s = margin_s(job)
         self._on_end = on_end
 
     @property

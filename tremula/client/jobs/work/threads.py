@@ -141,7 +141,10 @@ class ThreadExecutor:
         outcome = None
         try:
             with self._scopes[attempt] as scope:
-                outcome = await self._call(route, attempt, context, scope, call)
+                ended = await self._call(route, attempt, context, scope, call)
+                await _wait_for_steps(attempt)
+                if attempt.stop_reason != TIMEOUT:  # or it has caught its cancellation
+                    outcome = ended
         except BaseException as error:  # it would end every worker that takes this job
             if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
                 raise
@@ -227,6 +230,10 @@ async def _wait_for_code(attempt: Attempt, call: _Call) -> None:
     """Wait for a stopped function, and then for the steps that it has left in threads."""
     if call.wait is not None:
         await call.wait()
+    await _wait_for_steps(attempt)
+
+
+async def _wait_for_steps(attempt: Attempt) -> None:
     while attempt.has_left_threads():  # noqa: ASYNC110 - they end in other threads
         await trio.sleep(_THREAD_POLL_S)
 
