@@ -8,13 +8,15 @@ pending.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from itertools import compress
 from typing import Final, NamedTuple
 
 import apsw
+import msgpack
 
 from pubsub import history, log
-from pubsub.event_summaries import summarize
+from pubsub.event_summaries import SummaryCache
 from pubsub.group_state.group_tables import Group
 from pubsub.index.event_query import Source, ranges
 from pubsub.index.event_terms import TOPIC, Term
@@ -23,7 +25,7 @@ from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.events.topics import Pattern
+from tremula.events.topics import RESERVED_PREFIX, Pattern, patterns_overlap
 from tremula.limits.events import BACKLOG_COUNTED_MAX, BACKLOG_SCANNED_BYTES_MAX
 
 
@@ -46,14 +48,19 @@ class _Matches(NamedTuple):
 
 
 def backlog(
-    state: apsw.Connection, parts: Sequence[Source], group: str, pattern: str, floor: int
+    state: apsw.Connection,
+    parts: Sequence[Source],
+    group: str,
+    pattern: str,
+    floor: int,
+    summaries: SummaryCache | None = None,
 ) -> Backlog:
     """Count the group's events after `floor`, whether or not it has completed them.
 
     The count is exact up to `BACKLOG_COUNTED_MAX` per topic and index part, and estimated above
-    that.
+    that. Counts that share `summaries` decode the events outside the index only once.
     """
-    found = _find(state, parts, group, pattern, floor, None)
+    found = _find(state, parts, summaries or SummaryCache(), group, pattern, floor, None)
     return Backlog(len(found.revisions) + found.more, found.oldest)
 
 
@@ -64,6 +71,7 @@ def waiting_among(
     floor: int,
     last: int | None,
     *,
+    summaries: SummaryCache,
     is_waiting: Callable[[int], bool],
     may_examine: Callable[[], bool],
 ) -> Backlog:
@@ -72,7 +80,7 @@ def waiting_among(
     Once `may_examine` is false, the rest is estimated from the later half of those examined,
     because the earliest are the ones that hold the floor. An estimate is never 0.
     """
-    found = _find(state, parts, group.name, group.pattern, floor, last)
+    found = _find(state, parts, summaries, group.name, group.pattern, floor, last)
     waiting: list[bool] = []
     for revision in found.revisions[:BACKLOG_COUNTED_MAX]:
         if not may_examine():
@@ -88,6 +96,7 @@ def waiting_among(
 def _find(
     state: apsw.Connection,
     parts: Sequence[Source],
+    summaries: SummaryCache,
     group: str,
     pattern: str,
     floor: int,
@@ -96,14 +105,13 @@ def _find(
     high = log.last_revision(state) if up_to is None else up_to
     if floor >= high:
         return _Matches([], 0, None)
-    matches = Pattern(pattern).matches
     revisions: list[int] = []
     more, oldest = 0, None
     low = max(floor + 1, log.first_revision(state))
     for first, last, source in ranges(parts, low, high, descending=False):
         topics = None if source is None else source.topics()
         if source is None or topics is None:
-            found = _find_scanned(state, group, matches, first, last)
+            found = _find_scanned(state, summaries, group, pattern, first, last)
         else:
             found = _find_indexed(state, source, topics, group, pattern, first, last)
         kept = found.revisions[: BACKLOG_COUNTED_MAX - len(revisions)]
@@ -144,10 +152,18 @@ def _find_indexed(
 
 
 def _find_scanned(
-    state: apsw.Connection, group: str, matches: Callable[[str], bool], first: int, last: int
+    state: apsw.Connection,
+    summaries: SummaryCache,
+    group: str,
+    pattern: str,
+    first: int,
+    last: int,
 ) -> _Matches:
     revisions: list[int] = []
     examined, size = 0, 0
+    matches = cache(Pattern(pattern).matches)
+    group_bytes = msgpack.packb(group)
+    topic_bytes = group_bytes if pattern in ADDRESSED else _stored_prefix(pattern)
     for batch in log.batches(state, first):
         if batch.first_revision > last:
             break
@@ -155,14 +171,25 @@ def _find_scanned(
             rest = ancestry.count_revisions(history.load(state), batch.first_revision, last)
             return _Matches(revisions, rest, next(iter(revisions), batch.first_revision))
         size += len(batch.blob)
-        for revision, found in enumerate(summarize(batch.blob), batch.first_revision):
-            examined += 1
+        if topic_bytes not in batch.blob and group_bytes not in batch.blob:
+            continue  # the index falls behind under load, and unrelated events must not count
+        events = summaries.of_batch(state, batch.first_revision, len(batch.blob), batch.blob)
+        examined += len(events)
+        for revision, found in enumerate(events, batch.first_revision):
             if found is None or not first <= revision <= last:
                 continue
             topic, _, addressee, _ = found
             if addressee == group if topic in ADDRESSED else matches(topic):
                 revisions.append(revision)
     return _Matches(revisions, 0, next(iter(revisions), None))
+
+
+def _stored_prefix(pattern: str) -> bytes:
+    """Return bytes that a batch contains if one of its events matches the pattern."""
+    if patterns_overlap(pattern, RESERVED_PREFIX + ">"):  # those topics are stored as numbers
+        return b""
+    literal = pattern.partition("*")[0].partition(">")[0]
+    return bytes(msgpack.packb(literal)) if literal == pattern else literal.encode()
 
 
 def _is_for(event: Event | None, group: str) -> bool:

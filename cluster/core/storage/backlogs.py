@@ -13,6 +13,7 @@ from cluster.core.storage.indexing import IndexView
 from hooks.configuration.definition import handler_of
 from hooks.control.selection import selector_of
 from hooks.replicated import key_feeds
+from pubsub.event_summaries import SummaryCache
 from pubsub.group_state import competing_tables, group_settings, inheritance, job_tables
 from pubsub.group_state.group_tables import Group, load_group
 from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog, waiting_among
@@ -82,6 +83,7 @@ class _BudgetedReader:
     """Reads single events, and limits what that costs for each group and for all together."""
 
     def __init__(self, state: apsw.Connection) -> None:
+        self.summaries = SummaryCache()
         self._state = state
         self._lookup = EventLookup()
         self._events = 0
@@ -111,7 +113,9 @@ def _count(
         return EMPTY_BACKLOG
     own = inheritance.stored_position(state, group)
     floor = min(own.floors)
-    count_after = partial(backlog, state, sources, group.name, group.pattern)
+    count_after = partial(
+        backlog, state, sources, group.name, group.pattern, summaries=reader.summaries
+    )
     if settings.is_competing:
         cursor, unsettled = competing_tables.progress(state, group.id)
         unread = count_after(cursor)
@@ -136,7 +140,14 @@ def _count(
         return not is_completed and (selects is None or selects(event))
 
     found = waiting_among(
-        state, sources, group, floor, last, is_waiting=is_waiting, may_examine=reader.has_budget
+        state,
+        sources,
+        group,
+        floor,
+        last,
+        summaries=reader.summaries,
+        is_waiting=is_waiting,
+        may_examine=reader.has_budget,
     )
     later = EMPTY_BACKLOG if last is None else count_after(last)
     return Backlog(found.events + later.events, found.oldest or later.oldest)

@@ -79,4 +79,18 @@ def test_unscanned_events_count_as_backlog(monkeypatch: pytest.MonkeyPatch) -> N
     for _ in range(9):
         machine.publish("k", topic="logs.web")
     monkeypatch.setattr("pubsub.index.backlog.BACKLOG_COUNTED_MAX", 4)
-    assert backlog(machine.connection, [], "g", "orders.*", 0) == Backlog(5, 5)
+    assert backlog(machine.connection, [], "g", "*.made", 0) == Backlog(5, 5)
+
+
+@pytest.mark.parametrize("pattern", ["orders.made", "orders.*", "orders.>"])
+def test_unrelated_events_do_not_use_up_the_scan(
+    monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    """A handler that has finished must not show its own effects, or a bulk load, as lag."""
+    machine = SmallMachine()
+    for _ in range(9):
+        machine.publish("orders", topic="logs.web")
+    monkeypatch.setattr("pubsub.index.backlog.BACKLOG_COUNTED_MAX", 4)
+    assert backlog(machine.connection, [], "g", pattern, 0) == EMPTY_BACKLOG
+    machine.publish("k", topic="orders.made")
+    assert backlog(machine.connection, [], "g", pattern, 0) == Backlog(1, 10)
