@@ -10,7 +10,7 @@ Durations are measured on one of them. `wall_ms` is the time of day, and may jum
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final
 
@@ -178,7 +178,11 @@ class Apply:
 
     def meta_at(self, revision: int) -> Meta | None:
         """Return the meta of an event of an earlier entry, if it has one and is retained."""
-        return self._lookup.meta_at(self.connection, revision)
+        return self.metas_at([revision]).get(revision)
+
+    def metas_at(self, revisions: Iterable[int]) -> dict[int, Meta]:
+        """Like `meta_at` for many events, at half the cost."""
+        return self._lookup.metas_at(self.connection, revisions)
 
     def forget_cached(self, revision: int) -> None:
         """Drop cached events, because one at or before this revision was rewritten."""

@@ -57,13 +57,21 @@ class EventLookup:
         ordinal = revision - batch.first_revision
         return Event._make((*found[0][:-2], ordinal, found[0].size_bytes))  # `_replace` is slow
 
-    def meta_at(self, connection: apsw.Connection, revision: int) -> Meta | None:
-        """Return only the stored meta of that event, at half the cost. Hot path."""
-        batch = self._batch_of(connection, revision)
-        if batch is None:
-            return None
-        stored = msgpack.unpackb(batch.packed_event(revision), use_list=False, strict_map_key=False)
-        return None if stored is None else stored[-1]
+    def metas_at(self, connection: apsw.Connection, revisions: Iterable[int]) -> dict[int, Meta]:
+        """Return the stored metas of the events that have one, with one query for each batch.
+        Hot path."""
+        metas: dict[int, Meta] = {}
+        batch = None
+        for revision in sorted(revisions):
+            if batch is None or revision - batch.first_revision >= len(batch.offsets) - 1:
+                batch = self._batch_of(connection, revision)
+            if batch is None:
+                continue
+            packed = batch.packed_event(revision)
+            stored = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
+            if stored is not None and stored[-1] is not None:
+                metas[revision] = stored[-1]
+        return metas
 
     def _batch_of(self, connection: apsw.Connection, revision: int) -> _CachedBatch | None:
         row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()

@@ -41,6 +41,7 @@ T = TypeVar("T")
 
 REPLY_MS: Final = 60_000
 """The default time within which a request can be answered."""
+_LISTS: Final = (list, tuple)  # faster than a union
 Operation = list[object]  # `[name, argument, ...]`, an item of a batch or transaction
 
 
@@ -428,12 +429,14 @@ def _value(value: object) -> bytes:
 
 
 def _size(value: object) -> int:
+    if value is None:
+        return 9
     if isinstance(value, bytes):
         return len(value) + 5
     if isinstance(value, str):
         return 4 * len(value) + 5
-    if isinstance(value, list | tuple):
-        return 5 + sum(_size(item) for item in value)
+    if isinstance(value, _LISTS):
+        return 5 + sum(map(_size, value))
     if isinstance(value, dict):
         return 5 + sum(_size(name) + _size(item) for name, item in value.items())
     return 9

@@ -250,12 +250,18 @@ def _apply_effects(
 ) -> list[list[Any]]:
     """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
+    metas = apply.metas_at([unit.revision for unit in units])
     for unit in units:
         is_undone = unit.revision in conflicts.undone.get(unit.partition, ())
         if is_undone or stored[unit.partition].is_completed(unit.revision):
             continue
         result = apply_unit(
-            apply, unit.revision, unit.operations, traceparent=unit.traceparent, others=unit.others
+            apply,
+            unit.revision,
+            unit.operations,
+            traceparent=unit.traceparent,
+            others=unit.others,
+            metas=metas,
         )
         if isinstance(result, Rejection) and not conflicts.cut(unit.revision, result):
             refused += [

@@ -12,7 +12,7 @@ from pubsub import loops
 from pubsub.apply import Apply
 from pubsub.group_state import reservations
 from pubsub.lookup import batch_bytes
-from tremula.events.event import compress_meta, expand_meta
+from tremula.events.event import Meta, compress_meta, expand_meta
 from tremula.groups.steps import OUTCOME_STEPS_MAX, completion_steps, operation_steps
 from tremula.limits.events import EFFECT_HOPS_MAX, EFFECT_OPERATIONS_MAX, REPLACED_BYTES_MAX
 from tremula.values import read_sets
@@ -83,15 +83,19 @@ def apply_unit(
     hop: int = 1,
     traceparent: str | None = None,
     others: Sequence[int] = (),
+    metas: Mapping[int, Meta] | None = None,
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
     `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
     `traceparent` replaces that of the cause. `others` are the other events of its batch.
+    `metas` is the result of `Apply.metas_at`, if the caller has many units.
     """
     meta = apply.meta
+    # Retention may have deleted the event: the log's size cap does not wait for groups.
+    cause = apply.meta_at(revision) if metas is None else metas.get(revision)
     apply.handled_revision = revision if hop else None
-    result = _apply_unit(apply, revision, operations, hop, traceparent, others)
+    result = _apply_unit(apply, revision, cause, operations, hop, traceparent, others)
     apply.handled_revision = None
     apply.meta = meta
     return result
@@ -100,6 +104,7 @@ def apply_unit(
 def _apply_unit(
     apply: Apply,
     revision: int,
+    cause: Meta | None,
     operations: Any,
     hop: int,
     traceparent: str | None,
@@ -108,8 +113,7 @@ def _apply_unit(
     problem = validate_operations(operations)
     if problem is not None:
         return problem
-    # Retention may have deleted the event: the log's size cap does not wait for groups.
-    _, correlation_id, _, cause_hops, cause_traceparent = expand_meta(apply.meta_at(revision))
+    _, correlation_id, _, cause_hops, cause_traceparent = expand_meta(cause)
     hops = hop + cause_hops
     if hops > EFFECT_HOPS_MAX:
         detail = f"a chain of more than {EFFECT_HOPS_MAX} effects"

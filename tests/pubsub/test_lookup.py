@@ -19,8 +19,7 @@ def test_a_lookup_matches_a_log_read() -> None:
 
     assert found[1:5] == log.read(machine.connection, 1, 10, 1 << 20)
     assert (found[0], found[5]) == (None, None)
-    metas = [cache.meta_at(machine.connection, revision) for revision in (0, 4, 5)]
-    assert metas == [None, ("ann", 7, 3, 1), None]
+    assert cache.metas_at(machine.connection, [5, 4, 3, 1, 0]) == {4: ("ann", 7, 3, 1)}
 
 
 def test_a_deleted_event_is_not_found() -> None:
@@ -35,7 +34,7 @@ def test_a_deleted_event_is_not_found() -> None:
 
     left = cache.event_at(machine.connection, 2)
     assert cache.event_at(machine.connection, 1) is None
-    assert cache.meta_at(machine.connection, 1) is None
+    assert cache.metas_at(machine.connection, [1]) == {}
     assert left is not None
     assert left.key == "b"
 

@@ -311,9 +311,13 @@ def expand_meta(
     meta: Meta | None,
 ) -> tuple[str | None, Identifier | None, Identifier | None, int, str | None]:
     """Return the five fields of a stored meta, padding missing ones and dropping newer ones."""
-    if meta is not None and len(meta) == 1:  # the common case: no tracing fields
+    if meta is None:
+        return None, None, None, 0, None
+    if len(meta) == 1:  # the common case: no tracing fields
         return meta[0], None, None, 0, None
-    fields = [*(meta or ()), None, None, None, None, None]
+    if len(meta) == 4:  # an effect
+        return meta[0], meta[1], meta[2], meta[3] or 0, None
+    fields = [*meta, None, None, None, None, None]
     return fields[0], fields[1], fields[2], fields[3] or 0, fields[4]
 
 

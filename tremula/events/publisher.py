@@ -22,6 +22,9 @@ from tremula.values.lease_ids import format_lease_id
 Payload = dict[str, Any]
 _WRITTEN: Final = "hooks.kv.write_committed"
 _REMOVED: Final = ("hooks.kv.delete_committed", "hooks.kv.ttl_expired")
+_DECODER: Final = json.JSONDecoder(
+    parse_constant=refuse_constant
+)  # `loads` builds one for each call
 _UNTYPED: Final = ("", "application/x-www-form-urlencoded")  # `curl -d` sends this for any body
 
 
@@ -85,7 +88,7 @@ def decode_content(body: bytes, content_type: str | None) -> Any:
         return body
     if media_type in _UNTYPED:
         try:
-            parsed = json.loads(decoded.removeprefix("\ufeff"), parse_constant=refuse_constant)
+            parsed = _DECODER.decode(decoded.removeprefix("\ufeff"))
             return parsed if zoned_json.without_suffixes(body) == body else zoned_json.loads(body)
         except (ValueError, RecursionError):
             pass  # it is plain text

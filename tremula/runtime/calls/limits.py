@@ -42,11 +42,14 @@ def within_limits(outcome: Outcome, limits: OutcomeLimits, *, is_job: bool = Fal
 def _check_effects(effects: Sequence[Effect], limits: OutcomeLimits) -> None:
     if len(effects) > limits.effects_per_event_max:
         raise ValueError(f"{len(effects)} effects; at most {limits.effects_per_event_max}")
-    if (steps := sum(effect.steps for effect in effects)) > limits.effect_steps_max:
+    steps = size = 0
+    for effect in effects:
+        steps += effect.steps
+        size += effect.size_bytes
+    if steps > limits.effect_steps_max:
         raise ValueError(
             f"effects of {steps} steps; at most {limits.effect_steps_max}: return fewer operations,"
             " or raise [limits.hooks] effect_steps_max"
         )
-    size = sum(effect.size_bytes for effect in effects)
     if size > limits.effects_bytes_max:
         raise ValueError(f"effects of {size} bytes; at most {limits.effects_bytes_max}")
