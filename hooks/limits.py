@@ -37,6 +37,7 @@ RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for d
 RETRY_FOR_MS_MAX: Final = 30 * 86_400_000  # `retry_for`; an event that waits holds back retention
 
 # Hooks on keys.
+KEY_PASS_BUSY_RATE: Final = 2_000  # keys per second of a pass beside many other writes
 KEY_ROUND_KEYS_MAX: Final = 1_000  # existing keys and retries that a hook gets at a time
 KEY_ROUND_BYTES_MAX: Final = 2 * MIB  # their values, unless one alone is larger
 KEY_RETRY_FIRST_MS: Final = 250  # the first delay of a failing key, which then doubles

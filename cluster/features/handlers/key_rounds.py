@@ -13,9 +13,10 @@ import msgpack
 
 from cluster.core.machine import key_events
 from cluster.core.machine.apply_context import ApplyContext
-from hooks.limits import KEY_ROUND_BYTES_MAX, KEY_ROUND_KEYS_MAX
+from hooks.limits import KEY_PASS_BUSY_RATE, KEY_ROUND_BYTES_MAX, KEY_ROUND_KEYS_MAX
 from hooks.replicated import handler_groups, key_feeds, registrations
 from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
+from pubsub import log
 from pubsub.group_state.group_tables import load_partitions
 from tremula.events.key_changes import KeyChange
 from tremula.groups.assignment import partition_of
@@ -155,7 +156,14 @@ def _round_due_ms(connection: apsw.Connection, feed: Feed) -> int | None:
         due_ms = connection.execute(query, (feed.group_id, NOT_RESUMED)).get
     if due_ms is None or not key_feeds.is_round_finished(connection, feed):
         return None
-    return max(due_ms, feed.next_round_ms)
+    return max(due_ms, feed.next_round_ms, feed.round_ms + _yield_ms(connection, feed))
+
+
+def _yield_ms(connection: apsw.Connection, feed: Feed) -> int:
+    """Return the least duration of a round. It is 0 unless much was written meanwhile."""
+    end = max((revision for _, revision in msgpack.unpackb(feed.round_ends)), default=0)
+    is_busy = log.last_revision(connection) - end > feed.round_size // 4
+    return 1000 * feed.round_size // KEY_PASS_BUSY_RATE if is_busy else 0
 
 
 def _recovered_rows(connection: apsw.Connection, feed: Feed, limit: int) -> list[Any]:

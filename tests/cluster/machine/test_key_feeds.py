@@ -1,5 +1,6 @@
 """The state machine's part of hooks on keys."""
 
+from cluster.features.handlers.key_rounds import next_due
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import KEY_ROUND_KEYS_MAX
 from tests.cluster.entries import Driver
@@ -45,3 +46,18 @@ def test_each_round_of_a_pass_costs_the_same() -> None:
         driver.do("group.seek", "hook.h", "latest")
     assert max(steps[1:]) < 1.2 * min(steps[1:])
     assert driver.do("hook.feed", 0) == 0
+
+
+def test_a_pass_yields_to_other_writes() -> None:
+    """The next round is due at once on an idle cluster, and later on a busy one."""
+    driver = Driver()
+    for batch in range(2):
+        puts = [["put", f"a/{batch}/{number}", b"v"] for number in range(KEY_ROUND_KEYS_MAX)]
+        driver.do("batch", puts)
+    deploy(driver)
+    driver.do("hook.feed", 0)
+    driver.do("group.seek", "hook.h", "latest")
+    idle_ms = next_due(driver.connection)
+    assert idle_ms is not None
+    driver.do("batch", [["put", f"b/{number}", b"v"] for number in range(KEY_ROUND_KEYS_MAX)])
+    assert next_due(driver.connection) == idle_ms + 500
