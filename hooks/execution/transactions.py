@@ -6,7 +6,7 @@ that have finished return to the queue behind it, and the outcomes of running on
 attempt is used up. This module does no I/O.
 
 An event that keeps losing *starves*. The handler then starts nothing else on this node until that
-event has run alone, on committed values. Against other nodes and handlers, it has a reservation
+event has run alone, on committed values. Against all other writers, it has a reservation
 (pubsub/group_state/reservations.py).
 """
 
@@ -28,7 +28,7 @@ from tremula.values.read_sets import Read
 STARVING_FROM: Final = 3  # conflicts of one event
 _BACKOFF_FROM: Final = 12  # conflicts; only a writer outside of transactions causes so many
 _BACKOFF_FIRST_MS: Final = 4
-_BACKOFF_MS_MAX: Final = 500
+_BACKOFF_MS_MAX: Final = 250  # a reservation must outlast it
 _FAILURES_REPEATED_MAX: Final = 10  # a function may always fail, while its keys keep changing
 _EAGER_MS: Final = 5_000  # after a conflict, checkpoints do not wait for more events
 _HOLDING_ATTEMPTS: Final = 256  # after one whose client had to wait, or might have

@@ -144,9 +144,10 @@ def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> An
             return problem
     result = apply.run(*check)
     if isinstance(result, Rejection) and result.code == read_sets.CONFLICT:
-        reads, *reserve_ms = check[1]
-        if any(reserve_ms):
-            reservations.reserve(apply, revision, [key for key, _ in reads], *reserve_ms)
+        reads, reserve_ms, read_only, *_ = *check[1], None, None
+        if reserve_ms:
+            keys = [key for at, (key, _) in enumerate(reads) if at not in (read_only or ())]
+            reservations.reserve(apply, revision, keys, reserve_ms)
         return result
     if has_reservations:
         reservations.release(apply, events)

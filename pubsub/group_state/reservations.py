@@ -1,26 +1,33 @@
 """Reserve keys for a transaction that has lost a conflict, so that it is not starved.
 
-A reservation only stops the transactions of newer events, so the oldest always makes progress. It
-ends when its transaction commits, or after a time limit. Keys are stored as digests, which need no
-erasure.
+A reservation stops the transactions of newer events, so the oldest always makes progress. After
+several conflicts it also delays all other writes for a while (cluster/core/server/write_delays.py).
+It ends when its transaction commits, or after a time limit. Keys are stored as digests, which need
+no erasure.
 """
 
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final
 
+import apsw
+
 from pubsub.apply import Apply
-from tremula.limits.keys import RESERVATION_MS_MAX
+from tremula.limits.keys import RESERVATION_MS_MAX, WRITE_DELAY_CONFLICTS, WRITE_DELAY_MS_MAX
+from tremula.values.read_sets import reservation_ms
 from tremula.values.rejection import Rejection
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS key_reservations(
     key_digest BLOB PRIMARY KEY,
     revision INTEGER NOT NULL,       -- of the event or job that holds it
-    until_ms INTEGER NOT NULL        -- on the elapsed clock
+    until_ms INTEGER NOT NULL,       -- on the elapsed clock
+    conflicts INTEGER NOT NULL,      -- since it last delayed writes
+    delay_until_ms INTEGER NOT NULL  -- other writes wait until then; 0 if they never had to
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS key_reservations_by_revision ON key_reservations(revision);
 CREATE INDEX IF NOT EXISTS key_reservations_by_end ON key_reservations(until_ms);
+CREATE INDEX IF NOT EXISTS key_reservations_by_delay ON key_reservations(delay_until_ms);
 """
 
 
@@ -46,13 +53,44 @@ def reject_reserved(apply: Apply, revision: int, keys: Iterable[str]) -> Rejecti
 
 def reserve(apply: Apply, revision: int, keys: Iterable[str], duration_ms: int) -> None:
     """Reserve those of the keys that no older event has."""
-    until_ms = apply.elapsed_ms + min(duration_ms, RESERVATION_MS_MAX)
+    now_ms = apply.elapsed_ms
+    until_ms = now_ms + min(duration_ms, RESERVATION_MS_MAX)
     apply.connection.executemany(
-        "INSERT INTO key_reservations VALUES(?, ?, ?) ON CONFLICT DO UPDATE"
-        " SET revision = excluded.revision, until_ms = excluded.until_ms"
-        " WHERE excluded.revision <= revision",
-        [(_digest(key), revision, until_ms) for key in keys],
+        "INSERT INTO key_reservations VALUES(?1, ?2, ?3, 1, 0) ON CONFLICT DO UPDATE"
+        " SET revision = ?2, until_ms = ?3, conflicts = conflicts + (delay_until_ms <= ?4)"
+        " WHERE ?2 <= revision",
+        [(_digest(key), revision, until_ms, now_ms) for key in dict.fromkeys(keys)],
     )
+    if duration_ms <= reservation_ms(WRITE_DELAY_MS_MAX):  # a slower function would gain nothing
+        # A delay is never extended, so all nodes end it together, and writers get their turn.
+        apply.connection.execute(
+            "UPDATE key_reservations SET conflicts = 0, delay_until_ms = ?"
+            " WHERE revision = ? AND conflicts >= ?",
+            (min(until_ms, now_ms + WRITE_DELAY_MS_MAX), revision, WRITE_DELAY_CONFLICTS),
+        )
+
+
+def last_delay_ms(connection: apsw.Connection) -> int:
+    """Return until when the writes to any key wait, on the elapsed clock, or 0. Hot path."""
+    return int(connection.execute("SELECT max(delay_until_ms) FROM key_reservations").get or 0)
+
+
+def delay_ms(connection: apsw.Connection, key: str, group_id: int | None) -> int:
+    """Return until when a write to a key waits, on the elapsed clock, or 0.
+
+    The effects of a job do not wait for a job of the same queue, whose outcome may be behind them.
+    """
+    query = (
+        "SELECT delay_until_ms FROM key_reservations AS r WHERE key_digest = ?"
+        " AND NOT EXISTS (SELECT 1 FROM jobs WHERE id = r.revision AND group_id = ?)"
+    )
+    return int(connection.execute(query, (_digest(key), group_id)).get or 0)
+
+
+def is_first_conflict(apply: Apply, revision: int) -> bool:
+    """Return whether an event has reserved a key with its latest conflict, and not before."""
+    query = "SELECT 1 FROM key_reservations WHERE revision = ? AND conflicts = 1 LIMIT 1"
+    return bool(apply.connection.execute(query, (revision,)).get)
 
 
 def release(apply: Apply, revisions: Iterable[int]) -> None:

@@ -157,6 +157,8 @@ assert SESSION_RESULT_BYTES_MAX < SESSION_BYTES_MAX
 # The transactions of hooks, jobs and steps.
 TRANSACTION_READS_MAX: Final = 100  # keys that one attempt reads through `context.store`
 RESERVATION_MS_MAX: Final = 60_000  # for which a transaction reserves its keys after a conflict
+WRITE_DELAY_CONFLICTS: Final = 3  # of a transaction, after which other writes to its keys wait
+WRITE_DELAY_MS_MAX: Final = 2_000  # for which they wait; a client leaves a node silent for 2.5 s
 
 # Loops of handlers. Apply depends on these.
 LOOP_DEPTH_MIN: Final = 4  # earlier changes of a key among a write's causes, for it to be counted

@@ -122,10 +122,14 @@ def txn(
     since=13,
     effect=True,
 )
-def kv_check(reads: list[t.KeyRead], reserve_ms: Count | None = None) -> None:
+def kv_check(
+    reads: list[t.KeyRead], reserve_ms: Count | None = None, read_only: list[Count] | None = None
+) -> None:
     """Reject with `conflict` unless the keys are as they were read. As the first effect of an event
     or a job, it makes the others a transaction, which runs again after a conflict. The keys are
-    then reserved for `reserve_ms` against the transactions of newer events."""
+    then reserved for `reserve_ms` against the transactions of newer events, and after several
+    conflicts other writes to them are delayed. `read_only` has the positions of the reads whose
+    keys are not reserved. The node sets it if the caller may not write all of them."""
 
 
 @Request("kv.expire", INTERNAL, "cluster.core.machine.kv:expire", "", BOUNDED)

@@ -1,6 +1,6 @@
 """The read set of a transaction, which is the first of its effects (docs/adr/0081).
 
-    ["kv.check", [[[key, expected], ...], reserve_ms]]
+    ["kv.check", [[[key, expected], ...], reserve_ms, read_only]]
 
 `expected` is the fingerprint of the value that was read, None for a missing key, or a revision.
 Effects may come from a worker, so these functions accept any shape.
@@ -25,7 +25,7 @@ RESERVED: Final = "key_reserved"
 RETRIED: Final = (CONFLICT, RESERVED)
 _RESERVATION_MARGIN_MS: Final = 1_000  # to start the function again, and to commit
 _DIGEST_BYTES: Final = 32
-_KEY_WRITES: Final = ("put", "delete", "increment")
+KEY_WRITES: Final = ("put", "delete", "increment")
 _LISTS: Final = (list, tuple)
 
 Read = Sequence[Any]
@@ -64,7 +64,7 @@ def written_keys(operations: Iterable[Any]) -> list[str] | None:
     """Return the keys that `[name, arguments]` pairs write, or None if that depends on more."""
     keys = []
     for name, arguments in operations:
-        if name in _KEY_WRITES and arguments and type(arguments[0]) is str:
+        if name in KEY_WRITES and arguments and type(arguments[0]) is str:
             keys.append(arguments[0])
         elif name in ("txn", "batch"):
             return None

@@ -13,7 +13,9 @@ from tremula.values.read_sets import CONFLICT, are_reads, fingerprint
 from tremula.values.rejection import Rejection
 
 
-def check(apply: ApplyContext, reads: Any, reserve_ms: Any = None) -> Rejection | None:
+def check(
+    apply: ApplyContext, reads: Any, reserve_ms: Any = None, read_only: Any = None
+) -> Rejection | None:
     """Apply `kv.check`, which changes nothing. Hot path."""
     if not are_reads(reads) or not all(is_text(key, KEY_BYTES_MAX) for key, _ in reads):
         return malformed(
@@ -22,6 +24,10 @@ def check(apply: ApplyContext, reads: Any, reserve_ms: Any = None) -> Rejection 
         )
     if reserve_ms is not None and not is_count(reserve_ms):
         return malformed("kv.check: reserve_ms must be a non-negative integer")
+    if read_only is not None and not (
+        type(read_only) is list and len(read_only) <= len(reads) and all(map(is_count, read_only))
+    ):
+        return malformed("kv.check: read_only must be a list of positions in the reads")
     expired_until_ms = kv.over_ms(apply.steady_ms, apply.version)
     # This ends at the first difference, so repeating a key cannot multiply the bytes to compare.
     for key, expected in dict.fromkeys(map(tuple, reads)):

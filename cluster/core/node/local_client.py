@@ -17,6 +17,7 @@ import trio
 
 from cluster.core.machine import operations
 from cluster.core.server.dispatch import Check, check_step
+from cluster.core.server.write_delays import WriteDelays
 from hooks.ports import Unavailable
 from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
 from tremula.runtime.tasks.callback_result import Done, await_callback
@@ -43,6 +44,7 @@ class LocalClient:
 
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
         self.principal = f"hooks@{name}"
+        self.delays: WriteDelays | None = None  # set once the node has a state
         self._start = start
         self._random = random
         self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
@@ -61,6 +63,8 @@ class LocalClient:
         be.
         """
         actor = actor or self.principal
+        if self.delays is not None and self.delays.is_on:
+            await self.delays.wait(name, arguments)
         session = self._session_of(actor)
         with trio.move_on_after(TIMEOUT_S):
             while True:

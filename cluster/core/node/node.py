@@ -256,6 +256,7 @@ class Node:
             clock=trio.current_time,
         )
         self.server = self.certificates.server = self._make_server()
+        self.client.delays = self.server.delays
         self._trust_local_tokens(self.server.admission)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)

@@ -12,6 +12,7 @@ from cluster.core.access.targets import targeted, targets_of
 from cluster.core.machine.access import preconditions
 from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.core.machine.access.grants import ADMIN, Need, concealed, first_missing
+from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import PRECONDITIONS_SINCE
 from cluster.core.server.admission import Admission, Credentials, Rights
 from cluster.core.server.arguments import is_linearizable
@@ -21,6 +22,7 @@ from tremula.errors import Forbidden, Stopping, TremulaError
 from tremula.events.event import Event
 from tremula.protocol import EncodedList
 from tremula.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
+from tremula.values import read_sets
 from tremula.values.rejection import Rejection
 
 LoggedMeta = list[Any] | int | None
@@ -143,6 +145,21 @@ class Authorizer:
         ):
             return meta
         return self.with_targets(meta, targets_of(name, args, grants))
+
+    def limit_reservations(self, name: str, args: list[Any]) -> None:
+        """Mark the keys that a checked request's transactions read, and its caller may not write.
+        They are never reserved, so a reader cannot delay their writers."""
+        grants, row = self.admitted.grants, REQUESTS[name]
+        if grants is None or not row.nests:
+            return
+        for inner, arguments in contents(row, args):
+            if inner == read_sets.CHECK and len(arguments) > 1:
+                needs = (Need("keys.write", key) for key, _ in arguments[0])
+                read_only = [at for at, need in enumerate(needs) if first_missing(grants, [need])]
+                if read_only:
+                    arguments[2:] = [read_only]
+            elif row.nests == "request":
+                self.limit_reservations(inner, arguments)
 
     def with_targets(self, meta: LoggedMeta, targets: Iterable[preconditions.Target]) -> LoggedMeta:
         """Add the preconditions that these targets are still as they are now."""

@@ -23,6 +23,7 @@ from cluster.core.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submi
 from cluster.core.server.node import ServedNode
 from cluster.core.server.series import Series
 from cluster.core.server.splitting import SplitRequest
+from cluster.core.server.write_delays import WriteDelays
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from tremula.errors import Overloaded, Rejected, TremulaError
@@ -42,8 +43,14 @@ class Proposer:
     """Proposes mutations, through the write gate if it is on, and responds with the result."""
 
     def __init__(
-        self, node: ServedNode, callers: Callers, gate: WriteGate, fetches: Fetches
+        self,
+        node: ServedNode,
+        callers: Callers,
+        gate: WriteGate,
+        fetches: Fetches,
+        delays: WriteDelays,
     ) -> None:
+        self._delays = delays
         self._fetches = fetches
         self._node = node
         self._callers = callers
@@ -95,6 +102,8 @@ class Proposer:
                 meta = [*meta[:_TRACEPARENT], span.traceparent, *meta[_TRACEPARENT + 1 :]]
         if name in self._targeted:
             meta = caller.authorizer.with_preconditions(meta, name, args)
+            caller.authorizer.limit_reservations(name, args)
+        must_wait = self._delays.is_on and self._delays.must_wait(caller, name, args)
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size
@@ -109,12 +118,28 @@ class Proposer:
         if row.halve and not (row.nests and caller.splits_outcomes):
             propose_part = partial(self._propose_part, caller, request_id, name, meta, submit)
             done = SplitRequest(row, args, propose_part, done).on_result
-        if size > LARGE_BYTES:
+        if must_wait:
+            resume = partial(self._resume, caller, request_id, name, operation, done)
+            self._delays.delay(caller, request_id, name, args, resume)
+        elif size > LARGE_BYTES:
             self._large.submit(caller, request_id, operation, done, submit)
         else:
             submit(operation, done)
             if name == "job.submit" and not self._gate.is_on:  # the gate may hold it back
                 self._fetches.follow_submission(args)
+
+    def _resume(
+        self, caller: Caller, request_id: int, name: str, operation: bytes, done: Done
+    ) -> None:
+        """Propose a delayed operation. The write gate may have been switched on meanwhile."""
+        submit = self.submit_for(caller.authorizer.admitted)
+        try:
+            if len(operation) > LARGE_BYTES:
+                self._large.submit(caller, request_id, operation, done, submit)
+            else:
+                submit(operation, done)
+        except Exception as error:
+            done(self._callers.contain_fault(name, error))
 
     def _propose_part(
         self,
@@ -134,6 +159,11 @@ class Proposer:
         """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
         submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(None)
+        if self._delays.is_on and any(
+            self._delays.must_wait(caller, series.name, call) for call in series.calls
+        ):
+            self._propose_separately(caller, series, meta)
+            return
         for part in series.parts(self._gate.calls_max):
             operation = part.operation(caller.principal, meta)
             size = len(operation)
@@ -156,15 +186,18 @@ class Proposer:
             # one of them or did not see them, or the caller's rights have changed, or a leader
             # of the first release wrote an entry of version 1, which has no series
             # (cluster/core/machine/first_entries.py).
-            submit = self.submit_for(caller.authorizer.admitted)
-            for request_id, name, call, (client_id, seq, _) in series.requests():
-                try:
-                    self.propose(caller, request_id, name, call, client_id, seq, meta, submit)
-                except Exception as error:
-                    caller.respond(request_id, self._callers.contain_fault(name, error))
+            self._propose_separately(caller, series, meta)
         else:
             for request_id in series.ids:
                 caller.respond(request_id, results)
+
+    def _propose_separately(self, caller: Caller, series: Series, meta: LoggedMeta) -> None:
+        submit = self.submit_for(caller.authorizer.admitted)
+        for request_id, name, call, (client_id, seq, _) in series.requests():
+            try:
+                self.propose(caller, request_id, name, call, client_id, seq, meta, submit)
+            except Exception as error:
+                caller.respond(request_id, self._callers.contain_fault(name, error))
 
 
 def _end_span(span: Span, done: Done, result: object) -> None:

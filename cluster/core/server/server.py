@@ -27,6 +27,7 @@ from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import ReadScheduler
 from cluster.core.server.request_reply import ReplyWaiters
 from cluster.core.server.streams import Streams
+from cluster.core.server.write_delays import WriteDelays
 from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
 from tremula.net.dialer import Session
 from tremula.requests import REQUESTS
@@ -62,6 +63,7 @@ class Server:
         self.streams = Streams(node, limits, flush, contain)
         self.fetches = Fetches(node, self.streams.idle_groups, flush, contain)
         self.replies = ReplyWaiters(node, start_task, flush, contain)
+        self.delays = WriteDelays(node, self.callers, start_task)
         context = ReadContext(node, limits)
         self._reads = ReadScheduler(context, flush, contain)
         self.dispatcher = Dispatcher(
@@ -74,7 +76,7 @@ class Server:
         )
         self.dispatcher.waiters["reply.wait"] = self.replies
         # These run first, so that a revoked token gets no more events.
-        self.on_metadata: list[Callable[[], None]] = [self._review_rights]
+        self.on_metadata: list[Callable[[], None]] = [self._review_rights, self.delays.refresh]
         self.on_applied: list[Callable[[], None]] = [
             flush,
             self.streams.idle_groups.applied,  # it wakes streams and fetches
@@ -87,7 +89,7 @@ class Server:
         self.components = Components()
         for plugin in load_plugins("node_plugin"):
             plugin.extend_server(self)
-        self._proposer = Proposer(node, self.callers, self.gate, self.fetches)
+        self._proposer = Proposer(node, self.callers, self.gate, self.fetches, self.delays)
         self._handshake = Handshake(node, self.admission, limits, self.counts, contain)
         self._listener: Listener | None = None
         self._nursery: trio.Nursery | None = None

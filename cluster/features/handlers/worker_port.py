@@ -95,6 +95,8 @@ class WorkerPort:
         if name != _CHECKPOINT or not arguments[3]:  # no effects
             return await self._node.hooks.submit(name, arguments, actor=actor)
         group, member, partitions, units, *chains = arguments
+        if (delays := self._node.client.delays) is not None and delays.is_on:
+            await delays.wait(name, arguments)
         while self._may_work_on(group):
             checked = [*map(self._checked, units)]
             result = await self._propose([group, member, partitions, checked, *chains])
@@ -132,6 +134,7 @@ class WorkerPort:
         """Send a checkpoint once. It needs no session, because repeating it is safe."""
         node, authorizer = self._node, self._authorizer
         meta = authorizer.with_preconditions(authorizer.meta_of(None), _CHECKPOINT, arguments)
+        authorizer.limit_reservations(_CHECKPOINT, arguments)
         principal = authorizer.admitted.principal
         operation = operations.pack(0, 0, _CHECKPOINT, arguments, principal, meta)
         submit = node.gate.submit if node.gate.is_on else partial(node.submit, is_own=True)
