@@ -127,6 +127,10 @@ class ClusterPort(Keys, Protocol):
         twice.
         """
 
+    def failing_for_ms(self, group: str, revision: int) -> int | None:
+        """Return the time since an event's first failure, or None if `hook.retrying` has yet to
+        record it. That is 0 until every node accepts the operation."""
+
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         """Read committed events from the local log without waiting, skipping deleted ones."""
 

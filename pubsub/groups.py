@@ -21,6 +21,7 @@ from pubsub.group_state import (
     deadlines,
     event_jobs,
     failed_changes,
+    first_failures,
     group_settings,
     inheritance,
     job_definitions,
@@ -63,6 +64,7 @@ SCHEMA: Final = (
     + rates.SCHEMA
     + job_definitions.SCHEMA
     + failed_changes.SCHEMA
+    + first_failures.SCHEMA
     + loops.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
@@ -78,6 +80,7 @@ _TABLES_BY_GROUP: Final = (
     *event_jobs.TABLES_BY_GROUP,
     *job_definitions.TABLES_BY_GROUP,
     *failed_changes.TABLES_BY_GROUP,
+    *first_failures.TABLES_BY_GROUP,
 )
 
 
@@ -199,6 +202,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     sleeping.activate(apply, row)
     inheritance.discard(apply, row)
     losses.record_start(apply, row.id, row.pattern, floor)
+    first_failures.forget(apply.connection, row.id)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)

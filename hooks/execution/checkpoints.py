@@ -1,6 +1,7 @@
 """Send checkpoints, retry them until there is a definite result, and handle rejections."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any
@@ -15,7 +16,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
-from pubsub.group_state import failed_changes
+from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
@@ -37,6 +38,10 @@ class Checkpoints:
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
+        if failing := lane.work.retry_times.unrecorded:
+            revisions = [*failing][: first_failures.REPORTED_MAX]
+            nursery.start_soon(self._report_failing, lane.placement.group, revisions)
+            failing.clear()
         progress = lane.progress
         checkpoint = progress.build(now_ms, flush=flush or lane.is_draining)
         if checkpoint is not None:
@@ -47,6 +52,10 @@ class Checkpoints:
             if lane.work.partitions:
                 return progress.due_ms(now_ms)
         return None
+
+    async def _report_failing(self, group: str, revisions: list[int]) -> None:
+        with suppress(Unavailable):  # their next failures report them again
+            await self._port.submit(first_failures.OPERATION, [group, revisions])
 
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work

@@ -213,6 +213,7 @@ class Lanes:
         work.key_changes.find_redrive = lambda revision: of_redrive(
             self._port.connection, placement.group, revision
         )
+        work.retry_times.recorded_age_ms = partial(self._port.failing_for_ms, placement.group)
         work.metrics = self._history.metrics_of(placement.definition.name)
         lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane

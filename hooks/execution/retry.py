@@ -3,6 +3,7 @@
 This is pure code: randomness is passed in as an argument.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from hooks.configuration.backoff_settings import BackoffSettings
@@ -52,15 +53,31 @@ def is_last(attempt: int, retry_count: int) -> bool:
     return attempt > retry_count
 
 
-def gives_up(item: Item, definition: HandlerDefinition, now_ms: int) -> bool:
+class RetryTimes:
+    """How long the events of a handler with `retry_for` have been failing."""
+
+    def __init__(self) -> None:
+        # By the cluster's record, which includes earlier owners of the partition.
+        self.recorded_age_ms: Callable[[int], int | None] = lambda revision: 0
+        self.unrecorded: dict[int, None] = {}  # the revisions to report to the cluster
+
+    def on_failure(self, item: Item, now_ms: int) -> int:
+        """Return the time since an event's first failure."""
+        if item.first_failure_ms is None:
+            item.first_failure_ms = now_ms
+        recorded_ms = self.recorded_age_ms(item.revision)
+        if recorded_ms is None:
+            self.unrecorded[item.revision] = None
+        return max(now_ms - item.first_failure_ms, recorded_ms or 0)
+
+
+def gives_up(item: Item, definition: HandlerDefinition, times: RetryTimes, now_ms: int) -> bool:
     """Return whether the attempt that has just failed was the event's last."""
     if definition.keys is not None:  # the cluster retries its keys
         return True
     if definition.retry_for_ms is None:
         return is_last(item.attempt, definition.retry_count)
-    if item.first_failure_ms is None:
-        item.first_failure_ms = now_ms
-    return now_ms >= item.first_failure_ms + definition.retry_for_ms
+    return times.on_failure(item, now_ms) >= definition.retry_for_ms
 
 
 def blocks(definition: HandlerDefinition) -> bool:

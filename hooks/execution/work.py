@@ -77,6 +77,7 @@ class HandlerWork:
         self.running = 0
         self.pace = series.Pace()
         self.key_changes = KeyChanges()
+        self.retry_times = retry.RetryTimes()
         self.has_snoozed = False  # at any time
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
@@ -354,7 +355,9 @@ class HandlerWork:
                 self._succeed(items, effects, now_ms, took_ms)
                 return
             outcome = effects
-        is_exhausted = not is_probe and retry.gives_up(newest, self.definition, now_ms)
+        is_exhausted = not is_probe and retry.gives_up(
+            newest, self.definition, self.retry_times, now_ms
+        )
         blocks = retry.blocks(self.definition) and not outcome.never_blocks
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
             planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)

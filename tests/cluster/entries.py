@@ -57,6 +57,7 @@ TABLES = (
     "dead_letter_events",
     "dead_letter_bytes",
     "failed_changes",
+    "first_failures",
     "key_loops",
     "key_feeds",
     "held_keys",

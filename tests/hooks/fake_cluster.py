@@ -257,6 +257,9 @@ class FakePort:
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
         """Ignore the notification."""
 
+    def failing_for_ms(self, group: str, revision: int) -> int | None:
+        return 0
+
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.monotonic_ms()
 

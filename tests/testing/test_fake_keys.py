@@ -8,7 +8,7 @@ import pytest
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import DEFAULT_LIMITS
 from hooks.webhooks.stored_handlers import build_handler
-from tremula import Change, HookContext, hook
+from tremula import Change, HookContext, Retry, hook
 from tremula.testing import FakeCluster
 
 
@@ -108,3 +108,16 @@ def test_options_that_could_not_apply_are_refused(
     """Commands and webhooks take the same options as functions."""
     _, problems = parse_handler({"name": "h", **kind, **options})
     assert [problem.path[-1] for problem in problems] == ([wrong] if wrong else [])
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(ConnectionError(), 7), (Retry("30m"), 3)])
+def test_retry_for_ends(fake_cluster: FakeCluster, error: Exception, attempts: int) -> None:
+    """It does once the skipped delays add up to it."""
+
+    @hook("t", retry_for="1h", backoff="10m")
+    def patient(context: HookContext) -> None:
+        raise error
+
+    fake_cluster.client.publish("t", "")
+    runs = [fake_cluster.run_hooks(patient, scheduled=True, raise_errors=False) for _ in range(9)]
+    assert [run.state for each in runs for run in each] == ["scheduled"] * (attempts - 1) + ["dead"]

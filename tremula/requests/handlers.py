@@ -167,6 +167,13 @@ def hook_failing(handler: str, limit_ms: Count | None = None, error: str | None 
     """Record whether a handler is failing. Return whether this disabled it."""
 
 
+@Request(
+    "hook.retrying", INTERNAL, "pubsub.group_state.first_failures:record", "", BOUNDED, since=13
+)
+def hook_retrying(group: str, revisions: list[Count]) -> None:
+    """Record that the `retry_for` of these events has begun."""
+
+
 @Request("hook.trigger", INTERNAL, "hooks.replicated.trigger:trigger", "", GROWS)
 def hook_trigger(
     topic: str, key: str | None, payload: bytes, content_type: str | None = None

@@ -32,6 +32,7 @@ from tremula.testing.fake_state import FakeState
 from tremula.values.units import in_ms
 
 _DEFAULT_RETRIES: Final = 3
+_CLIENT_ONLY_DELAY_MS: Final = 10_000  # the longest default backoff, without the code of nodes
 _State = Literal["completed", "scheduled", "dead", "skipped"]
 
 
@@ -48,6 +49,7 @@ class NodeRules(Protocol):
     """The part of a hook that needs the code of nodes."""
 
     def passes_filter(self, delivery: Delivery) -> bool: ...
+    def retry_delay_ms(self, attempt: int) -> int: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +71,7 @@ class Progress:
     finished: set[int] = field(default_factory=set)
     scheduled: set[int] = field(default_factory=set)
     failures: dict[int, int] = field(default_factory=dict)  # these events no longer join a batch
+    waited_ms: dict[int, int] = field(default_factory=dict)  # the delays of their retries
     dead_letters: dict[int, str] = field(default_factory=dict)
     filter_errors: dict[int, str] = field(default_factory=dict)
     coalesced: dict[int, int] = field(default_factory=dict)  # how many events each has replaced
@@ -92,7 +95,9 @@ class _Hook:
         self.batch_max: int = options.get("batch_max", 1)
         retries = options.get("retry_count", _DEFAULT_RETRIES)
         self._max_attempts: int = options.get("max_attempts", 1 + retries)
-        self._is_timed = bool(options.keys() & {"retry_for", "retry_for_ms"})
+        self._retry_for_ms = in_ms(
+            "retry_for", options.get("retry_for"), options.get("retry_for_ms")
+        )
         self._on_failure = options.get("on_failure")
         if "keys" in options:
             self._on_failure = "block"
@@ -183,11 +188,21 @@ class _Hook:
             return "scheduled"
         (revision,) = revisions
         failures[revision] = failures.get(revision, 0) + 1
-        # The fake has no clock, so `retry_for` never ends.
-        is_last = failed.final or (failures[revision] >= self._max_attempts and not self._is_timed)
+        is_last = failed.final or self._is_exhausted(revision, failed)
         if not is_last or self._on_failure == "block":
             return "scheduled"
         return "skipped" if self._on_failure == "skip" else "dead"
+
+    def _is_exhausted(self, revision: int, failed: Failed) -> bool:
+        """The fake has no clock. Each retry counts for `retry_for` with the delay that it skips."""
+        attempt, waited = self.progress.failures[revision], self.progress.waited_ms
+        if self._retry_for_ms is None:
+            return attempt >= self._max_attempts
+        waited_ms, delay_ms = waited.get(revision, 0), failed.retry_in_ms
+        if delay_ms is None:
+            delay_ms = self._rules.retry_delay_ms(attempt) if self._rules else _CLIENT_ONLY_DELAY_MS
+        waited[revision] = waited_ms + max(1, delay_ms)
+        return waited_ms >= self._retry_for_ms
 
     def _may_join(self, batch: Sequence[Delivery], delivery: Delivery) -> bool:
         has_failed = self.progress.failures.keys() & {batch[0].revision, delivery.revision}

@@ -338,3 +338,23 @@ def test_retry_for_replaces_the_number_of_attempts() -> None:
         await cluster.eventually(lambda: cluster.dead_letters("patient"))
 
     SimulatedCluster(1).run(scenario, hooks=[patient], nodes=1)
+
+
+def test_retry_for_continues_when_the_partition_moves() -> None:
+    """Here it moves to the next process of its node, after a crash."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.publish("t", b"")
+        await cluster.sleep(10)
+        cluster.crash("a")
+        cluster.restart("a")
+        await cluster.sleep(9)
+        assert not cluster.dead_letters("brief")
+        await cluster.eventually(lambda: cluster.dead_letters("brief"), within_s=10)
+
+    @hook("t", retry_for="20s", backoff="1s")
+    async def brief(context: HookContext) -> None:
+        raise ConnectionError
+
+    SimulatedCluster(1).run(scenario, hooks=[brief], nodes=1)

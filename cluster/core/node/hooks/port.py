@@ -31,7 +31,7 @@ from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn
 from hooks.replicated import deploys
 from pubsub.consumer_groups import idle_floors
-from pubsub.group_state import failed_changes
+from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.jobs.consumer import Jobs
 from tremula.events.event import Event
@@ -262,6 +262,13 @@ class HookPort:
         self, name: str, arguments: Sequence[object], *, actor: str | None = None
     ) -> Any:
         return await self._client.submit(name, arguments, actor=actor)
+
+    def failing_for_ms(self, group: str, revision: int) -> int | None:
+        machine = self._replica.machine
+        if machine.entry_version < first_failures.SINCE:
+            return 0
+        since_ms = first_failures.find(machine.connection, group, revision)
+        return None if since_ms is None else machine.elapsed_ms - since_ms
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
         return self._replica.read_events(from_revision, events_max, bytes_max)
