@@ -48,7 +48,7 @@ CREATE TABLE IF NOT EXISTS key_feeds(
     round_ends BLOB NOT NULL,        -- msgpack [[partition, last event of the latest round], ...]
     round_failures INTEGER NOT NULL, -- failures since that round began
     round_size INTEGER NOT NULL,
-    round_ms INTEGER NOT NULL        -- when it began, on the elapsed clock
+    round_ms INTEGER NOT NULL        -- no round begins before this, on the elapsed clock
 ) STRICT;
 CREATE TABLE IF NOT EXISTS held_keys(
     key TEXT NOT NULL,

@@ -57,6 +57,13 @@ def find(connection: apsw.Connection, name: str) -> WorkerHook | None:
     )
 
 
+def owner_of(connection: apsw.Connection, name: str) -> str | None:
+    """Return the principal of a handler's workers, or None if it has none."""
+    query = "SELECT owner FROM worker_hooks WHERE name = ?"
+    owner: str | None = connection.execute(query, (name,)).get
+    return owner
+
+
 def owners(connection: apsw.Connection) -> dict[str, str]:
     """Return the owner of each deployed handler, in the order of the names."""
     rows: Iterable[Any] = connection.execute("SELECT name, owner FROM worker_hooks ORDER BY 1")

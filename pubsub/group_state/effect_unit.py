@@ -178,6 +178,11 @@ def operations_of(unit: Any) -> Any:
     return unit[_position_in(unit)]
 
 
+def revision_of(unit: Any) -> Any:
+    """Return the revision of a unit's event."""
+    return unit[_position_in(unit) - 1]
+
+
 def replace_operations(unit: Any, operations: list[Any]) -> None:
     """Replace the operations of a unit."""
     unit[_position_in(unit)] = operations

@@ -93,7 +93,7 @@ class ApplyContext(Apply):
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them
         sleeping.index_patterns(self)
-        self.key_changes: list[tuple[str, KeyChange, Meta | None]] = []  # see `key_events`
+        self.key_changes: list[tuple[str, KeyChange, Meta | None, str | None]] = []  # `key_events`
         self.key_event_bytes = 0  # the values that this entry has copied into those events
         self.fed_prefixes = tuple({feed.prefix for feed in key_feeds.load_all(connection)})
         self.events_removed = key_feeds.hold_unread

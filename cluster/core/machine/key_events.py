@@ -6,9 +6,12 @@ transaction stay consecutive.
 
 from __future__ import annotations
 
+from cluster.core.machine.access import quota_table
+from cluster.core.machine.access.quota_table import Account
 from cluster.core.machine.apply_context import ApplyContext
 from hooks import capture
-from hooks.replicated import key_feeds
+from hooks.configuration.definition import handler_of
+from hooks.replicated import key_feeds, worker_hooks
 from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
 from tremula.events.event import GROUP_KEY_CHANGED, Meta
 from tremula.events.key_changes import KeyChange, Reason
@@ -25,17 +28,19 @@ def note(
 ) -> None:
     """Note that the next event changes a key. `old` is its previous revision and value."""
     change = KeyChange("", apply.revision + 1, reason, value, *old, failures=0)
-    apply.key_changes.append((key, change, meta))
+    writer = (apply.payer or apply.actor) if apply.quotas and reason != "expired" else None
+    apply.key_changes.append((key, change, meta, writer))
 
 
 def emit_noted(apply: ApplyContext) -> None:
     """Emit the changes of an operation to each hook on their keys."""
     feeds = key_feeds.load_all(apply.connection)
     apply.fed_prefixes = tuple({feed.prefix for feed in feeds})
-    for key, change, meta in apply.key_changes:
+    for key, change, meta, writer in apply.key_changes:
         for feed in feeds:
             if not key.startswith(feed.prefix):
                 continue
+            first_event = len(apply.packed_events)
             held = key_feeds.find_held(apply.connection, feed.group_id, key)
             if held is not None and held.resumed_at == NOT_RESUMED:
                 resume(apply, feed, held, change, meta)
@@ -43,7 +48,26 @@ def emit_noted(apply: ApplyContext) -> None:
                 emit(apply, feed, key, change._replace(old_revision=0, old_value=None), meta)
             else:
                 emit(apply, feed, key, change, meta)
+            if apply.quotas:
+                charge(apply, account_of(apply, feed, writer), first_event)
     apply.key_changes.clear()
+
+
+def account_of(apply: ApplyContext, feed: Feed, writer: str | None = None) -> Account | None:
+    """Return the quota that pays for a hook's events: that of its owner, or else of the writer.
+
+    So a token with a quota cannot use up those of others by adding hooks on their keys.
+    """
+    owner = worker_hooks.owner_of(apply.connection, handler_of(feed.group) or "")
+    payer = owner if owner in apply.quotas else writer
+    return quota_table.find(apply.connection, payer or "", apply.wall_ms)
+
+
+def charge(apply: ApplyContext, account: Account | None, first_event: int) -> None:
+    """Charge the latest events, even beyond the quota: their change has been made."""
+    if account is not None:
+        size = sum(map(len, apply.packed_events[first_event:]))
+        quota_table.charge(apply.connection, account, size)
 
 
 def resume(

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 from cluster.core.machine.plugins import Call as Call
 from cluster.core.machine.plugins import Nesting, plugins
-from pubsub.group_state.effect_unit import operations_of
+from pubsub.group_state.effect_unit import operations_of, revision_of
 from tremula.requests import Request
+from tremula.values.read_sets import RETRIED
 
 
 def nesting_of(row: Request) -> Nesting:
@@ -40,6 +41,15 @@ def _effects(args: list[Any]) -> Iterable[Call]:
         yield from ((each[0], each[-1]) for each in inner_lists([operations]))
 
 
+def _without_conflicts(args: list[Any], result: Any) -> list[Any]:
+    """Leave out the effects of the events that run again, so that a quota pays for them once."""
+    rows = (row for row in inner_lists([result]) if len(row) > 2)  # [..., revision, code, detail]
+    undone = {row[-3] for row in rows if row[-2] in RETRIED and type(row[-3]) is int}
+    if not undone:
+        return args
+    return [*args[:3], [unit for unit in args[3] if revision_of(unit) not in undone], *args[4:]]
+
+
 def _items(lists: list[Any]) -> Iterable[Call]:
     return ((item[0], item[1:]) for item in inner_lists(lists))
 
@@ -57,6 +67,6 @@ _NESTINGS: Final = {
         applied=lambda args, result: [[], *(args[1:2] if result[0] else args[2:3])],
     ),
     "events": Nesting(_events, is_atomic=True),
-    "effects": Nesting(_effects),
+    "effects": Nesting(_effects, applied=_without_conflicts),
     "request": Nesting(lambda args: [(args[1], args[2])] if len(args) > 2 else []),
 }

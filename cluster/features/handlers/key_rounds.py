@@ -13,7 +13,12 @@ import msgpack
 
 from cluster.core.machine import key_events
 from cluster.core.machine.apply_context import ApplyContext
-from hooks.limits import KEY_PASS_BUSY_RATE, KEY_ROUND_BYTES_MAX, KEY_ROUND_KEYS_MAX
+from hooks.limits import (
+    KEY_PASS_BUSY_RATE,
+    KEY_RETRY_MS_MAX,
+    KEY_ROUND_BYTES_MAX,
+    KEY_ROUND_KEYS_MAX,
+)
 from hooks.replicated import handler_groups, key_feeds, registrations
 from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
 from pubsub import log
@@ -130,7 +135,21 @@ def feed_hooks(apply: ApplyContext, elapsed_ms: Any) -> int:
         due_ms = _round_due_ms(connection, feed)
         if due_ms is not None and due_ms <= apply.elapsed_ms:
             due.append((due_ms, feed))
-    return _Round(apply, min(due)[1]).run() if due else 0
+    return _run_round(apply, min(due)[1]) if due else 0
+
+
+def _run_round(apply: ApplyContext, feed: Feed) -> int:
+    """Run a round at the cost of the hook's owner, or postpone it if that has no quota left."""
+    account, first_event = key_events.account_of(apply, feed), len(apply.packed_events)
+    if account is not None and account.refusal(1):
+        message = "the first pass and the retries of a hook wait: its owner's quota is used up"
+        apply.warn(message, group=feed.group, owner=account.principal)
+        later_ms = apply.elapsed_ms + KEY_RETRY_MS_MAX
+        key_feeds.store(apply.connection, feed._replace(round_ms=later_ms))
+        return 0
+    size = _Round(apply, feed).run()
+    key_events.charge(apply, account, first_event)
+    return size
 
 
 def resync(apply: ApplyContext, handler: Any) -> bool | Rejection:

@@ -1,0 +1,105 @@
+"""Grants, veto rules and quotas apply to transactions and to hooks on keys."""
+
+from typing import Any
+
+import pytest
+
+from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tremula import HookContext, hook
+from tremula.effects import Effect, increment, put
+from tremula.errors import Forbidden, QuotaExceeded
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Outcome, Succeeded
+from tremula.runtime.runner.protocol import Request
+from tremula.values.read_sets import CHECK
+
+pytestmark = pytest.mark.slow
+MIRROR = {"name": "shop.mirror", "keys": "shop/"}
+KB = bytes(1_000)
+
+
+@hook(keys="shop/")
+async def on_nodes(context: HookContext) -> None:
+    pass
+
+
+def reads(key: str, value: bytes | None = None) -> Effect:
+    return Effect(CHECK, ([[key, value]], 1_000))
+
+
+async def used_kb(teams: Teams, name: str) -> int:
+    (row,) = (each for each in await teams.admin.tokens.list() if each["name"] == name)
+    return int(row["used_bytes"]) // 1_000
+
+
+async def limited(teams: Teams, name: str, quota_bytes: int) -> str:
+    return str((await teams.admin.tokens.create(name, SHOP, quota_bytes=quota_bytes))["token"])
+
+
+@simulated(hooks=[on_nodes])
+async def test_the_writer_pays_for_the_values_of_a_hook_on_keys(teams: Teams) -> None:
+    """The event of a change has both values. A delete passes, although the quota is used up."""
+    await teams.cluster.settle()
+    writer = await teams.connect(await limited(teams, "writer", 6_000))
+    await writer.put("shop/1", KB)
+    assert await used_kb(teams, "writer") == 2
+    await writer.put("shop/1", KB)
+    assert await used_kb(teams, "writer") == 5
+    with pytest.raises(QuotaExceeded):
+        await writer.put("shop/1", KB)
+    await writer.delete("shop/1")
+    assert await used_kb(teams, "writer") == 6
+
+
+@simulated()
+async def test_an_owner_with_a_quota_pays_instead_and_for_each_pass(teams: Teams) -> None:
+    """So it cannot use up the writer's quota, or fill the disks by going through the keys again."""
+    writer = await teams.connect(await limited(teams, "writer", 100_000))
+    await teams.admin.put("shop/1", KB)
+    worker = await teams.start(await limited(teams, "owner", 3_000), MIRROR)
+    await teams.eventually(lambda: worker.revisions)
+    assert await used_kb(teams, "owner") == 1
+    assert await teams.outcome(await writer.put("shop/1", KB), "shop.mirror") == "done"
+    assert [await used_kb(teams, name) for name in ("owner", "writer")] == [3, 1]
+    await teams.admin.hooks.resync("shop.mirror")
+    await teams.cluster.sleep(2)
+    assert len(worker.revisions) == 2
+    await teams.admin.tokens.change("owner", quota_bytes=0)
+    await teams.eventually(lambda: len(worker.revisions) == 3, within_s=60)
+
+
+@simulated()
+async def test_a_conflict_is_not_charged(teams: Teams) -> None:
+    """The quota pays for the run that commits."""
+    runs = [reads("shop/1", b"stale"), reads("shop/1", b"stale"), reads("shop/1")]
+
+    async def handle(request: Request, delivery: Delivery) -> Outcome:
+        return Succeeded((runs.pop(0), put("shop/2", KB)))
+
+    await teams.start(await limited(teams, "shop", 100_000), PACK, handle=handle)
+    assert await teams.outcome(await teams.order()) == "done"
+    assert (runs, await used_kb(teams, "shop")) == ([], 1)
+
+
+@simulated()
+async def test_grants_and_veto_rules_see_each_read_and_write(teams: Teams) -> None:
+    """A read set cannot test the value of a foreign key. A refused transaction writes nothing."""
+    cases: dict[str, tuple[Any, ...]] = {
+        "keys.read:vault": (reads("vault"), put("shop/1", "")),
+        "keys.write:vault": (reads("shop/1"), put("shop/1", ""), increment("vault")),
+        "frozen": (reads("shop/1"), put("shop/1", ""), increment("shop/frozen")),
+    }
+
+    async def handle(request: Request, delivery: Delivery) -> Outcome:
+        return Succeeded(cases[delivery.order_key])
+
+    await teams.admin.vetoes.set("frozen", "false", keys="shop/frozen")
+    token = await teams.token("shop", *SHOP)
+    await teams.start(token, PACK, handle=handle)
+    for reason in cases:
+        outcome = await teams.outcome(await teams.order(reason))
+        assert outcome.startswith("dead_letter")
+        assert reason in outcome
+    assert await teams.admin.get("shop/1") is None
+    with pytest.raises(Forbidden):
+        await (await teams.connect(token)).request(CHECK, [[["vault", None]]])
