@@ -45,7 +45,11 @@ async def _doctor(
         bool, typer.Option("--deep", help="Also make each node scan all its stored data.")
     ] = False,
 ) -> None:
-    """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
+    """Diagnose problems with the installation and the cluster. Exits with 1 if any is found.
+
+    A check that could not run is a problem. Warnings, such as dead letters, do not change the exit
+    code.
+    """
     findings = [*check_installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
     own = await request_all(cli, "doctor.node", timeout_ms=round(cli.timeout_s * 1000))
     if refusal := next((each for each in own if isinstance(each, Forbidden)), None):

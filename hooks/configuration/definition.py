@@ -332,7 +332,9 @@ class HandlerDefinition:
         for settings in filter(None, (*(kind.settings() for kind in HandlerType), self.settings)):
             values |= {name: getattr(settings, name) for name in settings.declared_keys()}
         if self.keys is not None:  # `forward` has a key of the same name
-            values["keys"] = self.keys
+            values |= {"keys": self.keys, "start": None}
+        if self.keys is not None or self.retry_for_ms is not None:
+            values["retry_count"] = None
         if self.type is not HandlerType.WEBHOOK and not values["retry_pauses"]:
             values["retry_pauses"] = (
                 WebhookSettings().retry_pauses

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from cluster.cli.hooks import _notable_settings
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import DEFAULT_LIMITS
 from hooks.webhooks.stored_handlers import build_handler
@@ -121,3 +122,14 @@ def test_retry_for_ends(fake_cluster: FakeCluster, error: Exception, attempts: i
     fake_cluster.client.publish("t", "")
     runs = [fake_cluster.run_hooks(patient, scheduled=True, raise_errors=False) for _ in range(9)]
     assert [run.state for each in runs for run in each] == ["scheduled"] * (attempts - 1) + ["dead"]
+
+
+@pytest.mark.parametrize("option", [{"keys": "a/"}, {"pattern": "t", "retry_for": "1h"}])
+def test_info_has_no_number_of_attempts_that_does_not_apply(option: dict[str, Any]) -> None:
+    """Neither has the text of `cluster hook info`."""
+    handler, _ = parse_handler({"name": "h", "type": "shell", "command": "true", **option})
+    assert handler is not None
+    definition = handler.as_dict()
+    assert definition["retry_count"] is None
+    assert definition["start"] == (None if "keys" in option else "latest")
+    assert _notable_settings(definition).keys().isdisjoint({"retry_count", "start"})

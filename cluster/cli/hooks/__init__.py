@@ -197,7 +197,8 @@ def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:
     return {
         name: value
         for name, value in definition.items()
-        if name in always or bare.get(name) != value
+        if (name in always or bare.get(name) != value)
+        and (value is not None or name not in ("retry_count", "start"))  # these do not apply
     }
 
 
