@@ -24,7 +24,11 @@ KEPT: Final = "kept by the cluster"
 """The placeholder for a file name whose content is in the replicated state."""
 RESERVED_KEYS: Final = ("name", "type", "version", "renamed_from", "enabled", "required")
 """Keys that the cluster sets itself, and that a stored definition may not have."""
-_FILE_KEYS: Final = ("keys", "retry_for", "retry_for_ms")  # a stored policy has no place for them
+_NO_KEYS: Final = (  # a stored policy has no place for it, and an owner's grants do not cover it
+    "only a webhook in a configuration file can have it: add a [[hooks.handlers]] table with"
+    ' type = "webhook" there. For only the changes, use pattern = "hooks.kv.>" and a filter such as'
+    ' event.key.startsWith("accounts/")'
+)
 JOB_KEYS: Final = ("queue", "job", "job_priority", "execution_mode")
 
 
@@ -107,8 +111,8 @@ def build_handler(
             return None, [Problem((key,), "the cluster sets this key itself")]
         if key in JOB_KEYS:
             return None, [Problem((key,), "only a handler in a configuration file can use jobs")]
-        if key in _FILE_KEYS:
-            return None, [Problem((key,), "only a handler in a configuration file can have it")]
+        if key == "keys":
+            return None, [Problem((key,), _NO_KEYS)]
     table = {
         **dict.fromkeys(contents, KEPT),
         **definition,

@@ -66,13 +66,11 @@ def test_a_previous_value_that_does_not_fit_is_logged(
     assert "change.old of 'accounts/a' is None" in caplog.text
 
 
-@pytest.mark.parametrize("option", [{"keys": "a/"}, {"retry_for": "1h"}])
-def test_a_stored_webhook_cannot_have_keys_or_retry_for(option: dict[str, Any]) -> None:
-    """Its policy would not have them, and its owner's grants cover only its pattern."""
-    _, (problem,) = build_handler(
-        "ep_1", 1, {"url": "https://a.example", **option}, {}, DEFAULT_LIMITS
-    )
-    assert "only a handler in a configuration file" in problem.message
+def test_a_stored_webhook_cannot_have_keys() -> None:
+    """The refusal says what to do instead."""
+    definition = {"url": "https://a.example", "keys": "a/"}
+    _, (problem,) = build_handler("ep_1", 1, definition, {}, DEFAULT_LIMITS)
+    assert "add a [[hooks.handlers]] table" in problem.message
 
 
 def test_the_parameter_must_be_a_change(fake_cluster: FakeCluster) -> None:

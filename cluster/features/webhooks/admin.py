@@ -40,7 +40,7 @@ from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import history
 from pubsub.consumer_groups import dead_letters
-from pubsub.group_state import failed_changes
+from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.group_tables import load_group
 from tremula.client.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
@@ -63,6 +63,7 @@ _KEYS_SINCE: Final = {
     "disable_on_gone": 10,
     owners.KEY: owners.SINCE,
     "backoff_max_ms": _JOB_OPTIONS_SINCE,
+    "retry_for_ms": first_failures.SINCE,
 }
 _OPTIONS: Final = ("name", "signature", "verify", "replace")
 _EVENT: Final = ("topic", "key", "payload")  # the fields of a test event

@@ -31,6 +31,8 @@ class WebhookDefinition(TypedDict, total=False):
     body_bytes_max: Count | None
     final_statuses: Annotated[list[int | str] | None, Doc("Statuses that are not retried.")]
     max_attempts: Annotated[Count | None, Doc("Returned as `retry_count`, which is one less.")]
+    retry_for: Annotated[Duration | None, Doc("Instead of `max_attempts`: retry for this long.")]
+    retry_for_ms: Count | None
     backoff: Annotated[Duration | list[Duration] | None, Doc("Returned as `retry_pauses`.")]
     backoff_max: Annotated[Duration | None, Doc("`backoff` doubles up to this, with jitter.")]
     backoff_max_ms: Count | None
