@@ -34,7 +34,7 @@ from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import Settings
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.retention_rules import compacted
-from tremula.events.topics import validate_name, validate_pattern
+from tremula.events.topics import validate_name, validate_pattern, validate_topic
 from tremula.groups.assignment import Partition, partition_of
 from tremula.limits.events import (
     DEAD_LETTERS_WRITTEN_MAX,
@@ -196,7 +196,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
         return unknown_group(group)
     if refused := group_settings.refuse_queue(apply.connection, row.id):
         return refused
-    floor = _start_floor(apply, row.pattern, start)
+    floor = _start_floor(apply, row.name, row.pattern, start)
     if isinstance(floor, Rejection):
         return floor
     sleeping.activate(apply, row)
@@ -431,7 +431,7 @@ def create(
     total = 0 if may_sleep else int(execute("SELECT count(*) FROM consumer_groups").get)
     if total >= GROUPS_MAX and total - sleeping.count(apply.connection) >= GROUPS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {GROUPS_MAX} consumer groups")
-    floor = _start_floor(apply, pattern, start)
+    floor = _start_floor(apply, group, pattern, start)
     if isinstance(floor, Rejection):
         return floor
     group_id = int(execute("SELECT next_group_id FROM group_state").get)
@@ -450,18 +450,18 @@ def create(
     return floor
 
 
-def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
+def _start_floor(apply: Apply, group: str, pattern: str, start: Any) -> int | Rejection:
     """Return the floor that makes `start` the first revision read."""
     if start == "latest":
         return apply.revision
     oldest = log.first_revision(apply.connection)
     if start == "earliest":
-        return _floor_before(apply, pattern, oldest)
+        return _floor_before(apply, group, pattern, oldest)
     if _is_time(start):
         if start[1] > apply.wall_ms:
             return apply.revision  # a future time starts at the next event
         at = log.revision_at_or_after(apply.connection, start[1])
-        return _floor_before(apply, pattern, at)
+        return _floor_before(apply, group, pattern, at)
     if not is_count(start, 1) or start > apply.revision + 1:
         return malformed(
             'start: expected "latest", "earliest", ["time", wall_ms] or a revision from 1'
@@ -473,11 +473,21 @@ def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
     return int(start) - 1
 
 
-def _floor_before(apply: Apply, pattern: str, revision: int) -> int:
+def _floor_before(apply: Apply, group: str, pattern: str, revision: int) -> int:
     """Return the floor of a group that wants whatever is retained from `revision` on."""
-    if apply.version < losses.STARTS_BEFORE_GAPS_SINCE:
-        revision = _first_intact_revision(apply, pattern, revision)
-    return revision - 1
+    if apply.version >= losses.STARTS_BEFORE_GAPS_SINCE:
+        return revision - 1
+    first = _first_intact_revision(apply, pattern, revision)
+    # Older nodes apply this entry too, and they accept no start before the gap.
+    if first > revision and validate_topic(pattern) is not None:  # it matches several topics
+        apply.warn(
+            "a group may have skipped retained events, because the upgrade is not"
+            " confirmed: confirm it, then run `cluster event replay GROUP --from earliest`",
+            group=group,
+            pattern=pattern,
+            first_revision=first,
+        )
+    return first - 1
 
 
 def _first_intact_revision(apply: Apply, pattern: str, from_revision: int) -> int:

@@ -55,9 +55,14 @@ def test_a_group_starts_before_the_gaps_of_other_topics(start: object, mode: str
 
 
 def test_older_entries_start_after_the_gap() -> None:
-    """They must apply as they did."""
+    """They must apply as they did, so the nodes warn."""
     driver, kept = with_gap(version=12)
     assert driver.do("group.define", "g", "orders.*", 1, "earliest", 0) > kept[-1]
+    driver.do("group.seek", "g", ["time", 0])
+    driver.do("group.define", "whole", "orders.viewed", 1, "earliest", 0)
+    warnings = driver.machine.warnings
+    assert [fields["group"] for _, fields in warnings] == ["g", "g"]
+    assert "cluster event replay" in warnings[0][0]
 
 
 def test_a_webhook_starts_before_the_gap_and_does_not_report_it() -> None:
