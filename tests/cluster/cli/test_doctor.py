@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.core.system.findings import Finding
-from cluster.features.support.diagnosis import agreement_findings, cluster_findings
+from cluster.features.support.diagnosis import agreement_findings, cluster_findings, state_findings
 from tests.cluster.cli_node import run, running_node
 from tremula.errors import Malformed, Timeout, UnknownRequest
 
@@ -84,6 +84,13 @@ def test_the_checks_of_a_leader_that_was_not_queried_are_reported_as_missing() -
     """Only the leader checks groups, jobs and tokens."""
     (finding,) = (each for each in cluster_findings([node("a")], [[]]) if each.level != "ok")
     assert finding.detail == "groups, jobs and tokens were not checked: that takes the leader, b"
+
+
+def test_dead_letters_are_a_warning() -> None:
+    """To scripts for earlier releases, exit code 1 means that something is broken."""
+    row = {"handler": "h", "problem": None, "state": "enabled", "members": 1, "removed": False}
+    (finding,) = state_findings([row | {"scope": "cluster", "dead_letters_held": 2}])
+    assert (finding.level, finding.detail) == ("warning", "h: 2 dead letters")
 
 
 def test_doctor_fails_if_it_cannot_list_the_handlers(

@@ -20,7 +20,9 @@ async def ignore(context: HookContext) -> None:
     """Do nothing. A simulated cluster needs a hook."""
 
 
-@pytest.mark.parametrize(("key", "value"), [("disable_on_gone", True), ("owner", "acme")])
+@pytest.mark.parametrize(
+    ("key", "value"), [("disable_on_gone", True), ("owner", "acme"), ("retry_for_ms", 1_000)]
+)
 def test_a_new_key_needs_all_nodes(
     key: str, value: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -35,6 +37,21 @@ def test_a_new_key_needs_all_nodes(
                 with pytest.raises(Malformed, match="upgrade all nodes"):
                     await client.request("webhook.update", update)
             await client.request("webhook.update", update)
+
+    SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
+
+
+def test_a_stored_webhook_retries_for_a_time() -> None:
+    """It makes more attempts than its default allows, and then a dead letter."""
+    options = {"retry_for": "20s", "backoff": "1s", "breaker_failures": 0}
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.request("webhook.create", [WEBHOOK | options, {"name": "shop"}])
+            await client.publish("orders.new", "")
+        await cluster.sleep(19)
+        assert not cluster.dead_letters("ep_shop")
+        await cluster.eventually(lambda: cluster.dead_letters("ep_shop"), within_s=5)
 
     SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
 
