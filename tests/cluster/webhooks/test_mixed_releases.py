@@ -49,9 +49,10 @@ def test_a_stored_webhook_retries_for_a_time() -> None:
         async with cluster.client() as client:
             await client.request("webhook.create", [WEBHOOK | options, {"name": "shop"}])
             await client.publish("orders.new", "")
-        await cluster.sleep(19)
-        assert not cluster.dead_letters("ep_shop")
-        await cluster.eventually(lambda: cluster.dead_letters("ep_shop"), within_s=5)
+            await cluster.sleep(19)
+            assert not (await client.hooks.info("ep_shop"))["dead_letters"]
+            await cluster.sleep(4)
+            assert (await client.hooks.info("ep_shop"))["dead_letters"]
 
     SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
 

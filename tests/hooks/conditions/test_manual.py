@@ -2,9 +2,13 @@
 
 import re
 import runpy
+import sqlite3
+import sys
 import tomllib
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -15,6 +19,8 @@ from hooks.configuration.handlers import parse_handler
 from tests.cluster.cli_node import running_node
 from tests.hooks.conditions.test_conditions import evaluate_condition, written
 from tests.hooks.workbench import write_event
+from tests.waiting import until_sync
+from tremula import HookContext, hook, outbox, put
 from tremula.client.blocking import open_client
 from tremula.errors import Vetoed
 from tremula.runtime.api.delivery import Delivery, to_delivery
@@ -148,7 +154,6 @@ def load(function: str, folder: Path) -> list[Any]:
 DEPOSIT = str(uuid4())
 RECIPES = {
     "add_deposit": ("deposits.made", 5, "totals/7"),
-    "transfer": ("transfers.ordered", {"to": "8", "cents": 0}, "balances/8"),
     "record": ("deposits.made", {"id": DEPOSIT, "cents": 5}, f"deposits/{DEPOSIT}"),
     "invoice": ("orders.created", {"id": 7, "cents": 5}, "billing/invoices/7"),
     "record_order": ("orders.created", {}, None),
@@ -166,6 +171,189 @@ def test_a_hook_handles_its_event(name: str, tmp_path: Path) -> None:
             cluster.client.publish(topic, payload, key="7")
             assert len(cluster.run_hooks(function)) == 1
             assert key is None or cluster.client.get(key) is not None
+
+
+def program(page: str, folder: Path, *marks: str) -> dict[str, Any]:
+    """Run the Python blocks of a page that contain these texts as one module."""
+    found = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    parts = [next(block for block in found if mark in block) for mark in marks]
+    (folder / "recipe.py").write_text("\n".join(parts))
+    return runpy.run_path(str(folder / "recipe.py"), run_name="recipe")
+
+
+def values(cluster: FakeCluster, *keys: str) -> list[int | None]:
+    return [int(entry.value) if entry else None for entry in map(cluster.client.get, keys)]
+
+
+def test_every_hook_of_the_manual_has_a_test() -> None:
+    """A new one needs a test here, or where its page is run."""
+    here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
+    here |= {"book_payment", "price", "recall"}
+    elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
+    found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
+    assert set(found) == here | elsewhere
+
+
+def test_a_transfer_keeps_the_sum_and_takes_only_what_is_there(tmp_path: Path) -> None:
+    """A negative amount would take it from the recipient."""
+    (transfer,) = load("transfer", tmp_path)
+    with FakeCluster() as cluster:
+        cluster.client.put("balances/a", 10)
+        for to, cents in [("b", 6), ("b", 6), ("b", -20), ("a", 4)]:
+            cluster.client.publish("transfers.ordered", {"to": to, "cents": cents}, key="a")
+        cluster.run_hooks(transfer)
+        assert values(cluster, "balances/a", "balances/b") == [4, 6]
+        assert repr(cluster.effects()).count("transfers.declined") == 2
+
+
+def test_the_readme_mirrors_its_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That includes a total of 0, and leaves out a deleted one."""
+    monkeypatch.chdir(tmp_path)
+    bank = program("README.md", tmp_path, "def mirror")
+    with FakeCluster() as cluster:
+        for key, cents in [("a", 5), ("a", 7), ("b", 0), ("c", 1)]:
+            cluster.client.publish("deposits.made", cents, key=key)
+        cluster.run_hooks(bank["add_deposit"], bank["mirror"])
+        cluster.client.delete("totals/c")
+        cluster.run_hooks(bank["mirror"])
+    with closing(sqlite3.connect("report.db")) as database:
+        assert dict(database.execute("SELECT * FROM totals")) == {"totals/a": 12, "totals/b": 0}
+
+
+def test_the_hooks_on_keys_follow_the_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The guide's own test passes too."""
+    index: dict[str, Any] = {}
+    search = SimpleNamespace(
+        index=index.__setitem__, delete=lambda key: index.pop(key, None), is_empty=lambda: not index
+    )
+    monkeypatch.setitem(sys.modules, "search", search)
+    bank = program("docs/guides/key-hooks.md", tmp_path, "def mirror", "def total", "def test_")
+    with FakeCluster() as cluster:
+        bank["test_mirror"](cluster)
+    account = bank["Account"]
+    with FakeCluster() as cluster:
+        for changes in [{"a": 7, "b": 1}, {"a": 3, "b": 1, "c": 0}]:
+            for name, balance in changes.items():
+                cluster.client.put(f"accounts/{name}", account(balance))
+            cluster.run_hooks(bank["mirror"], bank["total"])
+        cluster.client.delete("accounts/b")
+        cluster.run_hooks(bank["mirror"], bank["total"])
+        assert index == {"accounts/a": account(3), "accounts/c": account(0)}
+        assert values(cluster, "totals/balance") == [3]
+
+
+def test_the_test_of_the_testing_guide_passes(tmp_path: Path) -> None:
+    """It uses the hook of the hooks guide."""
+    names = program("docs/guides/hooks.md", tmp_path, "def record(")
+    (block,) = (each for each in blocks("python") if "def test_a_deposit_is_recorded" in each)
+    (tmp_path / "test.py").write_text(block)
+    names |= {"uuid4": uuid4, "put": put, "FakeCluster": FakeCluster}
+    with FakeCluster() as cluster:
+        runpy.run_path(str(tmp_path / "test.py"), names)["test_a_deposit_is_recorded"](cluster)
+
+
+def test_the_filter_for_every_write_selects_its_prefix() -> None:
+    """It gets each value, and not only the newest."""
+    (recipe,) = (each for each in quoted(MANUAL) if each.startswith('@hook("hooks.kv.'))
+    seen = []
+
+    @hook(recipe.split('"')[1], filter=settings_in(recipe)[0])
+    def note(context: HookContext, value: int) -> None:
+        seen.append(value)
+
+    with FakeCluster() as cluster:
+        for value, key in enumerate(["config/a", "other", "config/a"]):
+            cluster.client.put(key, value)
+        cluster.run_hooks(note)
+    assert seen == [0, 2]
+
+
+def test_the_inbox_books_a_payment_once(tmp_path: Path) -> None:
+    """The second delivery of its event changes nothing."""
+    sqlalchemy, orm = map(pytest.importorskip, ("sqlalchemy", "sqlalchemy.orm"))
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    registry = orm.registry()
+    columns = [sqlalchemy.Column(name, sqlalchemy.Integer) for name in ("id", "cents")]
+    table = sqlalchemy.Table(
+        "payments", registry.metadata, *columns, sqlalchemy.PrimaryKeyConstraint("id")
+    )
+    payment = type("Payment", (), {})
+    registry.map_imperatively(payment, table)
+    registry.metadata.create_all(engine)
+    outbox.Table(str(engine.url)).create()
+    (block,) = (each for each in blocks("python") if "def book_payment(" in each)
+    (tmp_path / "recipe.py").write_text(block)
+    names = {"Session": orm.Session, "engine": engine, "Payment": payment}
+    book_payment = runpy.run_path(str(tmp_path / "recipe.py"), names)["book_payment"]
+
+    @hook("payments.received")
+    def twice(context: HookContext) -> None:
+        book_payment(context)
+        book_payment(context)
+
+    with FakeCluster() as cluster:
+        cluster.client.publish("payments.received", {"cents": 5})
+        cluster.run_hooks(twice)
+    with engine.connect() as connection:
+        assert connection.execute(table.select()).all() == [(1, 5)]
+    engine.dispose()
+
+
+ASYNCPG = """
+import asyncio, pathlib
+
+class Pool:
+    async def execute(self, query, key):
+        assert asyncio.get_running_loop() is self.loop
+        pathlib.Path(__file__).with_name(f"paid-{key}").touch()
+
+    async def close(self):
+        pass
+
+async def create_pool(url):
+    pool = Pool()
+    pool.loop = asyncio.get_running_loop()
+    return pool
+"""
+INVOICE = """
+from tremula import hook
+
+@hook("hooks.kv.write_committed")
+def invoice(context): ...
+"""
+
+
+@pytest.mark.slow
+def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
+    """These are a connection pool, replies, a rule that transforms, and the wait for a handler."""
+    modules = {"asyncpg": ASYNCPG, "invoices": INVOICE}
+    for name in ("mark_paid", "in_lower_case", "price", "recall"):
+        (modules[name],) = (each for each in blocks("python") if f"def {name}(" in each)
+    for module, source in modules.items():
+        (tmp_path / f"{module}.py").write_text(source)
+    settings = """
+        [hooks]
+        modules = ["mark_paid", "in_lower_case", "price", "recall", "invoices"]
+        [[hooks.veto]]
+        name = "lower"
+        keys = "emails/"
+        handler_id = "in_lower_case"
+        transform = true
+    """
+    with running_node(tmp_path, settings) as endpoint, open_client(endpoint) as client:
+        until_sync(lambda: [each["members"] for each in client.hooks.list()].count(1) == 4)
+        for topic, text in [("prices.get", b"1.20"), ("chat.command", b"You asked for milk.")]:
+            assert client.emit_and_wait(topic, "", timeout="1m").payload == text
+        assert client.wait_handled("mark_paid", client.publish("orders.paid", "", key="7")).is_done
+        assert (tmp_path / "paid-7").exists()
+        client.put("emails/1", {"email": "Ann@Example.com"})
+        assert b"ann@example.com" in client.get("emails/1").value
+        (wait,) = (each for each in blocks("python") if 'wait_handled("invoice"' in each)
+        (tmp_path / "wait.py").write_text(wait.replace("127.0.0.1:7470", endpoint))
+        assert runpy.run_path(str(tmp_path / "wait.py"))["handled"].is_done
+        assert client.hooks.explain(client.get("orders/7").mod_revision, handler="invoice")
 
 
 def test_the_veto_rules_reject_what_the_guide_says(tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ async def test_a_delay_is_bounded_and_keeps_the_order_of_a_key(teams: Teams) -> 
             nursery.start_soon(send, key, other.put(key, "2"))
     assert took.pop("free") < 0.2
     assert all(1 < each < WRITE_DELAY_MS_MAX / 1000 for each in took.values())
-    assert [b"2", b"2"] == [(await admin.get(key)).value for key in ("busy", "second")]
+    assert [(await admin.get(key)).value for key in ("busy", "second")] == [b"2", b"2"]
     assert await seconds(admin.put("busy", "")) < 0.2
 
 
