@@ -36,7 +36,7 @@ IO_MODULES = {
     "cluster/core/metrics": "registry",
     "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
-    " request_reply server streams",
+    " request_reply server streams write_delays",
     "cluster/core/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
     "cluster/core/system": "blocking file_permissions private_files",
     "cluster/features/backup": "archive atomic_file capture download schedule service throttle",

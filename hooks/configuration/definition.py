@@ -301,7 +301,9 @@ class HandlerDefinition:
         policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
         policy["type"] = self.registered_type.value
         if self.is_stored:  # it must match the policies that earlier releases stored
-            del policy["renamed_from"], policy["keys"], policy["retry_for_ms"]
+            del policy["renamed_from"], policy["keys"]
+            if self.retry_for_ms is None:
+                del policy["retry_for_ms"]
         if self.defined_in is not None:
             policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
         return policy

@@ -60,7 +60,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "put": ["app/k", b"v", HOUR_MS, None],
     "delete": ["app/gone", 0],
     "increment": ["app/count", -2],
-    "kv.check": [[["app/missing", None], ["app/gone", 0]], 1_000],
+    "kv.check": [[["app/missing", None], ["app/gone", 0]], 1_000, [0]],
     "batch": [
         [
             ["put", "app/b", b"v", HOUR_MS, None],

@@ -8,6 +8,7 @@ from cluster.features.webhooks import admin
 from simulation.testing import Cluster, SimulatedCluster
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
+from tremula.client import Client
 from tremula.errors import Malformed
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -41,18 +42,21 @@ def test_a_new_key_needs_all_nodes(
     SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
 
 
-def test_a_stored_webhook_retries_for_a_time() -> None:
-    """It makes more attempts than its default allows, and then a dead letter."""
-    options = {"retry_for": "20s", "backoff": "1s", "breaker_failures": 0}
+def test_a_stored_webhook_can_retry_for_a_time() -> None:
+    """Its policy has that key only while it is set, because earlier releases stored none."""
+
+    async def retries(client: Client) -> list[int | None]:
+        definition = (await client.hooks.info("ep_shop"))["definition"]
+        return [definition["retry_for_ms"], definition["retry_count"]]
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
-            await client.request("webhook.create", [WEBHOOK | options, {"name": "shop"}])
-            await client.publish("orders.new", "")
-            await cluster.sleep(19)
-            assert not (await client.hooks.info("ep_shop"))["dead_letters"]
-            await cluster.sleep(4)
-            assert (await client.hooks.info("ep_shop"))["dead_letters"]
+            await client.request(
+                "webhook.create", [WEBHOOK | {"retry_for": "1h"}, {"name": "shop"}]
+            )
+            assert await retries(client) == [3_600_000, None]
+            await client.webhooks.update("ep_shop", {"retry_for": None, "max_attempts": 2})
+            assert await retries(client) == [None, 1]
 
     SimulatedCluster(1).run(scenario, hooks=[ignore], nodes=1)
 

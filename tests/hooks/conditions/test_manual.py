@@ -328,11 +328,13 @@ def invoice(context): ...
 @pytest.mark.slow
 def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
     """These are a connection pool, replies, a rule that transforms, and the wait for a handler."""
-    modules = {"asyncpg": ASYNCPG, "invoices": INVOICE}
+    modules = {"fake_pool": ASYNCPG, "invoices": INVOICE}
     for name in ("mark_paid", "in_lower_case", "price", "recall"):
         (modules[name],) = (each for each in blocks("python") if f"def {name}(" in each)
     for module, source in modules.items():
-        (tmp_path / f"{module}.py").write_text(source)
+        (tmp_path / f"{module}.py").write_text(
+            source.replace("import asyncpg", "import fake_pool as asyncpg")
+        )
     settings = """
         [hooks]
         modules = ["mark_paid", "in_lower_case", "price", "recall", "invoices"]
