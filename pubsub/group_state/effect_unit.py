@@ -144,7 +144,8 @@ def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> An
             return problem
     result = apply.run(*check)
     if isinstance(result, Rejection) and result.code == read_sets.CONFLICT:
-        reads, reserve_ms, read_only = [*check[1], None, None][:3]
+        reads = check[1][0]
+        reserve_ms, read_only = [*check[1], None, None][1:3]
         if reserve_ms:
             keys = [key for at, (key, _) in enumerate(reads) if at not in (read_only or ())]
             reservations.reserve(apply, revision, keys, reserve_ms)
