@@ -3,7 +3,6 @@ it."""
 
 import errno
 import os
-import socket
 from collections.abc import Sequence
 from functools import partial
 from importlib.metadata import distributions
@@ -40,7 +39,7 @@ _ENVIRONMENT_ERRNOS = frozenset(
     (
         errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, errno.EPERM, errno.ENOENT,
         errno.ENOTDIR, errno.EROFS, errno.ENOSPC, errno.EMFILE, errno.EPIPE,
-        socket.EAI_AGAIN,
+        errno.EIO, errno.EDQUOT, errno.ENFILE, errno.ENOMEM,
     )
 )  # fmt: skip
 
@@ -59,7 +58,10 @@ def _start(config: Config, until_eof: UntilEof = False) -> None:
         except BaseException as error:
             cause = _cause_of(error)
             if problems := _configuration_problems(cause, node_config):
-                raise located(config, problems, os.environ) from None
+                refusal = located(config, problems, os.environ)
+                if isinstance(cause, UnusableResource) and cause.is_temporary:
+                    raise Failure(str(refusal)) from None
+                raise refusal from None
             if isinstance(cause, HostNotStarted):
                 raise Failure(
                     f"the modules of [hooks] cannot be loaded:\n{cause}", code=Exit.USAGE
@@ -87,7 +89,9 @@ def _cause_of(error: BaseException) -> BaseException:
 
 
 def _is_expected(error: BaseException) -> bool:
-    is_environment = isinstance(error, OSError) and error.errno in _ENVIRONMENT_ERRNOS
+    is_environment = isinstance(error, OSError) and (
+        error.errno in _ENVIRONMENT_ERRNOS or error.filename is not None
+    )
     return is_environment or isinstance(error, _EXPECTED_ERRORS)
 
 

@@ -297,6 +297,37 @@ def test_a_full_disk_fails_the_commit(tmp_path: Path) -> None:
     disk.close()
 
 
+def test_a_failed_checkpoint_is_reported_and_loses_nothing(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write-ahead file is still small enough to grow, and the database is not."""
+    monkeypatch.setattr(sqlite_log, "CHECKPOINT_PAGES", 10)
+    log = SqliteLog.open(path)
+    reports: list[str | None] = []
+    log.on_checkpoint = reports.append
+
+    def append(count: int) -> None:
+        for _ in range(count):
+            log.append(LogEntry(bytes(20_000), log.last.index + 1, log.last.term))
+            log.commit()
+
+    append(50)
+    assert reports == []
+    assert path.with_name("raft.db-wal").stat().st_size < 200_000
+    with file_size_limit(path.stat().st_size):
+        append(10)
+    assert 1 < len(reports) < 10
+    assert set(reports) == {"disk I/O error"}
+    append(5)
+    assert reports[-1] is None
+    assert reports.count(None) == 1
+    expected = content(log)
+    log.close()
+    log = SqliteLog.open(path)
+    assert content(log) == expected
+    log.close()
+
+
 def test_a_database_that_may_not_grow_fails_the_commit(path: Path) -> None:
     """Reaching SQLite's page limit raises `StorageFailed`, like a full disk."""
     connection = apsw.Connection(str(path))

@@ -136,6 +136,7 @@ class Node:
         )
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
         self.on_metadata = replica.on_metadata
+        self.checks.append(replica.findings)
         self.open_reader, self.open_index = replica.open_reader, replica.open_index
         self.read_events, self.submit = replica.read_events, replica.propose
         self.server: Server | None = None

@@ -5,7 +5,7 @@ All methods are synchronous, and are called from the trio thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from operator import call
 
@@ -29,6 +29,7 @@ from cluster.core.storage.divergence import Divergence
 from cluster.core.storage.indexing import AppliedLog, EventIndex, IndexView
 from cluster.core.storage.storage import Storage
 from cluster.core.system.blocking import Blocking
+from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
 from pubsub.log import read_events
 from tremula.errors import Stopping
@@ -37,6 +38,7 @@ from tremula.runtime.tasks.callback_result import Done
 
 SHARED_TERMS_EVENTS_MIN = 8
 _NOT_OPEN = "the node does not belong to a cluster yet"
+_CHECKPOINT_FAILED = "a checkpoint of raft.db failed, so raft.db-wal grows until one succeeds"
 
 
 class Replica:
@@ -75,6 +77,7 @@ class Replica:
         # A new cluster begins at a held version, unless it has `[initial]`, which needs the newest.
         held = config.cluster.hold_entry_version if config.initial is None else 0
         self._founding_version = min(max(held, VERSION_MIN), VERSION) if held else VERSION
+        self._checkpoint_error: str | None = None
         self._last_leader: str | None = None
         self._last_members: Membership | None = None
         self._position = (0, 0)  # the applied and the persisted index after the last step
@@ -84,6 +87,7 @@ class Replica:
     ) -> tuple[SqliteLog, Storage, Engine]:
         """Open the Raft log and the state, and create the engine."""
         raft_log = SqliteLog.open(self.directory.log_path)
+        raft_log.on_checkpoint = self._log_checkpoint
         self.directory.finish_installation(raft_log)
         first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
         self.storage = Storage(
@@ -173,6 +177,19 @@ class Replica:
         assert self.storage is not None, _NOT_OPEN
         connect = self.storage.connect
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
+
+    def findings(self) -> Iterator[Finding]:
+        """Report to `cluster doctor` while checkpoints of the Raft log fail."""
+        if self._checkpoint_error is not None:
+            text = f"{_CHECKPOINT_FAILED}: {self._checkpoint_error}"
+            yield Finding("disk", "problem", text, "Check the disk and the kernel's log.")
+
+    def _log_checkpoint(self, error: str | None) -> None:
+        self._checkpoint_error = error
+        if error is None:
+            self._log.info("checkpoints of raft.db work again")
+        else:
+            self._log.error(_CHECKPOINT_FAILED, reason=error)
 
     def _respond_early(self, core: Core, index: int, term: int, results: list[object]) -> None:
         """Respond while a committed entry is still being stored. No request is read until it is,

@@ -11,7 +11,7 @@ import os
 import struct
 import zlib
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,16 @@ _DISK_ERRORS = (
 )
 
 
+class _WalSize:
+    """The pages in the WAL. A hook that referred to the log would keep it from being freed."""
+
+    pages = 0
+
+    def record(self, connection: apsw.Connection, database: str, pages: int) -> int:
+        self.pages = pages
+        return apsw.SQLITE_OK
+
+
 class SqliteLog(LogStore):
     """`raft.db`. Not thread-safe; used by the engine's task only."""
 
@@ -45,6 +55,12 @@ class SqliteLog(LogStore):
         self._cursor = connection.cursor()  # for writes; creating one each time is slower
         # Called with (durable term, last index) before a commit that shortens the log.
         self.on_truncate: Callable[[int, int], None] = lambda term, last: None
+        # Called with the error of each failed checkpoint, and with None when one succeeds again.
+        self.on_checkpoint: Callable[[str | None], None] = lambda error: None
+        self._wal = _WalSize()
+        self._checkpoint_at = CHECKPOINT_PAGES
+        # This replaces SQLite's automatic checkpoints, which discard their errors.
+        connection.set_wal_hook(self._wal.record)
         self._path = path
         self._meta = _read_meta(connection, path)
         base = int(self._meta["base"] or 0)
@@ -222,11 +238,29 @@ class SqliteLog(LogStore):
         self._open = self.dirty = self.term_dirty = self._meta_dirty = False
         self.persisted_term = self.term
         self.persisted_index = self.last.index
+        if self._wal.pages >= self._checkpoint_at:
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Move the WAL into the database. After a failure the WAL still has everything, so the
+        node continues, and tries again when the WAL has grown as much again."""
+        try:
+            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        except apsw.Error as error:
+            self._checkpoint_at = self._wal.pages + CHECKPOINT_PAGES
+            self.on_checkpoint(str(error))
+            return
+        if self._checkpoint_at != CHECKPOINT_PAGES:
+            self._checkpoint_at = CHECKPOINT_PAGES
+            self.on_checkpoint(None)
 
     def close(self) -> None:
-        """Raises StorageFailed: SQLite writes its last checkpoint here."""
+        """Raises StorageFailed if the last checkpoint fails."""
+        has_frames, self._wal.pages = self._wal.pages > 0, 0
         try:
-            self._connection.close()
+            with closing(self._connection):  # which would checkpoint too, and discard the error
+                if has_frames and not self._open and self._failure is None:
+                    self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 
@@ -291,7 +325,6 @@ def _connect(path: Path) -> apsw.Connection:
     connection.pragma("locking_mode", "EXCLUSIVE")
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
-    connection.pragma("wal_autocheckpoint", CHECKPOINT_PAGES)
     connection.pragma("journal_size_limit", 16 << 20)
     return connection
 

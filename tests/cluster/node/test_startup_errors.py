@@ -1,4 +1,4 @@
-"""Tests that a startup failure caused by the configuration names the key and exits with 2."""
+"""Tests that a startup failure names the key, and exits with 2 unless it is temporary."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -33,10 +34,19 @@ def test_an_os_error_names_the_key() -> None:
     assert str(raised.value.problem) == "listen.client: No such file or directory"
 
 
-def test_a_dns_outage_is_not_a_configuration_error() -> None:
-    """The failure is temporary, so a supervisor may restart the node."""
-    with pytest.raises(socket.gaierror), attribute_errors_to("listen", "client"):
-        raise socket.gaierror(socket.EAI_AGAIN, "try again")
+@pytest.mark.parametrize("code", [socket.EAI_AGAIN, socket.EAI_NONAME])
+def test_a_name_that_does_not_resolve_is_temporary(code: int) -> None:
+    """A container's name, for example, is published only after it has started."""
+    with pytest.raises(UnusableResource) as raised, attribute_errors_to("listen", "client"):
+        raise socket.gaierror(code, "not known")
+    assert raised.value.is_temporary
+
+
+def test_the_unit_restarts_after_every_failure() -> None:
+    """No exit code shows that the cause will last: a missing certificate may be written later."""
+    unit = files("cluster.cli.deployment").joinpath("tremula.service").read_text().splitlines()
+    assert {"Restart=on-failure", "StartLimitIntervalSec=0"} <= set(unit)
+    assert not any(line.startswith("RestartPreventExitStatus") for line in unit)
 
 
 @pytest.fixture
@@ -57,8 +67,8 @@ def _no_folder(folder: Path, address: str) -> tuple[str, str]:
 
 
 def _no_certificate(folder: Path, address: str) -> tuple[str, str]:
-    files = '[tls]\nca = "ca.crt"\ncertificate = "a.crt"\nkey = "a.key"'
-    text = FILE.format(data_dir="data", http="127.0.0.1:3") + files
+    tls = '[tls]\nca = "ca.crt"\ncertificate = "a.crt"\nkey = "a.key"'
+    text = FILE.format(data_dir="data", http="127.0.0.1:3") + tls
     return text, f"node.toml:11: tls.ca: {folder}/ca.crt: cannot be read"
 
 
@@ -69,14 +79,37 @@ def test_a_failed_start_prints_one_line(
 ) -> None:
     """The message gives the file, line, key and system error, and never a traceback."""
     text, message = case(tmp_path, taken)
-    (tmp_path / "node.toml").write_text(text)
-    started = subprocess.run(
+    started = _start(tmp_path, text)
+    assert started.returncode == 2
+    assert started.stderr.startswith(f"error: {message}")
+    assert started.stderr.count("\n") == 1
+
+
+@pytest.mark.slow
+def test_an_address_that_is_not_there_yet_is_no_configuration_error(tmp_path: Path) -> None:
+    """The exit code is 1, after which the units of earlier releases restart the node too."""
+    text = FILE.format(data_dir="data", http="192.0.2.1:3")  # reserved for documentation
+    started = _start(tmp_path, text.replace("[listen]", "[tls]\ninsecure = true\n[listen]"))
+    assert started.returncode == 1
+    assert "listen.http: 192.0.2.1:3: " in started.stderr
+
+
+@pytest.mark.slow
+def test_a_failing_file_is_no_configuration_error(tmp_path: Path) -> None:
+    """An error of a file in the data directory is not blamed on the command line."""
+    (tmp_path / "data" / "identity.json").mkdir(parents=True)
+    started = _start(tmp_path, FILE.format(data_dir="data", http="127.0.0.1:3"))
+    assert started.returncode == 1
+    assert "identity.json" in started.stderr
+    assert "Traceback" not in started.stderr
+
+
+def _start(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
+    (folder / "node.toml").write_text(text)
+    return subprocess.run(
         [sys.executable, "-m", "cluster.cli", "node", "start", "--config", "node.toml"],
-        cwd=tmp_path,
+        cwd=folder,
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert started.returncode == 2
-    assert started.stderr.startswith(f"error: {message}")
-    assert started.stderr.count("\n") == 1
