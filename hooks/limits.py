@@ -35,6 +35,8 @@ PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then
 PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
 RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
 RETRY_FOR_MS_MAX: Final = 30 * 86_400_000  # `retry_for`; an event that waits holds back retention
+SNOOZED_EVENTS_MAX: Final = 32_768  # of one handler on one node, with the later ones of their keys
+SNOOZED_EVENT_BYTES: Final = 512  # of its share of the buffer, for each of those
 
 # Hooks on keys.
 KEY_PASS_BUSY_RATE: Final = 2_000  # keys per second of a pass beside many other writes

@@ -9,14 +9,16 @@ from typing import Any
 import trio
 
 from hooks.attempts.history import History
+from hooks.execution.folding import on_folded
 from hooks.execution.lane import Lane
 from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated.folds import with_fold
 from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
-from pubsub.group_state import failed_changes, first_failures
+from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
@@ -60,6 +62,9 @@ class Checkpoints:
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work
         rows = self._with_key_changes(lane, checkpoint)
+        if checkpoint.folds and self._port.tracks_failed_changes:  # both need entry version 13
+            folds = {each.partition: each for each in checkpoint.folds.values()}
+            rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
         arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
         if checkpoint.chains:
             arguments.append(checkpoint.chains)
@@ -78,6 +83,9 @@ class Checkpoints:
             if is_repeated:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
+            if checkpoint.folds:
+                inherited = inheritance.inherited(self._port.connection, lane.placement.group)
+                on_folded(work, checkpoint.folds, inherited)
         self.on_response(lane.name)
 
     def _with_key_changes(self, lane: Lane, checkpoint: Checkpoint) -> list[Any]:

@@ -15,7 +15,7 @@ its position in the queue and all of its state (see `supersede`).
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
@@ -166,13 +166,17 @@ class PartitionWork(OwnedPartition):
         "batch_head",
         "bytes",
         "failed_keys",
+        "is_folded",
         "is_reordering",
         "open",
         "paused",
         "queues",
         "reading",
         "scanned",
+        "snoozed",
+        "snoozed_keys",
         "unfinished",
+        "unreached",
     )
 
     def __init__(self, number: int, token: int, floor: int, completed: Iterable[int]) -> None:
@@ -186,6 +190,11 @@ class PartitionWork(OwnedPartition):
         self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
         self.failed_keys: dict[str, Item] = {}  # of a hook on keys, until their checkpoint
         self.unfinished = 0  # how many of `open` are unfinished
+        self.snoozed_keys: set[str] = set()  # until their first event is finished
+        self.snoozed = 0  # how many of the unfinished events have those keys
+        self.is_folded = False  # no event was completed since its last fold
+        # A former owner's completions beyond that fold. Only reading on can fold them.
+        self.unreached = 0
         self.attempt_records: dict[attempt_log.Key, PendingRecord] = {}  # oldest first
         self.bytes = 0  # the size of the unfinished events
 
@@ -197,7 +206,7 @@ class PartitionWork(OwnedPartition):
     @property
     def unsettled(self) -> int:
         """The number of finished events above the floor, checkpointed or not. Hot path."""
-        return len(self.completed_above) + len(self.open) - self.unfinished
+        return len(self.completed_above) - self.unreached + len(self.open) - self.unfinished
 
     def add(self, item: Item) -> bool:
         """Add an in-flight event. Return True if it is the first of its key."""
@@ -208,7 +217,21 @@ class PartitionWork(OwnedPartition):
         if queue is None:
             queue = self.queues[item.key] = deque()
         queue.append(item)
+        if item.key in self.snoozed_keys:
+            self.snoozed += 1
         return len(queue) == 1
+
+    def snooze(self, key: str) -> None:
+        """Count a key's events as snoozed, also those that are added later."""
+        if key not in self.snoozed_keys:
+            self.snoozed_keys.add(key)
+            self.snoozed += len(self.queues[key])
+
+    def _end_snooze(self, key: str) -> None:
+        """Call this before the key's queue changes in any other way than by `add`."""
+        if key in self.snoozed_keys:
+            self.snoozed_keys.remove(key)
+            self.snoozed -= len(self.queues[key])
 
     def supersede(self, item: Item, delivery: Delivery) -> Item:
         """Replace an unstarted event with a newer one of its key. Return the older one, finished.
@@ -229,6 +252,8 @@ class PartitionWork(OwnedPartition):
 
     def finish(self, item: Item) -> Item | None:
         """Finish the first event of a key, and return the next one."""
+        if self.snoozed:
+            self._end_snooze(item.key)
         queue = self.queues[item.key]
         queue.popleft()
         self.unfinished -= 1
@@ -251,6 +276,7 @@ class PartitionWork(OwnedPartition):
         item.effects, item.effects_bytes = (), 0
         item.error = item.took_ms = item.traceparent = None
         item.skipped, item.others = False, ()
+        self._end_snooze(item.key)
         self.queues.setdefault(item.key, deque()).appendleft(item)
         self.unfinished += 1
         self.bytes += item.size_bytes
@@ -264,6 +290,7 @@ class PartitionWork(OwnedPartition):
         for key, queue in list(self.queues.items()):
             if any(item.is_stale for item in queue):  # it must not get ahead of those before it
                 continue
+            self._end_snooze(key)
             for item in list(queue):
                 if item.state is not State.RUNNING:
                     self._drop(item)
@@ -280,6 +307,7 @@ class PartitionWork(OwnedPartition):
 
     def forget_running(self, item: Item) -> None:
         """Drop an event whose attempt has ended and will not be retried on this node."""
+        self._end_snooze(item.key)
         queue = self.queues[item.key]
         queue.remove(item)
         if not queue:
@@ -290,14 +318,29 @@ class PartitionWork(OwnedPartition):
         """Forget the events of a confirmed checkpoint, which the cluster now tracks."""
         for revision in included:
             del self.open[revision]
+        if floor > self.floor:
+            self.unreached = 0
+            self.is_folded = False
         self.record(floor, included)
+        if included:
+            self.is_folded = False
         if self.failed_keys:
             failed = self.failed_keys.items()
             self.failed_keys = {key: item for key, item in failed if item.revision in self.open}
 
+    def forget_folded(self, sent_mark: int, mark: int, waiting: Container[int]) -> None:
+        """Forget the completions that the group's inherited position now covers.
+
+        Its `mark` is below `sent_mark` if the cluster has ignored the fold.
+        """
+        self.is_folded = True
+        self.completed_above = {r: None for r in self.completed_above if r > mark or r in waiting}
+        self.unreached = len(self.completed_above) if mark >= sent_mark else 0
+
     def discard(self, item: Item) -> None:
         """Drop an event that waits behind another and is obsolete. It is not read again."""
         scanned = self.scanned
+        self._end_snooze(item.key)
         self.queues[item.key].remove(item)
         self._drop(item)
         self.scanned = scanned

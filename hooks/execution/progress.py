@@ -15,10 +15,12 @@ from itertools import islice
 from math import inf
 from typing import Final
 
+from hooks.execution.folding import fold_of, must_fold
 from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
 from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
 from hooks.replicated.attempt_log import ROW_ITEMS
+from pubsub.group_state.inheritance import Fold
 from tremula.groups.failures import size_of
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
 from tremula.values.rejection import Rejection
@@ -36,6 +38,7 @@ class Checkpoint:
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
+    folds: dict[PartitionWork, Fold]
 
 
 class Progress:
@@ -62,6 +65,8 @@ class Progress:
             work.is_awaited or work.transactions.is_commit_awaited(now_ms)
         )
         if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
+            return now_ms
+        if work.has_snoozed and self._folding():
             return now_ms
         timers = (
             (self._floors_ms, self._limits.floor_checkpoint_ms),
@@ -93,15 +98,18 @@ class Progress:
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         record_counts: list[tuple[PartitionWork, int]] = []
+        folds = {partition: fold_of(self.work, partition) for partition in self._folding()}
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
             waiting = (item.revision for item in partition.open.values() if not item.included)
             floor = partition.floor_below(self.work.position_of(partition), waiting)
-            is_due = flush or (floors_due and self._lags(partition))
+            is_due = flush or partition in folds or (floors_due and self._lags(partition))
             attempts = records.get(partition.number, ())
             is_recorded = len(attempts) == len(partition.attempt_records)
             is_all = is_recorded and len(included) == len(partition.open)
             row = self._row(partition, floor, included, now_ms, is_all=is_all, floors_due=is_due)
+            if partition in folds:
+                row = row or partition.empty_row()
             if attempts and (row is not None or floors_due or unrecorded):
                 row = row or partition.empty_row()
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
@@ -122,6 +130,7 @@ class Progress:
             items=items,
             floors=floors,
             record_counts=record_counts,
+            folds=folds,
         )
         return self.in_flight
 
@@ -188,6 +197,9 @@ class Progress:
         """Limit the next checkpoint to half of the pending one, which touched too much data."""
         assert self.in_flight is not None
         self._costly_max = max(1.0, sum(map(_is_costly, self.in_flight.items)) / 2)
+
+    def _folding(self) -> list[PartitionWork]:
+        return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
 
     def _lags(self, partition: PartitionWork) -> bool:
         """Return whether a partition needs a checkpoint even if none of its events finishes."""

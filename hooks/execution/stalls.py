@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from hooks.execution.folding import must_fold
 from hooks.execution.partition import PartitionWork, State
 from hooks.execution.work import HandlerWork
 
@@ -13,13 +14,15 @@ STALLED: Final = (
 
 def is_stalled(work: HandlerWork, partition: PartitionWork) -> bool:
     """Return whether a partition is not read until a snooze ends."""
-    if not work.has_snoozed or partition.is_quiet:
+    if not work.has_snoozed or partition.is_quiet or must_fold(work, partition):
         return False
     full = [partition]
     if partition.reading:
-        if not work.is_full:
-            return False
         full = [each for each in work.partitions.values() if each.reading]
+        if not work.is_full or work.buffer.measure(full, work.definition.batch_max):
+            return False
+    elif work.buffer.can_resume(partition):
+        return False
     heads = [queue[0] for each in full for queue in each.queues.values()]
     is_idle = all(head.state is State.WAITING for head in heads)
     return is_idle and any(head.was_snoozed for head in heads)

@@ -134,8 +134,11 @@ class StartQueue:
         # Probes take turns, or one bad event would keep the breaker open for all others.
         is_first = self.shaping is None or not self.shaping.is_tripped
         for item in reversed(woken) if is_first else woken:
-            if item.failure is None:
+            if item.failure is None and not item.was_snoozed:
                 self.make_ready(item, first=is_first)
+        for item in woken:  # there may be so many that no other event would get a turn
+            if item.failure is None and item.was_snoozed:
+                self.make_ready(item)
         return [item for item in woken if item.failure is not None]
 
     def due_ms(self, now_ms: int) -> int | None:

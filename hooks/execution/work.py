@@ -26,6 +26,7 @@ from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
 from hooks.execution import retry, series
+from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
 from hooks.execution.retry import delay_ms
@@ -85,18 +86,15 @@ class HandlerWork:
         self.is_awaited = False  # other handlers wait for its effects to be applied
         self._limits = limits
         self._decide_filter = decide_filter
-        self._bytes_max = bytes_max
-        self._partition_bytes_max = max(1, bytes_max // 4)
         self._starts = StartQueue(definition, limits)
         self.transactions = Transactions(self._starts, self.finished, keys)
+        self.buffer = Buffer(self.partitions, self.transactions, limits, bytes_max)
         self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
         self._following = 0  # events that wait for their turn in a series
         self._in_pass = False
         self._last_revision = 0  # of the log, when the pass began
-        self._events_left = 0
-        self._bytes_left = 0
         self._stopped_at: int | None = None  # the first event that this pass could not accept
 
     @property
@@ -190,16 +188,8 @@ class HandlerWork:
         if self.position >= last_revision or is_waiting:
             return False
         reading = [partition for partition in self.partitions.values() if partition.reading]
-        unfinished = sum(partition.unfinished for partition in reading)
-        events_max = self._limits.handler_events_max
-        if self.definition.batch_max > 1:  # the batches of all partitions fill at the same time
-            events_max = max(events_max, 2 * len(self.partitions) * self.definition.batch_max)
-        self._events_left = events_max - unfinished
-        self._bytes_left = self._bytes_max - sum(partition.bytes for partition in reading)
-        # Wait until half of the buffer is free: an event that does not fit must be reread.
         has_capacity = (
-            2 * self._events_left >= events_max
-            and 2 * self._bytes_left >= self._bytes_max
+            self.buffer.measure(reading, self.definition.batch_max)
             and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never run
         )
         if not has_capacity and not self._starts.is_full:
@@ -226,18 +216,14 @@ class HandlerWork:
             or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
         ):
             return
-        if (
-            partition.unfinished >= self._limits.partition_events_max
-            or (partition.unsettled >= self._limits.completed_ahead_max and self._waits(partition))
-            or partition.bytes >= self._partition_bytes_max
-        ):
+        if self.buffer.must_park(partition):
             partition.scanned = revision - 1
             partition.reading = False
             self.metrics.partitions_parked += 1
             self._starts.recheck_batch(partition)
         elif (
-            self._events_left <= 0
-            or self._bytes_left <= 0
+            self.buffer.events_left <= 0
+            or self.buffer.bytes_left <= 0
             or not self._accept(delivery, partition, "" if self._by_handler else key)
         ):
             self._stopped_at = revision
@@ -424,10 +410,10 @@ class HandlerWork:
     def unpark(self) -> None:
         """Resume reading for parked partitions that are below half of their limits."""
         for partition in self.partitions.values():
-            if partition.is_reordering and not self._waits(partition):  # none has the old order
-                partition.is_reordering = False
+            if partition.is_reordering and not self.buffer.waits(partition):
+                partition.is_reordering = False  # no event has the old order
             stopped = not partition.reading and not partition.is_quiet
-            if stopped and self._is_half_empty(partition):
+            if stopped and self.buffer.can_resume(partition):
                 self._resume_reading(partition)
 
     # Queries
@@ -498,8 +484,8 @@ class HandlerWork:
                 self._coalesce(queue[-1], delivery)
                 return True
         item = Item(delivery, partition, key)
-        self._events_left -= 1
-        self._bytes_left -= item.size_bytes
+        self.buffer.events_left -= 1
+        self.buffer.bytes_left -= item.size_bytes
         if failure is not None:
             item.failure = failure
         if partition.add(item):
@@ -511,7 +497,7 @@ class HandlerWork:
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
         size_bytes = item.size_bytes
         self.finished.append(item.partition.supersede(item, delivery))
-        self._bytes_left -= item.size_bytes - size_bytes
+        self.buffer.bytes_left -= item.size_bytes - size_bytes
         self.metrics.coalesced += 1
         if item.arrived_ms is not None:
             item.arrived_ms = None
@@ -524,20 +510,6 @@ class HandlerWork:
         self.partitions[number] = partition
         if not partition.is_quiet:
             self._resume_reading(partition)
-
-    def _waits(self, partition: PartitionWork) -> bool:
-        """Return whether an event that it has read may keep a partition's floor from advancing."""
-        return partition.unfinished > 0 or self.transactions.may_reopen(partition)
-
-    def _is_half_empty(self, partition: PartitionWork) -> bool:
-        if not self._waits(partition):
-            return True  # the next event may be the one that keeps the floor from advancing
-        limits = self._limits
-        return (
-            partition.unfinished < max(1, limits.partition_events_max // 2)
-            and partition.unsettled < max(1, limits.completed_ahead_max // 2)
-            and partition.bytes < max(1, self._partition_bytes_max // 2)
-        )
 
     def _resume_reading(self, partition: PartitionWork) -> None:
         readers = [other for other in self.partitions.values() if other.reading]
@@ -570,6 +542,8 @@ class HandlerWork:
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
         if items[-1].state is not State.GONE:
+            for item in items:
+                item.partition.snooze(item.key)
             self._starts.wait(items, due_ms)
 
     def _finish(self, items: Sequence[Item], now_ms: int) -> None:

@@ -15,11 +15,12 @@ from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
 from hooks.replicated import attempt_log, key_feeds
+from hooks.replicated.folds import split_folds
 from hooks.replicated.handled_changes import split_changes
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
-from pubsub.group_state import failed_changes
+from pubsub.group_state import failed_changes, inheritance
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.heirs import is_addressed_to
 from tremula.events.addressing import redelivery_meta
@@ -42,7 +43,9 @@ def checkpoint(
     handler = handler_of(group) if isinstance(group, str) else None
     records: list[attempt_log.AttemptRecord] = []
     changes: list[Any] = []
+    folds: list[inheritance.Fold] = []
     if handler is not None:
+        partitions, folds = split_folds(apply.version, partitions)
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
     apply.handler = handler or group
@@ -51,6 +54,8 @@ def checkpoint(
     if isinstance(outcome, Rejection):
         return outcome
     if handler is not None:
+        if folds:
+            inheritance.fold(apply, group, folds)
         if records:
             attempt_log.record(apply, handler, records)
         if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):

@@ -1,6 +1,6 @@
 """The handled key changes in a handler's checkpoint (see `pubsub/group_state/failed_changes.py`).
 
-They are the last item of a partition's row, after a webhook's attempts.
+They are an item of a partition's row, after a webhook's attempts.
 """
 
 from collections.abc import Sequence

@@ -5,7 +5,7 @@ member owns every named partition under the named fencing token. This fences a m
 paused and does not yet know that it has been replaced.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Container, Iterable
 from typing import Any, NamedTuple
 
 import apsw
@@ -13,6 +13,7 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.group_state import group_tables as tables
+from pubsub.group_state import inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
 from tremula.groups import failures
@@ -98,9 +99,14 @@ class _StoredPartition(NamedTuple):
 
     row: Partition
     completions: dict[int, None]
+    mark: int = 0  # completions up to here may have been folded
+    waiting: Container[int] = ()
 
     def is_completed(self, revision: int) -> bool:
-        return revision <= self.row.floor or revision in self.completions
+        return revision <= self.row.floor or revision in self.completions or self.folds(revision)
+
+    def folds(self, revision: int) -> bool:
+        return revision <= self.mark and revision not in self.waiting
 
 
 def checkpoint(
@@ -148,7 +154,7 @@ def record(
     conflicts = Conflicts.parse(chains, {number: item.done for number, item in progress.items()})
     if isinstance(conflicts, Rejection):
         return conflicts
-    stored = _load(apply.connection, row.id, progress)
+    stored = _load(apply.connection, row, progress)
     problem = _refusal(apply, row, member, progress, stored, units, conflicts)
     if problem is not None:
         return problem
@@ -272,20 +278,26 @@ def _apply_effects(
 
 
 def _load(
-    connection: apsw.Connection, group_id: int, progress: dict[int, _Progress]
+    connection: apsw.Connection, group: Group, progress: dict[int, _Progress]
 ) -> dict[int, _StoredPartition]:
     """Load the named partitions, omitting those that do not exist."""
-    keys, where = [(group_id, n) for n in progress], "WHERE group_id = ? AND partition = ?"
+    keys, where = [(group.id, n) for n in progress], "WHERE group_id = ? AND partition = ?"
     rows = connection.executemany(
         f"SELECT partition, owner, token, next_owner, floor FROM group_partitions {where}", keys
     )
     stored = {row.number: _StoredPartition(row, {}) for row in map(Partition._make, rows)}
     completions: Iterable[Any] = connection.executemany(
         f"SELECT partition, revision FROM group_completions {where} ORDER BY revision",
-        [(group_id, number) for number in stored],
+        [(group.id, number) for number in stored],
     )
     for number, revision in completions:
         stored[number].completions[revision] = None
+    lowest = min((each.row.floor for each in stored.values()), default=0)
+    inherited = inheritance.inherited(connection, group.name, lowest)
+    if inherited.last_revision:
+        for number, each in stored.items():
+            mark = inherited.floor_of(number, group.partitions)
+            stored[number] = each._replace(mark=mark, waiting=inherited.waiting)
     return stored
 
 
@@ -309,7 +321,7 @@ def _store_progress(
                 (group.id, item.partition, after.floor),
             )
         for revision in item.done:
-            if revision > after.floor and revision not in before.completions:
+            if revision > after.floor and not before.is_completed(revision):
                 added.append((group.id, item.partition, revision))
         if item.release and after.next_owner is not None:
             token += 1

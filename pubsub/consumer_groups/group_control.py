@@ -9,7 +9,7 @@ from typing import Any, Final
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings, leasing_groups
+from pubsub.group_state import group_settings, inheritance, leasing_groups
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.group_tables import Group, unknown_group
@@ -95,9 +95,11 @@ def _skip_partitioned(apply: Apply, row: Group, revision: int) -> bool | Rejecti
     event = apply.event_at(revision)
     if event is None:
         return Rejection("compacted", f"event {revision} was removed by retention")
-    number = partition_of(event.topic if event.key is None else event.key, row.partitions)
+    key = event.topic if event.key is None else event.key
+    number = partition_of(key, row.partitions)
     partition = tables.load_partitions(connection, row.id)[number]
-    if revision <= partition.floor:
+    inherited = inheritance.inherited(connection, row.name)
+    if revision <= partition.floor or inherited.covers(key, revision):
         return False
     sleeping.activate(apply, row)
     skipped = _complete_above(apply, row.id, number, revision)

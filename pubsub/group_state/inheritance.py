@@ -3,9 +3,13 @@
 Merged partitions had different floors, and the new one must start at the lowest. So the group keeps
 the former floors and completions as its *inherited position*, and its members skip the events that
 this covers. Only the hook service does that, so only the groups of handlers inherit.
+
+A snoozed event holds its partition's floor for long. The completions above it are then *folded*
+into the same position, so that they do not pile up (docs/adr/0084-snoozed-keys.md).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -15,6 +19,7 @@ from pubsub.apply import Apply
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_tables import Group
 from tremula.groups.assignment import Partition, partition_of
+from tremula.limits.events import LEFT_WAITING_MAX, PARTITIONS_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_inheritances(
@@ -42,14 +47,36 @@ class Position(NamedTuple):
     last_revision: int
     floors: Sequence[int]  # by partition
     completions: frozenset[int]
+    waiting: Mapping[int, int] = {}  # the exceptions to the floors: revision -> `slot_of` its key
 
     def covers(self, key: str, revision: int) -> bool:
         """Return whether the event with this key, or this topic if it has none, is completed."""
-        floor = self.floors[partition_of(key, len(self.floors))]
-        return revision <= floor or revision in self.completions
+        return self.covers_slot(slot_of(key), revision)
+
+    def covers_slot(self, slot: int, revision: int) -> bool:
+        """Like `covers`, for the slot of the key."""
+        floor = self.floors[slot % len(self.floors)]
+        return (revision <= floor and revision not in self.waiting) or revision in self.completions
+
+    def floor_of(self, partition: int, partitions: int) -> int:
+        """Return the lowest floor among the keys of one of a group's current partitions."""
+        return min(self.floors[partition % len(self.floors) :: partitions])
+
+
+class Fold(NamedTuple):
+    """A partition has completed every event up to `mark`, except those that are `waiting`."""
+
+    partition: int
+    mark: int
+    waiting: Mapping[int, int]  # as in `Position`
 
 
 NOTHING: Final = Position(0, (0,), frozenset())
+
+
+def slot_of(key: str) -> int:
+    """Return a number that determines a key's partition for every number of partitions."""
+    return partition_of(key, PARTITIONS_MAX)
 
 
 def inherited(connection: apsw.Connection, group: str, after: int = 0) -> Position:
@@ -59,11 +86,52 @@ def inherited(connection: apsw.Connection, group: str, after: int = 0) -> Positi
         " JOIN consumer_groups ON id = group_id WHERE name = ? AND last_revision > ?",
         (group, after),
     ).get
-    if row is None:
-        return NOTHING
-    last_revision, packed = row
-    floors, completions = msgpack.unpackb(packed)
-    return Position(last_revision, floors, frozenset(completions))
+    return NOTHING if row is None else _unpack(*row)
+
+
+@lru_cache(8)  # with many waiting events, this takes milliseconds
+def _unpack(last_revision: int, packed: bytes) -> Position:
+    floors, completions, *waiting = msgpack.unpackb(packed, use_list=False)
+    return Position(last_revision, floors, frozenset(completions), dict(waiting))
+
+
+def _store(
+    apply: Apply,
+    group: Group,
+    floors: list[int],
+    completions: list[int],
+    waiting: Mapping[int, int],
+) -> None:
+    packed = msgpack.packb([floors, completions, *sorted(waiting.items())])
+    apply.connection.execute(
+        "REPLACE INTO group_inheritances VALUES(?, ?, ?)",
+        (group.id, max(floors + completions), packed),
+    )
+
+
+def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
+    """Replace the completions of some partitions with marks, unless too many events would wait."""
+    connection = apply.connection
+    group = tables.load_group(connection, name)
+    assert group is not None, "its checkpoint was accepted"
+    before, own = inherited(connection, name), stored_position(connection, group)
+    count = group.partitions
+    floors = [before.floors[n % len(before.floors)] for n in range(max(count, len(before.floors)))]
+    marks = {each.partition: min(each.mark, apply.revision) for each in folds}
+    waiting = {r: slot for r, slot in before.waiting.items() if r > marks.get(slot % count, 0)}
+    for each in folds:  # a checkpoint may be repeated, so its events may be completed by now
+        listed = each.waiting.items()
+        waiting |= {r: slot for r, slot in listed if not before.covers_slot(slot, r)}
+        for number in range(each.partition, len(floors), count):
+            floors[number] = max(floors[number], marks[each.partition])
+    waiting = {r: slot for r, slot in waiting.items() if not own.covers_slot(slot, r)}
+    if len(waiting) > LEFT_WAITING_MAX:
+        return
+    _store(apply, group, floors, sorted(before.completions), waiting)
+    connection.executemany(
+        "DELETE FROM group_completions WHERE group_id = ? AND partition = ? AND revision <= ?",
+        [(group.id, number, mark) for number, mark in marks.items()],
+    )
 
 
 def sources(connection: apsw.Connection, group: Group, *, pending_only: bool) -> list[Group]:
@@ -125,18 +193,21 @@ def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group
     ]
     lowest = min(floors)
     completions = sorted({done for each in positions for done in each.completions if done > lowest})
+    waiting = {
+        revision: slot
+        for position in positions
+        for revision, slot in position.waiting.items()
+        if not any(each.covers_slot(slot, revision) for each in positions)
+    }
+    starts = [min(floors[number::partitions]) for number in range(partitions)]
+    for revision, slot in waiting.items():
+        starts[slot % partitions] = min(starts[slot % partitions], revision - 1)
     token = max(each.token for each in merged)  # external systems may have seen it
     for table in ("group_partitions", "group_completions"):
         connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group.id,))
-    rows = [
-        Partition(number, None, token, None, floor=min(floors[number::partitions]))
-        for number in range(partitions)
-    ]
+    rows = [Partition(number, None, token, None, floor) for number, floor in enumerate(starts)]
     tables.store_partitions(connection, group.id, rows)
-    connection.execute(
-        "REPLACE INTO group_inheritances VALUES(?, ?, ?)",
-        (group.id, max(floors + completions), msgpack.packb([floors, completions])),
-    )
+    _store(apply, group, floors, completions, waiting)
     connection.execute(
         "UPDATE consumer_groups SET partitions = ?, token = ? WHERE id = ?",
         (partitions, token, group.id),

@@ -141,6 +141,7 @@ OLDER_RESULT_BYTES_MAX: Final = 64 * 1024  # before entry version 13
 
 # Checkpoints and dead letters.
 COMPLETIONS_MAX: Final = 4_096  # completed events above the floor of one partition
+LEFT_WAITING_MAX: Final = 131_072  # events of one handler that wait below its completed ones
 CHECKPOINT_EFFECTS_MAX: Final = 1_000  # events with effects: as many as the operations of a batch
 CHECKPOINT_STEPS_MAX: Final = 2_000  # all effects in one checkpoint: 20 to 30 ms
 EFFECT_OPERATIONS_MAX: Final = 1_000  # operations that a handler returns for one event

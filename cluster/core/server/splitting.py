@@ -75,6 +75,8 @@ def halve_checkpoint(
     """Keep the order of the effects, and the events of a batch together."""
     if chains:  # the second half would depend on the result of the first
         return []
+    if any(len(row) > 9 for row in rows):  # the further items of a handler's row are not validated
+        return []
     batches = {unit[1]: [unit[1], *(unit[3] if len(unit) > 3 else ())] for unit in effects}
     partition_of = {revision: unit[0] for unit in effects for revision in batches[unit[1]]}
     for row in rows:

@@ -6,6 +6,7 @@ from trio.testing import MockClock
 
 from hooks.control.in_flight import in_flight_state
 from hooks.execution.stalls import STALLED
+from hooks.limits import SNOOZED_EVENT_BYTES
 from tests.hooks.fleet import running_fleet
 from tests.hooks.workbench import write_event
 from tests.waiting import until
@@ -24,6 +25,7 @@ async def test_a_stall_is_reported_while_it_lasts(keys: int, clock: MockClock) -
             raise Snooze("10s")
 
     limits = {"handler_events_max": 16, "partition_events_max": 4, "read_events_max": 8}
+    limits["buffered_bytes_max"] = 16 * SNOOZED_EVENT_BYTES
     async with running_fleet(**limits) as fleet:
         fleet.add_handler("h", body)
         (node,) = await fleet.start("a")
