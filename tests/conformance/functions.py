@@ -19,6 +19,7 @@ import trio
 
 from tremula import (
     BlockingRun,
+    GiveUp,
     HookContext,
     JobContext,
     Run,
@@ -134,6 +135,13 @@ async def catches_on_trio(job: JobContext) -> None:
 @job("typed", timeout="200ms", max_attempts=1, loop="asyncio")
 async def catches_on_asyncio(job: JobContext) -> None:
     await catch_cancellation(job, asyncio.Event())
+
+
+@job("typed", timeout="200ms", max_attempts=1, loop="trio")
+async def blocks_its_loop(job: JobContext) -> None:
+    note(job, "began")
+    time.sleep(0.3)  # noqa: ASYNC251  # sleep: code that overruns
+    note(job, "finally")
 
 
 @job("typed", timeout="300ms", max_attempts=1)
@@ -316,6 +324,11 @@ def snoozes(context: HookContext) -> None:
     note(context, f"attempt {context.attempt}")
     if is_first:
         raise Snooze("1ms")
+
+
+@hook("case.returns_give_up", start="earliest", max_attempts=3)
+def returns_give_up(context: HookContext) -> Any:
+    return GiveUp("no such account")
 
 
 @hook("case.raises", start="earliest", max_attempts=1)

@@ -40,6 +40,7 @@ from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
 
 _TIMED_OUT: Final = "the attempt exceeded its timeout"
+_OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
 
 Function = Callable[..., Any]
 IsOverdue = Callable[[], bool]
@@ -141,6 +142,7 @@ class _Attempt:
     def accept(self, returned: object) -> None:
         """Set the outcome from the function's return value."""
         if returned is not None:
+            _raise_if_outcome(returned)
             self.outcome = hook_outcome(returned)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
@@ -197,6 +199,12 @@ class _Attempt:
 
     def _failure(self, error: BaseException) -> Failed:
         return failure_of(error)
+
+
+def _raise_if_outcome(returned: object) -> None:
+    """A function may return these instead of raising them, as in Celery's `return self.retry()`."""
+    if isinstance(returned, _OUTCOME_ERRORS):
+        raise returned
 
 
 def _with_usage(outcome: Outcome, usage: Usage) -> Outcome:
@@ -270,8 +278,7 @@ class _JobAttempt(_Attempt):
         if decided:
             returned = decided[0]
             decided.clear()
-        if isinstance(returned, Retry | Snooze | GiveUp):  # as in Celery's `return self.retry()`
-            raise returned
+        _raise_if_outcome(returned)
         if isinstance(returned, Outcome):
             self.outcome = returned
         elif returned is not None:

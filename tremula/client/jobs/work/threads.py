@@ -175,6 +175,12 @@ class ThreadExecutor:
         def is_overdue() -> bool:
             return attempt.stop_reason == TIMEOUT
 
+        def is_overdue_on_trio() -> bool:
+            """The function may have blocked the loop that watches its time limit."""
+            if attempt.stop_reason is None and trio.current_time() >= attempt.deadline:
+                attempt.stop_reason = TIMEOUT
+            return is_overdue()
+
         job = attempt.job
         function = route.function
         begun: Awaitable[Outcome] | None = None
@@ -198,7 +204,7 @@ class ThreadExecutor:
             context.leased.become(async_job)
         attach(context, leased=async_job, scope=None if access else scope)
         if access is None:
-            return await (begun or call_async(function, context, is_overdue))
+            return await (begun or call_async(function, context, is_overdue_on_trio))
         return await _await_on_asyncio(
             lambda: begun or call_async(function, context, is_overdue), access.loop, call
         )
