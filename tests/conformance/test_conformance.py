@@ -33,6 +33,7 @@ LONG = "90s"
 APP = "tests.conformance.app"
 # On a busy machine, a hook that obeys its stop may need more than the default grace period.
 PATIENT = "[limits.hooks]\nhost_grace_ms = 10000\nlease_margin_ms = 10000\nmember_ttl_ms = 60000\n"
+LIMITS = PATIENT + "handlers_max = 128\n"  # the cases exceed the default
 
 
 @pytest.fixture(
@@ -47,7 +48,7 @@ def address(place: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[st
     """A node whose queue `typed` is served in one of the three ways."""
     folder = tmp_path_factory.mktemp("node")
     if place == "node":
-        with running_node(folder, f'[hooks]\nmodules = ["{APP}"]\n{PATIENT}') as found:
+        with running_node(folder, f'[hooks]\nmodules = ["{APP}"]\n{LIMITS}') as found:
             yield found
         return
     command = [*SUPERVISED, "--concurrency=4"] if place == "supervised" else ["-m"]
