@@ -103,10 +103,8 @@ class _StoredPartition(NamedTuple):
     waiting: Container[int] = ()
 
     def is_completed(self, revision: int) -> bool:
-        return revision <= self.row.floor or revision in self.completions or self.folds(revision)
-
-    def folds(self, revision: int) -> bool:
-        return revision <= self.mark and revision not in self.waiting
+        is_folded = revision <= self.mark and revision not in self.waiting
+        return revision <= self.row.floor or revision in self.completions or is_folded
 
 
 def checkpoint(

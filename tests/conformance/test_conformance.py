@@ -20,7 +20,7 @@ from tests.cluster.cli_node import run as run_command
 from tests.cluster.cli_node import running_node
 from tests.conformance import functions
 from tests.conformance import typed_jobs as jobs
-from tests.conformance.cases import CASES, Case
+from tests.conformance.cases import CASES, OVERRAN, Case
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
@@ -101,6 +101,32 @@ def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
         if not case.was_cut_short(trace):
             break
     case.check(trace, dead_letter)
+
+
+@pytest.mark.parametrize(
+    ("name", "fails_in"),
+    [
+        ("catches_on_trio", ["supervised"]),
+        ("catches_on_asyncio", ["supervised", "threads"]),
+        ("blocks_its_loop", ["supervised"]),
+    ],
+)
+def test_a_late_async_job_ends_as_in_the_release(
+    client: Client, place: str, name: str, fails_in: list[str], tmp_path: Path
+) -> None:
+    """The places of 0.5 differ, and programs may rely on each."""
+    case = Case(name, OVERRAN[:2])
+    if place in fails_in:
+        case = Case(name, OVERRAN[:2], failure=("200",))
+    trace = tmp_path / "trace"
+    for _ in range(20):
+        dead_letter = run_case(client, place, case, trace)
+        # On a busy machine, the grace period may end before a function that must succeed.
+        if not case.was_cut_short(trace) and (case.failure or not dead_letter):
+            break
+    assert trace.read_text().splitlines()[:2] == case.trace
+    assert bool(dead_letter) == bool(case.failure), dead_letter
+    assert all(part in str(dead_letter) for part in case.failure), dead_letter
 
 
 @pytest.mark.parametrize("name", ["misses_its_stop_signal", "loses_its_command"])

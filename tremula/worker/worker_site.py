@@ -34,6 +34,8 @@ def take_role(program: Program) -> None:
 class _WorkerSite(Site):
     """Its `details` say whether it has starters."""
 
+    fails_late_jobs = True
+
     def __init__(self, program: Program) -> None:
         self.command = program.command
         self._program = program

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any
 
+from hooks.replicated.attempt_log import ROW_ITEMS
 from tremula.errors import PartlyApplied, TremulaError
 from tremula.requests import Request
 from tremula.runtime.tasks.callback_result import Done
@@ -75,7 +76,7 @@ def halve_checkpoint(
     """Keep the order of the effects, and the events of a batch together."""
     if chains:  # the second half would depend on the result of the first
         return []
-    if any(len(row) > 9 for row in rows):  # the further items of a handler's row are not validated
+    if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated
         return []
     batches = {unit[1]: [unit[1], *(unit[3] if len(unit) > 3 else ())] for unit in effects}
     partition_of = {revision: unit[0] for unit in effects for revision in batches[unit[1]]}

@@ -29,7 +29,7 @@ from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
 from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
-from tremula.runtime.calls.outcomes import DONE, Failed, FailureKind, Outcome, Postponed, Succeeded
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.payloads import call_hook
 from tremula.runtime.calls.results import (
     hook_outcome,
@@ -39,7 +39,6 @@ from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
 
-_TIMED_OUT: Final = "the attempt exceeded its timeout"
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
 
 Function = Callable[..., Any]
@@ -187,7 +186,7 @@ class _Attempt:
             error = self.outcome.cause if isinstance(self.outcome, Failed) else None
             return error.original if isinstance(error, Refused) and error.original else error
         if self._is_overdue is not None and self._is_overdue():
-            return TimedOut(_TIMED_OUT).with_traceback(user_traceback(stop))
+            return TimedOut("the attempt exceeded its timeout").with_traceback(user_traceback(stop))
         return stop
 
     def _outcome_of_error(self, error: BaseException) -> Outcome:
@@ -283,11 +282,6 @@ class _JobAttempt(_Attempt):
             self.outcome = returned
         elif returned is not None:
             self.outcome = job_outcome(self._function, self._context, returned)
-
-    def _on_late_end(self) -> None:
-        error = TimedOut(_TIMED_OUT)
-        self.outcome = Failed(error_text(error), kind=FailureKind.TIMEOUT, cause=error)
-        self._context.decided.clear()
 
     def _finish(self, *, has_raised: bool) -> None:
         cancel_alarm(self._context)

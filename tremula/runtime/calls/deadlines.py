@@ -54,7 +54,7 @@ class Deadline:
             outcome = Failed("cancelled by its own cancel scope before its timeout")
         if not isinstance(outcome, Failed):
             return outcome
-        if outcome.kind is FailureKind.TIMEOUT or (scope.cancel_called and self.is_overdue()):
+        if scope.cancel_called and self.is_overdue():
             exchange = context.exchange[-1] if context.exchange else None
             return replace(self.failure(), exchange=exchange)
         return with_loop_advice(outcome, advice)
@@ -72,6 +72,6 @@ class Deadline:
             outcome = failure_of(error)
         if not isinstance(outcome, Failed):
             return outcome
-        if timeout.expired() or outcome.kind is FailureKind.TIMEOUT:
+        if timeout.expired():
             return self.failure()
         return with_loop_advice(outcome, LOOP_ADVICE["asyncio"])

@@ -201,6 +201,8 @@ class _Runner:
             outcome = await running.await_on(loop, attempt, variables)
             if self._channel.is_in_fork:  # it has returned from the function
                 os._exit(0)
+            if running.request.queue and self._site.fails_late_jobs:
+                outcome = running.unless_overdue(outcome)
             follower = self._end(running, outcome)
             if follower is None:
                 return None

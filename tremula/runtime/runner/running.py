@@ -173,6 +173,10 @@ class Running:
     def is_overdue(self) -> bool:
         return self._is_overdue or self._board.overdue == self.id or self._deadline.is_overdue()
 
+    def unless_overdue(self, outcome: Outcome) -> Outcome:
+        """Return an outcome, or a failure if it has come after the timeout."""
+        return self._deadline.failure() if self.is_overdue() else outcome
+
     @property
     def is_cancelled(self) -> bool:
         return self._was_cancelled or self._board.cancelled == self.id

@@ -22,6 +22,9 @@ class Site(ABC):
     command: Sequence[str]  # starts another process with this site
     details: object = None  # what the supervisor learns about the code, besides its handlers
     adopts_orphans = True  # unless the supervisor does
+    fails_late_jobs = (
+        False  # async ones that return after their timeout; released nodes accept them
+    )
     outcome_bytes_max = FRAME_BYTES_MAX // 2
     callback_s_max: float | None = None
     """With a limit, a failed start-up callback holds only its handlers, and is retried."""

@@ -143,8 +143,7 @@ class ThreadExecutor:
             with self._scopes[attempt] as scope:
                 ended = await self._call(route, attempt, context, scope, call)
                 await _wait_for_steps(attempt)
-                if attempt.stop_reason != TIMEOUT:  # or it has caught its cancellation
-                    outcome = ended
+                outcome = ended
         except BaseException as error:  # it would end every worker that takes this job
             if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
                 raise
@@ -171,15 +170,11 @@ class ThreadExecutor:
         context: JobContext,
         scope: trio.CancelScope,
         call: _Call,
-    ) -> Outcome:
+    ) -> Outcome | None:
+        """Return None if the attempt must end as timed out, although its function has returned."""
+
         def is_overdue() -> bool:
             return attempt.stop_reason == TIMEOUT
-
-        def is_overdue_on_trio() -> bool:
-            """The function may have blocked the loop that watches its time limit."""
-            if attempt.stop_reason is None and trio.current_time() >= attempt.deadline:
-                attempt.stop_reason = TIMEOUT
-            return is_overdue()
 
         job = attempt.job
         function = route.function
@@ -204,10 +199,11 @@ class ThreadExecutor:
             context.leased.become(async_job)
         attach(context, leased=async_job, scope=None if access else scope)
         if access is None:
-            return await (begun or call_async(function, context, is_overdue_on_trio))
-        return await _await_on_asyncio(
+            return await (begun or call_async(function, context, is_overdue))
+        outcome = await _await_on_asyncio(
             lambda: begun or call_async(function, context, is_overdue), access.loop, call
         )
+        return None if is_overdue() else outcome
 
     def _context(self, attempt: Attempt) -> JobContext:
         job = attempt.job
