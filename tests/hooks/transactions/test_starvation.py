@@ -22,7 +22,7 @@ Action = Callable[[Client], Awaitable[object]]
 
 async def copy(store: Any) -> None:
     total = await store.get("busy", int)
-    await trio.sleep(0.3)
+    await trio.sleep(0.3)  # sleep: a slow transaction, in virtual time
     store.put("copy", total or 0)
 
 
@@ -125,7 +125,7 @@ async def test_a_delay_is_bounded_and_keeps_the_order_of_a_key(teams: Teams) -> 
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send, "first", other.batch([put("busy", "1"), put("second", "1")]))
-        await trio.sleep(0.1)
+        await trio.sleep(0.1)  # sleep: these writes come later, in virtual time
         for key in ("busy", "second", "free"):
             nursery.start_soon(send, key, other.put(key, "2"))
     assert took.pop("free") < 0.2
@@ -155,7 +155,7 @@ async def test_a_worker_s_hook_reserves_only_keys_that_it_may_write(teams: Teams
     """Its checkpoints take another path than a client's requests."""
 
     async def handle(*_: object) -> Outcome:
-        await trio.sleep(0.1)
+        await trio.sleep(0.1)  # sleep: a slow handler, in virtual time
         return Succeeded((stale_reads("read", "shop/own"),))
 
     token = await teams.token("shop", *SHOP, "keys.read:read")
