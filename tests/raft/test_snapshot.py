@@ -10,6 +10,7 @@ from cluster.core.raft.core import Bounds
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
+from simulation.core import toy
 from tests.raft.ensemble import Ensemble, Sent
 
 KEYS = 12
@@ -299,3 +300,20 @@ def test_the_log_is_retained_during_a_snapshot_transfer() -> None:
     nodes.until(lambda: caught_up(nodes, "c"))
     nodes.settle()
     assert nodes.core("a").needed_index() == nodes.core("a").log.last.index
+
+
+def test_a_damaged_copy_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader's state is intact, so it does not stop."""
+    errors = [OSError("damaged")]
+    read = toy._Source.read
+
+    def fail_once(source: toy._Source, offset: int, size: int) -> bytes:
+        if offset and errors:
+            raise errors.pop()
+        return read(source, offset, size)
+
+    monkeypatch.setattr(toy._Source, "read", fail_once)
+    nodes = with_lagging_peer()
+    nodes.until(lambda: caught_up(nodes, "c"))
+    assert not errors
+    assert nodes.values("c") == nodes.values("a")

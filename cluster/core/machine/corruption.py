@@ -71,6 +71,8 @@ def storage_error(path: str, error: apsw.Error) -> Exception:
     # The checksum VFS returns this code for a page with a wrong checksum.
     if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
         return CorruptState(path, "the checksum of a page does not match")
+    if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHORT_READ:
+        return CorruptState(path, "its write-ahead file is truncated")
     if isinstance(error, apsw.BusyError):
         return StorageFailed(path, LOCKED)
     if isinstance(error, _REFUSED):

@@ -14,6 +14,8 @@ from typing import Any
 
 import apsw
 
+from cluster.core.machine import verified_wal
+
 
 def copy_rows(
     source: apsw.Connection,
@@ -49,3 +51,4 @@ def copy_rows(
         if kind == "table":
             source.execute(f'INSERT INTO copy."{name}" SELECT * FROM main."{name}"')
     source.execute("COMMIT; DETACH copy")
+    verified_wal.verify_frames(source)  # the copy has given them new checksums

@@ -3,7 +3,7 @@
 The state is one SQLite database in WAL mode. Commits are not synced (`synchronous=NORMAL`): the
 Raft log still has whatever a power loss destroys, because it is compacted only up to a completed
 `checkpoint`. Every page has a checksum (the cksumvfs extension), which is verified when the page is
-read from the file.
+read from the file. verified_wal.py covers the pages in the write-ahead file.
 
 This module does not interpret rows; the state machine does.
 """
@@ -20,7 +20,7 @@ import apsw
 import apsw.sqlite_extra
 import msgpack
 
-from cluster.core.machine import idempotency, kv, session_messages, sessions
+from cluster.core.machine import idempotency, kv, session_messages, sessions, verified_wal
 from cluster.core.machine.access import quota_table, revocations, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.corruption import (
@@ -55,6 +55,7 @@ _COPY_STEP_PAGES: Final = 1024  # about 5 ms
 _CHECKSUM_BYTES: Final = 8  # at the end of every page
 _STATEMENTS: Final = 200  # cached prepared statements: more than the code has
 _BUSY_MS: Final = 1_000  # locks between our own connections last microseconds
+_POSITION: Final = verified_wal.Counter("meta", "applied_index")
 
 _SCHEMA: Final = """
 CREATE TABLE meta(
@@ -143,17 +144,24 @@ class Checkpoint(NamedTuple):
     moved_pages: int
 
 
-def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
+def connect(
+    path: str | Path, *, vfs: str | None = None, is_secondary: bool = False
+) -> apsw.Connection:
     """Open a connection without checking the state, for a checkpoint or copy in another thread.
 
-    `vfs` replaces the checksum VFS, and should be built on it.
+    `vfs` replaces the checksum VFS, and should be built on it. `is_secondary` means that the
+    machine's connection is open too, so that this one need not checkpoint when it closes.
     """
     in_memory = str(path) == MEMORY
     if not in_memory:
         register_checksums()
         create_private_database(path)
-    connection = apsw.Connection(
-        str(path), vfs=None if in_memory else vfs or CHECKSUMS, statementcachesize=_STATEMENTS
+    connection = verified_wal.Connection(
+        path,
+        None if is_secondary or in_memory else _POSITION,
+        vfs=None if in_memory else vfs or CHECKSUMS,
+        flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE,
+        statementcachesize=_STATEMENTS,
     )
     connection.set_busy_timeout(_BUSY_MS)
     connection.pragma("synchronous", "NORMAL")
@@ -168,9 +176,9 @@ def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
 
 
 @contextmanager
-def connected(path: str | Path) -> Iterator[apsw.Connection]:
+def connected(path: str | Path, *, is_secondary: bool = False) -> Iterator[apsw.Connection]:
     """Connect for the duration of a block, for example in a thread, and translate SQLite errors."""
-    with translate_errors(path), closing(connect(path)) as connection:
+    with translate_errors(path), closing(connect(path, is_secondary=is_secondary)) as connection:
         yield connection
 
 
@@ -249,7 +257,7 @@ def checkpoint(connection: apsw.Connection) -> Checkpoint:
     """
     try:
         applied_index = connection.execute("SELECT applied_index FROM meta").get
-        wal_pages, moved = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        wal_pages, moved = verified_wal.checkpoint(connection)
     except (apsw.BusyError, apsw.CantOpenError):
         # another checkpoint is running, or the process is out of file descriptors
         return Checkpoint(None, 0, 0)
@@ -338,6 +346,8 @@ def _copy_pages(
         load(connection)  # starts the read transaction
         while not copy.step(_COPY_STEP_PAGES):
             on_step()
+    with translate_errors(connection.filename):
+        verified_wal.verify_frames(connection)  # the copy has given them new checksums
 
 
 def verify(connection: apsw.Connection) -> int:
@@ -365,6 +375,8 @@ def verify_pages(connection: apsw.Connection) -> int:
     """
     path = connection.filename
     with translate_errors(path):
+        if not connection.in_transaction:  # an open one may be older than the file
+            verified_wal.verify_recovery(connection, _POSITION)
         page_bytes = int(connection.pragma("page_size"))
         number = 0
         while number * page_bytes < Path(path).stat().st_size:
@@ -386,6 +398,18 @@ def _is_page_intact(connection: apsw.Connection, number: int, page_bytes: int) -
         return is_complete
     # the first page decides whether the VFS verifies any page
     return is_complete and connection.execute("SELECT verify_checksum(?)", (page,)).get == 1
+
+
+def are_pages_intact(pages: bytes, page_bytes: int) -> bool:
+    """Check the checksums of whole pages that were read from a file without SQLite."""
+    query = """
+        WITH RECURSIVE starts(at) AS (
+            SELECT 1 UNION ALL SELECT at + ?2 FROM starts WHERE at + ?2 <= length(?1)
+        )
+        SELECT min(verify_checksum(substr(?1, at, ?2)) IS 1) FROM starts"""
+    register_checksums()
+    with closing(apsw.Connection(MEMORY)) as connection:
+        return bool(connection.execute(query, (pages, page_bytes)).get)
 
 
 def register_checksums() -> str:
@@ -437,6 +461,7 @@ def _check(connection: apsw.Connection, path: str, applied_index_min: int) -> No
     if application != APPLICATION_ID:
         raise CorruptState(path, "it is not a Tremula state database")
     refuse_unsupported(connection)
+    verified_wal.verify_recovery(connection, _POSITION)
     if _lacks_tables(connection):
         _add_tables(connection)
     if entry_version(connection) < VERSION_MIN:  # see cluster/core/machine/first_entries.py

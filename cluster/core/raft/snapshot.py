@@ -139,7 +139,12 @@ class Snapshots:
     def _send_chunk(self, now: float, name: str, sending: _Sending) -> None:
         source = sending.source
         assert source is not None, "a copy is sent once it exists"
-        data = source.read(sending.offset, self._core.bounds.snapshot_chunk_bytes)
+        try:
+            data = source.read(sending.offset, self._core.bounds.snapshot_chunk_bytes)
+        except OSError:  # only the copy is affected, so make another
+            self._drop(name)
+            self._core.snapshot_abandoned(name)
+            return
         end = sending.offset + len(data)
         if end > sending.digested:
             sending.digest.update(data[sending.digested - sending.offset :])

@@ -19,7 +19,8 @@ import apsw
 import msgpack
 
 from cluster.core.raft.log import LOCKED, CorruptLog, LogEntry, LogStore, MetaValue, StorageFailed
-from cluster.core.raft.wal_tail import FRAME_HEADER_BYTES, check_tail
+from cluster.core.raft.wal_format import FRAME_HEADER_BYTES
+from cluster.core.raft.wal_tail import check_tail
 from cluster.core.system.private_files import create_private_database, open_private
 
 FORMAT = 1

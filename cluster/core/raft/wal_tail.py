@@ -22,10 +22,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.core.raft.log import CorruptLog
+from cluster.core.raft.wal_format import FRAME_HEADER_BYTES, HEADER_BYTES, SALTS
 
-HEADER_BYTES = 32
-FRAME_HEADER_BYTES = 24
-SALTS = slice(16, 24)  # in the header of the file
 SECTOR_BYTES = 512  # the smallest atomic write; larger sectors are multiples
 _ORDERS = {0x377F0682: "<", 0x377F0683: ">"}  # checksum byte order, by magic number
 _ONE_BYTE = [byte << shift for shift in (0, 8, 16, 24) for byte in range(1, 256)]

@@ -334,6 +334,9 @@ def _read_identity(path: Path) -> Identity | None:
             raise DataDirError(
                 f"{path} has format {values['format']!r}, this version reads {FORMAT}"
             )
+        check = values.pop("check", None)  # releases before 0.6 wrote none
+        if check is not None and check != _checksum(values):
+            raise ValueError("its checksum does not match")
         return Identity(
             values["node"],
             values["uid"],
@@ -350,11 +353,16 @@ def _read_identity(path: Path) -> Identity | None:
 def _write_identity(path: Path, identity: Identity) -> None:
     temporary = path / f"{IDENTITY}.tmp"
     with open(temporary, "w", opener=open_private) as file:
-        file.write(json.dumps({"format": FORMAT, **identity._asdict()}))
+        values = {"format": FORMAT, **identity._asdict()}
+        file.write(json.dumps({**values, "check": _checksum(values)}))
         file.flush()
         os.fsync(file.fileno())
     os.replace(temporary, path / IDENTITY)
     sync_directory(path)
+
+
+def _checksum(values: dict[str, object]) -> int:
+    return zlib.crc32(json.dumps(values, sort_keys=True).encode())
 
 
 def _remove(path: Path) -> None:

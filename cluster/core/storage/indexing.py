@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import apsw
 import trio
 
-from cluster.core.machine import state
+from cluster.core.machine import state, verified_wal
 from cluster.core.machine.corruption import CorruptState, storage_error
 from cluster.core.storage.datadir import replace_database
 from cluster.core.storage.storage import Storage
@@ -57,6 +57,7 @@ SHARED_TERM_RANGES_MAX: Final = 256  # remembered ranges of events with the same
 PAGE_BYTES: Final = 4096
 _CHECKSUM_BYTES: Final = 8
 _BUSY_MS: Final = 1_000
+_POSITION: Final = verified_wal.Counter("position", "revision")
 
 
 class AppliedLog:
@@ -254,6 +255,7 @@ class EventIndex:
         try:
             with self._opening:
                 connection = _connect(self.path, readonly=True)
+                verified_wal.verify_frames(connection)
                 connection.execute("BEGIN")
                 sources = event_query.sources(connection, recent)
             return IndexView(sources, connection, self.report_error)
@@ -295,6 +297,7 @@ class EventIndex:
                 connection.pragma("page_size", PAGE_BYTES)
                 connection.pragma("journal_mode", "WAL")
                 event_index.create(connection, self._cluster_id)
+            verified_wal.verify_recovery(connection, _POSITION)
             # The VFS believes the header: one that announces no checksums turns them off.
             checked = int(connection.pragma("checksum_verification") or 0) == 1
             known = event_index.position(connection) if checked else None
@@ -463,7 +466,9 @@ def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
     if not readonly:
         create_private_database(path)
     flags = apsw.SQLITE_OPEN_READONLY if readonly else apsw.SQLITE_OPEN_READWRITE
-    connection = apsw.Connection(str(path), flags=flags, vfs=state.CHECKSUMS)
+    connection = verified_wal.Connection(
+        path, None if readonly else _POSITION, flags=flags, vfs=state.CHECKSUMS
+    )
     connection.set_busy_timeout(_BUSY_MS)
     connection.pragma("synchronous", "NORMAL")
     connection.pragma("wal_autocheckpoint", 0)
@@ -477,4 +482,4 @@ def _checkpoint(path: Path) -> None:
     """Move the write-ahead file into the database so that it can be reused. Runs in a thread."""
     # If a reader blocks it, it is left to the next checkpoint.
     with closing(_connect(path)) as connection, suppress(apsw.BusyError):
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        verified_wal.checkpoint(connection)

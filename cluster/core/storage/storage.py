@@ -8,6 +8,7 @@ This module only moves whole states, and does not decide what is replicated.
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 import weakref
@@ -21,7 +22,7 @@ import apsw
 import msgpack
 import trio
 
-from cluster.core.machine import state
+from cluster.core.machine import state, verified_wal
 from cluster.core.machine.corruption import CorruptState, translate_errors
 from cluster.core.machine.key_history.deferred import SLICE_BYTES
 from cluster.core.machine.machine import Machine
@@ -212,7 +213,8 @@ class Storage:
     def _checkpoint_in_thread(self) -> state.Checkpoint | None:
         """Return None if no more files can be opened: the log keeps its entries until then."""
         try:
-            with self._lock, state.connected(self._directory.state_path) as connection:
+            path = self._directory.state_path
+            with self._lock, state.connected(path, is_secondary=True) as connection:
                 return state.checkpoint(connection)
         except StorageFailed as failed:
             if isinstance(failed.__cause__, apsw.CantOpenError):
@@ -227,10 +229,12 @@ class Storage:
         """
         with self._lock:
             try:
-                connection = state.connect(self._directory.state_path)
+                connection = state.connect(self._directory.state_path, is_secondary=True)
                 state.load(connection)  # opens the remaining files
             except apsw.CantOpenError:
                 raise Overloaded("the node's table of open files", descriptors.limit()) from None
+            with translate_errors(self._directory.state_path):
+                verified_wal.verify_frames(connection)  # it has no cache, and so reads them
             return connection
 
     # --- defragmentation (cluster/features/space/defrag.py) ---
@@ -338,6 +342,7 @@ class Snapshot:
         with state.connected(path) as copy:
             self.meta = meta = state.load(copy)
             self.entry_version = state.entry_version(copy)
+            self._page_bytes = int(copy.pragma("page_size"))
         self.index, self.term = meta.applied_index, meta.applied_term
         self.members = Membership.decode(meta.members)
         self._file = path.open("rb")
@@ -345,7 +350,15 @@ class Snapshot:
         weakref.finalize(self, self._file.close)  # a node can fail during the transfer
 
     def read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._file.fileno(), size, offset)
+        """Raises OSError, also if the copy is damaged: a backup's or transfer's digest of it would
+        be valid."""
+        skipped = offset % self._page_bytes
+        end = min(offset + size + -(offset + size) % self._page_bytes, self.size)
+        length = max(0, end - offset + skipped)
+        pages = os.pread(self._file.fileno(), length, offset - skipped)
+        if len(pages) < length or (pages and not state.are_pages_intact(pages, self._page_bytes)):
+            raise OSError(errno.EIO, "the copy of the state was damaged on the disk")
+        return pages[skipped : skipped + size]
 
     def close(self) -> None:
         if not self._file.closed:

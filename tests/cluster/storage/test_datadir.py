@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -262,6 +263,18 @@ def test_corrupt_identity_stops_the_node(member: Directories, text: str) -> None
     with pytest.raises(DataDirError, match=r"is corrupt|has format"):
         member()
     assert (member.path / "raft.db").exists()
+
+
+def test_a_flipped_bit_never_changes_the_identity(member: Directories) -> None:
+    """Most such files are valid JSON. One without a checksum is from an earlier release."""
+    expected, path = member().identity, member.path / IDENTITY
+    data = path.read_bytes()
+    for at in range(len(data)):
+        path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+        with suppress(DataDirError):
+            assert member().identity == expected
+    path.write_text(json.dumps({"format": 1, **expected._asdict()}))
+    assert member().identity == expected
 
 
 def test_a_corrupt_log_stops_the_node(member: Directories) -> None:

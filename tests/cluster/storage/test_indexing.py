@@ -244,6 +244,25 @@ async def test_a_damaged_file_is_rebuilt(
     second.index.close()
 
 
+async def test_a_damaged_write_ahead_file_is_not_read(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    """Its pages may wait for a checkpoint for hours."""
+    followed = FakeLog(2 * RUN_EVENTS)
+    indexed = IndexedLog(tmp_path, followed)
+    await run_index(indexed)
+    assert indexed.covered() == followed.revision
+    with (tmp_path / "index.db-wal").open("r+b") as wal:
+        wal.seek(-100, 2)
+        wal.write(b"?")
+    assert indexed.covered() == 0
+    assert indexed.find("key-77") == [77]
+    await run_index(indexed, lambda: followed.append(1))
+    assert indexed.index.rebuilds == 1
+    assert indexed.covered() == followed.revision
+    indexed.index.close()
+
+
 @pytest.mark.parametrize("other", ["cluster", "log"])
 async def test_a_foreign_index_is_rebuilt(
     tmp_path: Path, autojump_clock: object, other: str
