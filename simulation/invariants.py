@@ -117,6 +117,11 @@ class Invariants:
         if self._disks[node.uid].term < term:
             raise Violation(f"{node.name} votes in term {term}, which is not on its disk")
 
+    def forget_votes(self, uid: str, term: int) -> None:
+        """Allow for a directory that was replaced by a copy from `term`."""
+        for key in [key for key in self._votes if key[1] == uid and key[0] >= term]:
+            del self._votes[key]
+
     def check_before_append(self, node: ObservedNode, entry: LogEntry) -> None:
         """Check a leader's new commits while the voters are still those that had to store them."""
         core = node.core

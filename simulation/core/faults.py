@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from random import Random
 
+from simulation.core import copies
 from simulation.core.hosts import Hosts
 from simulation.core.process import Crashed
 from simulation.fault_scenarios import Script, cut_between, heal_between
@@ -15,7 +16,16 @@ from simulation.stage import Stage
 class CoreFaults(Faults):
     KINDS = (*Faults.KINDS, "hasty_changes", "late_timers")
 
+    COPY_KINDS = ("new_disks", "old_copy")
+    """Only for runs whose members stay the same: a copy and a lost disk are two failures."""
+
     stage: CoreStage
+
+    def _new_disks(self, random: Random, victim: str) -> None:
+        self.play(copies.move_disks(self.stage.world, self.stage, random))
+
+    def _old_copy(self, random: Random, victim: str) -> None:
+        self.play(copies.restore_old_copy(self.stage.world, self.stage, random))
 
     def _transfer(self, random: Random, victim: str) -> None:
         """Often freeze the target first, because other faults rarely make a transfer time out."""
@@ -59,90 +69,90 @@ class CoreStage(Stage):
     """The processes of a core-level run."""
 
     def __init__(self, world: Hosts) -> None:
-        self._world = world
+        self.world = world
 
     @property
     def now(self) -> float:
-        return self._world.now
+        return self.world.now
 
     @property
     def names(self) -> Sequence[str]:
-        return list(self._world.processes)
+        return list(self.world.processes)
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
-        self._world.after(delay_s, action)
+        self.world.after(delay_s, action)
 
     def record(self, what: str, seconds: float | None = None) -> None:
         until_s = None if seconds is None else self.now + seconds
-        self._world.trace.add(self.now, "fault", "fault", what, until_s=until_s)
+        self.world.trace.add(self.now, "fault", "fault", what, until_s=until_s)
 
     def leader(self) -> str | None:
-        leader = self._world.leader()
+        leader = self.world.leader()
         return leader.name if leader is not None else None
 
     def is_leader(self, name: str) -> bool:
-        return self._world.processes[name].is_leader
+        return self.world.processes[name].is_leader
 
     def start(self, name: str) -> None:
-        if not self._world.processes[name].alive:
-            self._world.start(name)
+        if not self.world.processes[name].alive:
+            self.world.start(name)
 
     def crash(self, name: str, *, power: bool = False) -> None:
-        self._world.crash(name, power)
+        self.world.crash(name, power)
 
     def crash_soon(self, name: str, calls: int | None) -> None:
-        self._world.processes[name].crash_in = calls
+        self.world.processes[name].crash_in = calls
 
     def crash_now(self, name: str, *, power: bool) -> None:
-        process = self._world.processes[name]
+        process = self.world.processes[name]
         if process.stepping:
             process.loses_power = power
             raise Crashed
         self.when_sent(name, lambda: self.crash(name, power=power))
 
     def freeze(self, name: str, seconds: float) -> None:
-        self._world.processes[name].frozen_until = self.now + seconds
+        self.world.processes[name].frozen_until = self.now + seconds
 
     def delay_timers(self, name: str, seconds: float) -> None:
-        self._world.processes[name].timers_late_s = seconds
+        self.world.processes[name].timers_late_s = seconds
 
     def when_sent(self, name: str, action: Callable[[], None]) -> None:
-        self._world.after(self._world.processes[name].step_cost, action)
+        self.world.after(self.world.processes[name].step_cost, action)
 
     def cut(self, one: str, other: str) -> None:
-        self._world.network.cut(one, other)
+        self.world.network.cut(one, other)
 
     def heal(self, one: str, other: str) -> None:
-        self._world.network.heal(one, other)
-        self._world.connect(one, other)
+        self.world.network.heal(one, other)
+        self.world.connect(one, other)
 
     def disconnect(self, one: str, other: str) -> None:
-        self._world.network.disconnect(one, other)
+        self.world.network.disconnect(one, other)
 
     def delay(self, one: str, other: str, seconds: float) -> None:
-        self._world.network.delay_s[one, other] = seconds
+        self.world.network.delay_s[one, other] = seconds
 
     def slow_disk(self, name: str, sync_s: tuple[float, float] | None) -> None:
-        self._world.processes[name].fsync_s = sync_s or self._world.options.fsync_s
+        self.world.processes[name].fsync_s = sync_s or self.world.options.fsync_s
 
     def sleep(self, seconds: int) -> None:
-        self._world.true_time.slept_ms += seconds * 1000
+        self.world.true_time.slept_ms += seconds * 1000
 
     def skew_clock(self, off_ms: int) -> None:
-        self._world.processes["n1"].skew_ms = off_ms
+        self.world.processes["n1"].skew_ms = off_ms
 
     def transfer(self, target: str | None) -> None:
-        leader = self._world.leader()
+        leader = self.world.leader()
         if leader is not None and leader.core is not None:
             leader.core.transfer_leadership(self.now, target, lambda result: None)
             leader.wake(0.0)
 
     def prefer(self, name: str | None) -> None:
-        self._world.preferred_node = name
+        self.world.preferred_node = name
 
     def remove(self, leader: str, name: str) -> None:
         """Ask `leader` to remove a member."""
-        core = self._world.processes[leader].core
+        core = self.world.processes[leader].core
         if core is not None and core.members.get(name) is not None:
             core.change_members("removed", name, "", "", lambda result: None)
-            self._world.processes[leader].wake(0.0)
+            self.world.processes[leader].wake(0.0)

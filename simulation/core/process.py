@@ -92,6 +92,7 @@ class Process:
     def wipe(self, uid: str) -> None:
         """Start over with an empty data directory, which has a new uid."""
         self.uid = uid
+        self.is_copy = False  # until a leader has confirmed it
         self.durable_log = self.world.durable_logs.setdefault(uid, DurableLog())
         self.state = ToyState(self.initial_members)
 
@@ -121,6 +122,7 @@ class Process:
             random=Random(world.random.random()),
             timing=world.timing,
             now=world.now,
+            is_copy=self.is_copy,
         )
         world.responses.watch(core, lambda: self.core is core)
         self.driver = world.driver_class(core, CheckedState(self), self.send, self.monotonic)
@@ -209,6 +211,7 @@ class Process:
             arrived = list(self.inbox)
             self.inbox.clear()
             more = driver.step(world.now, arrived, stalled)
+            self.is_copy = core.copy is not None
             world.after_step(self)
         except Crashed:
             self._die()

@@ -132,8 +132,12 @@ class World(Hosts):
 def _draw_options(random: Random, seed: int, nodes: int) -> Options:
     # A new limit must not change the other options, or seeds pinned in tests would lose their use.
     variation = Random(f"variation/{seed}/{nodes}")
-    return replace(
+    options = replace(
         Options.draw_core(random, nodes, CoreFaults.KINDS),
         apply_s=variation.choice([0.0, 0.0, 0.003, 0.02]),
         limits=draw_limits(variation, CORE_LIMITS),
     )
+    if options.membership_rate or "hasty_changes" in options.faults or seed % 10 < 8:
+        return options
+    copies = {kind: variation.uniform(0.2, 1.0) for kind in CoreFaults.COPY_KINDS}
+    return replace(options, faults={**options.faults, **copies})

@@ -89,7 +89,7 @@ class Ensemble:
 
     # --- nodes ---
 
-    def start(self, name: str) -> None:
+    def start(self, name: str, is_copy: bool = False) -> None:
         """Start a new process from the node's disk."""
         self._processes += 1
         self._random[name] = Timeouts(self._processes)
@@ -105,6 +105,7 @@ class Ensemble:
             random=self._random[name],
             timing=TIMING,
             now=self.now,
+            is_copy=is_copy,
         )
         self.drivers[name] = Driver(
             core,

@@ -4,12 +4,13 @@ continues."""
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 import trio
 
+from cluster.core.machine import state
 from tests.real.load import open_load
 from tests.real.membership import add_learner, promote, remove, until_not_a_member
 from tests.real.processes import NAMES, RealCluster
@@ -116,6 +117,69 @@ async def test_a_node_that_lost_entries_does_not_vote(tmp_path: Path, fault: str
         await add_learner(cluster, client, "c")
         await promote(client, "c")
         assert await client.count("later/", "later0") == 20
+
+
+@pytest.mark.slow
+async def test_an_old_copy_does_not_vote_and_all_disks_can_be_replaced(tmp_path: Path) -> None:
+    """Only a has the writes that b's copy has forgotten. It returns on a new disk, as does c."""
+
+    def move_to_new_disk(name: str) -> None:
+        node = cluster.nodes[name]
+        node.data_dir = shutil.copytree(node.data_dir, tmp_path / f"new-{name}")
+
+    async with RealCluster(tmp_path) as cluster:
+        await cluster.stop("b")
+        shutil.copytree(cluster.nodes["b"].data_dir, tmp_path / "older")
+        await cluster.start("b")
+        await cluster.kill("c")
+        async with cluster.client("a", "b") as client:
+            for number in range(40):
+                await client.put(f"later/{number}", b"x")
+        await cluster.kill("a", "b")
+        cluster.nodes["b"].data_dir = tmp_path / "older"
+        for name in "bc":
+            await cluster.nodes[name].start()
+        status = await until(lambda: cluster.status("b"), "b serves")
+        await until(lambda: cluster.status("c"), "c serves")
+        async with cluster.client("c") as client:
+            with pytest.raises((NoLeader, Timeout)):
+                await client.put("must not", b"x", timeout_ms=int(SILENCE_S * 1000))
+        assert "is a copy" in status["problem"]
+        await cluster.kill("c")
+        for name in "ac":
+            move_to_new_disk(name)
+        await cluster.start("a", "c")
+        await cluster.ready("b")
+        await cluster.kill("a", "b")
+        await cluster.start("b")  # it is no longer a copy, so b and c are a majority
+        async with cluster.client("b") as client:
+            assert await client.count("later/", "later0") == 40
+
+
+@pytest.mark.slow
+async def test_a_flipped_bit_in_the_write_ahead_file_is_not_kept(tmp_path: Path) -> None:
+    """Even a single node gets the right value back, because its Raft log still has the write."""
+    async with RealCluster(tmp_path, ["a"]) as cluster:
+        node = cluster.nodes["a"]
+        wal = node.data_dir / "state.db-wal"
+        async with cluster.client() as client:
+            # A reader of the earlier state delays the checkpoint.
+            with closing(state.connect(node.data_dir / "state.db", is_secondary=True)) as reader:
+                reader.execute("BEGIN; SELECT * FROM meta").fetchall()
+                await client.put("needle", NEEDLE)
+
+                async def is_written() -> bool:
+                    return NEEDLE in wal.read_bytes()
+
+                await until(is_written, "the state is committed")
+                corrupt(wal, NEEDLE)
+                await cluster.until_logged("a", "state.db is corrupt")
+        assert await node.wait_for_exit() == 1
+        await cluster.start("a")
+        async with cluster.client() as client:
+            entry = await client.get("needle")
+        assert entry is not None
+        assert entry.value == NEEDLE
 
 
 @pytest.mark.slow
@@ -262,11 +326,12 @@ async def refused(client: Client) -> list[str]:
 
 def corrupt(file: Path, needle: bytes) -> None:
     """Flip one bit in the first occurrence of `needle` in the file."""
-    data = bytearray(file.read_bytes())
+    data = file.read_bytes()
     offset = data.find(needle)
     assert offset >= 0, f"{file} does not hold {needle[:20]!r}"
-    data[offset + 1] ^= 0x10
-    file.write_bytes(data)
+    with file.open("r+b") as opened:  # in place, because the node may be running
+        opened.seek(offset + 1)
+        opened.write(bytes([data[offset + 1] ^ 0x10]))
 
 
 async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:

@@ -165,6 +165,28 @@ class IdsStartAnew(Core):
         self.proposals = Proposals()
 
 
+class ACopyVotes(Core):
+    """A node that starts from a copy of its directory votes like any other."""
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**{**arguments, "is_copy": False})
+
+
+class ACopyTrustsAnyLeader(Core):
+    """A copy responds to a leader that no majority without it has confirmed."""
+
+    def _reply_as_copy(self, copy: Any, leader: str, reply: Message) -> None:
+        copy.is_trusted = True
+        super()._reply_as_copy(copy, leader, reply)
+
+
+class CopiesNeverVote(Core):
+    """There are no unanimous elections, so a cluster on new disks has no leader."""
+
+    def _receive_request_vote(self, now: float, sender: str, message: Message) -> None:
+        super()._receive_request_vote(now, sender, {**message, "unanimous": False})
+
+
 class NeverAppliesItsLastEntry(Driver):
     """A follower waits for a second entry to complete its batch."""
 
@@ -218,6 +240,9 @@ CORES: list[type[Core]] = [
     ServesBeforeItsTerm,
     ReadsBeforeApplied,
     IdsStartAnew,
+    ACopyVotes,
+    ACopyTrustsAnyLeader,
+    CopiesNeverVote,
 ]
 DRIVERS: list[type[Driver]] = [NeverAppliesItsLastEntry, BatchesWithoutTimer]
 WORLDS: list[type[World]] = [ForgottenVotes, BelievesItsClock, AnybodyOfThatName]

@@ -28,6 +28,9 @@ WORLDS: dict[str, Callable[..., World]] = {
     "a disk that lies": partial(World, honest=False),
 }
 BEGIN = {
+    "ACopyTrustsAnyLeader": 8,
+    "ACopyVotes": 8,
+    "CopiesNeverVote": 8,
     "AnyTermsAnswer": 14,
     "BelievesItsClock": 15,
     "ForgottenVotes": 25,

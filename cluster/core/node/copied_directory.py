@@ -1,6 +1,8 @@
-"""Open a node's data directory, and start a new history if it is a copy of the only voter's.
+"""Open a node's data directory, and handle a copy, which may be out of date.
 
-The copy may be older than what outsiders have seen, and no other voter could notice that.
+A copy of the only voter's directory starts a new history, because no other voter could notice what
+it lacks. Any other copy keeps its foreign stamp until a leader has confirmed it, so that it is
+still a copy after a restart (cluster/core/raft/copies.py).
 """
 
 from __future__ import annotations
@@ -15,13 +17,23 @@ from cluster.core.system.blocking import in_thread
 from cluster.core.system.logs import NodeLog
 from cluster.core.system.private_files import sync_directory
 
+UNCONFIRMED = (
+    "the data directory is a copy, which may be out of date: this node does not vote until a "
+    "leader has confirmed that it lacks nothing, or all voters are up"
+)
+UNCONFIRMED_REMEDY = "Start the other voters. If one is lost for good, see `cluster docs backups`."
+
 
 async def open_directory(
     config: NodeConfig, log: NodeLog, new_uid: Callable[[], str], now_ms: int
 ) -> DataDir:
     """Raises like `recovery.recover`. If that is interrupted, the next start repeats it."""
     directory = DataDir.open(config.node.data_dir, config.node.name, new_uid)
-    if stamp.is_copy(directory.path) and recovery.is_only_voter(directory):
+    if directory.identity.cluster_id is not None and stamp.is_copy(directory.path):
+        if not recovery.is_only_voter(directory):
+            directory.is_copy = True
+            log.warning(UNCONFIRMED)
+            return directory
         if recovery.would_end_hold(directory, config.cluster.hold_entry_version):
             log.warning(
                 "the data directory is a copy, and a new history would end the hold on the data "
@@ -38,9 +50,15 @@ async def open_directory(
                 revision_margin=done.margin,
                 removed_members=",".join(done.source.others),
             )
+    adopt(directory, log)
+    return directory
+
+
+def adopt(directory: DataDir, log: NodeLog) -> None:
+    """Make the directory the original."""
+    directory.is_copy = False
     try:
         stamp.renew(directory.path)
         sync_directory(directory.path)
     except OSError as error:  # a node with a full disk must start, so that space can be freed
         log.warning("cannot renew the stamp that detects a copied directory", reason=str(error))
-    return directory

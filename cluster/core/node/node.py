@@ -29,6 +29,7 @@ from cluster.core.net import descriptors
 from cluster.core.net.network import Listener
 from cluster.core.node.certificates import CertificateWatcher
 from cluster.core.node.clocks import Clocks
+from cluster.core.node.copied_directory import UNCONFIRMED
 from cluster.core.node.gateway import GatewaySupervisor
 from cluster.core.node.hooks.port import HookPort, Host
 from cluster.core.node.http import HttpPages
@@ -428,6 +429,7 @@ class Node:
             ),
             held_version=self.config.cluster.hold_entry_version,
             now=trio.current_time(),
+            is_copy=self.directory.is_copy,
         )
 
     def reload(self) -> None:
@@ -563,6 +565,8 @@ class Node:
             return "stopping"
         if not self.peering.is_member:
             return "not a member of the cluster: run `cluster member add` or `replace`"
+        if self.directory.is_copy:
+            return UNCONFIRMED
         return "starting" if self.readiness is None else self.readiness.problem()
 
     # --- callbacks of components ---

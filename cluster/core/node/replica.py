@@ -17,6 +17,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
 from cluster.core.machine.results import Applied
 from cluster.core.metrics.registry import NodeMetrics
+from cluster.core.node.copied_directory import UNCONFIRMED, UNCONFIRMED_REMEDY, adopt
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.engine import Engine
@@ -179,7 +180,9 @@ class Replica:
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
 
     def findings(self) -> Iterator[Finding]:
-        """Report to `cluster doctor` while checkpoints of the Raft log fail."""
+        """Report to `cluster doctor` an unconfirmed copy, and failing checkpoints of the log."""
+        if self.directory.is_copy:
+            yield Finding("state", "warning", UNCONFIRMED, UNCONFIRMED_REMEDY)
         if self._checkpoint_error is not None:
             text = f"{_CHECKPOINT_FAILED}: {self._checkpoint_error}"
             yield Finding("disk", "problem", text, "Check the disk and the kernel's log.")
@@ -225,6 +228,9 @@ class Replica:
         """Send the remaining responses, and write the state last. Hot path."""
         if core.leader != self._last_leader:
             self._leader_changed(core)
+        if self.directory.is_copy and core.copy is None:  # the step has persisted the log
+            adopt(self.directory, self._log)
+            self._log.info("the copied data directory is confirmed: this node votes again")
         if core.members is not self._last_members:
             self._last_members = core.members
             self.on_members()

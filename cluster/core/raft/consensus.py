@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from cluster.core.raft.clock import ClusterClock
+from cluster.core.raft.copies import Confirmation
 from cluster.core.raft.election import Election
 from cluster.core.raft.log import ForgottenEntries, LogEntry, LogStore
 from cluster.core.raft.membership import Membership
@@ -58,8 +59,11 @@ class Consensus:
         random: Random,
         timing: Timing,
         now: float,
+        is_copy: bool = False,
     ) -> None:
         self.name = name
+        # Set while the node's data is a copy that no leader has confirmed; see copies.py.
+        self.copy = Confirmation() if is_copy else None
         self.uid = uid
         self.log = log
         self.clock = clock
@@ -81,7 +85,8 @@ class Consensus:
         self._configurations = [(applied_index, members)]  # from the applied one to the active one
         self._transfer_election = False
         self._votes: dict[str, int] = {}  # voter -> the term in which its vote was counted
-        self._pre_votes: dict[str, bool] | None = None
+        self._is_unanimous = False  # this node's election needs the votes of all voters
+        self._pre_votes: dict[str, bool] | None = None  # voter -> whether it is not a copy
         self._leader_heard_at = self._refresh_at = float("-inf")
         # Seconds that a recent slow fsync took here, and on peers. Timeouts grow by the larger.
         self._stall = 0.0
@@ -205,9 +210,8 @@ class Consensus:
         """Check that an election can be won before raising any node's term (thesis §9.6)."""
         self._restart_election_timer(now)
         self._set_leader(None, now)
-        self._pre_votes = {self.name: True}
-        if self.members.is_quorum(self._pre_votes):
-            self._campaign(now, transfer=False)
+        self._pre_votes = {self.name: self.copy is None}
+        if self._campaign_if_supported(now, self._pre_votes):
             return
         last = self.log.last
         for voter in self.members.voters:
@@ -215,8 +219,22 @@ class Consensus:
                 position = {"last_log_index": last.index, "last_log_term": last.term}
                 self.send(voter, {"type": "pre_vote", "term": self.term + 1, **position})
 
-    def _campaign(self, now: float, transfer: bool) -> None:
+    def _campaign_if_supported(self, now: float, pre_votes: dict[str, bool]) -> bool:
+        """Campaign with the pre-votes of a majority that has no copy in it, or else of all voters.
+
+        The winner of a unanimous election has all that any voter still has, so copies may vote in
+        it. Otherwise a cluster could not start after all its nodes have moved to new disks.
+        """
+        originals = [voter for voter, is_original in pre_votes.items() if is_original]
+        has_majority = self.copy is None and self.members.is_quorum(originals)
+        if not (has_majority or all(voter in pre_votes for voter in self.members.voters)):
+            return False
+        self._campaign(now, transfer=False, unanimous=not has_majority)
+        return True
+
+    def _campaign(self, now: float, transfer: bool, unanimous: bool = False) -> None:
         self._pre_votes = None
+        self._is_unanimous = unanimous or self.copy is not None
         self._transfer_election = transfer
         self._restart_election_timer(now)
         has_won = self._election.campaign(v for v in self.members.voters if v != self.name)
@@ -229,7 +247,12 @@ class Consensus:
         """Complete and queue PySyncObj's request for a vote, or its vote."""
         if message["type"] == "request_vote":
             message["transfer"] = self._transfer_election
+            if self._is_unanimous:
+                message["unanimous"] = True
         else:
+            if self.copy is not None:  # if this candidate wins, no voter knows a newer term
+                self.copy = Confirmation(message["term"], to)
+                self.copy.is_trusted = True
             self._restart_election_timer(self._now)
             message.update(self._clock_fields())
         self.send(to, message)
@@ -239,6 +262,8 @@ class Consensus:
         current = (message["last_log_term"], message["last_log_index"]) >= (last.term, last.index)
         granted = message["term"] > self.term and current and not self._leader_is_alive(now)
         reply = {"type": "pre_vote_reply", "term": self.term, "for": message["term"]}
+        if granted and self.copy is not None:  # which earlier releases take as a refusal
+            granted, reply["if_unanimous"] = False, True
         self.send(sender, {**reply, "granted": granted, **self._clock_fields()})
 
     def _clock_fields(self) -> Message:
@@ -252,10 +277,10 @@ class Consensus:
             self._adopt_term(now, message["term"])
         elif self._pre_votes is None or message["for"] != self.term + 1 or self.is_leader:
             return
-        elif message["granted"]:
-            self._pre_votes[sender] = True
-            if self.members.is_quorum(self._pre_votes) and self._can_campaign():
-                self._campaign(now, transfer=False)
+        elif message["granted"] or message.get("if_unanimous") is True:
+            self._pre_votes[sender] = message["granted"]
+            if self._can_campaign():
+                self._campaign_if_supported(now, self._pre_votes)
 
     def _leader_is_alive(self, now: float) -> bool:
         """Leader stickiness (thesis §4.2.3): a node that hears from a leader grants no vote."""
@@ -266,7 +291,8 @@ class Consensus:
             return
         if message["term"] > self.term:
             self._adopt_term(now, message["term"])
-        self._election.receive(sender, message)
+        if self.copy is None or message.get("unanimous") is True:
+            self._election.receive(sender, message)
 
     def _receive_response_vote(self, now: float, sender: str, message: Message) -> None:
         # a vote counts once, from a voter, for this term
@@ -274,13 +300,18 @@ class Consensus:
         counted = self._votes.get(sender) == message["term"]
         if message["term"] == self.term and sender in self.members.voters and not counted:
             self._votes[sender] = self.term
-            if self._election.receive(sender, message):
+            votes = [sender]
+            if self._is_unanimous:  # PySyncObj is content with a majority, so it gets all or none
+                votes = [voter for voter in self.members.voters if voter != self.name]
+                if any(self._votes.get(voter) != self.term for voter in votes):
+                    return
+            if any(self._election.receive(voter, message) for voter in votes):
                 self._lead(now)
 
     def _lead(self, now: float) -> None:
         """Begin a term with a no-op (§8), which names the leader for the `leader_elected` event."""
         self.is_leader = True
-        self._pre_votes = None
+        self._pre_votes = self.copy = None
         self.clock.lead(now, self.term, *self._newest_stamp(), self.log.last.term)
         voters, learners = list(self.members.voters), list(self.members.learners)
         self._add_entry(NO_OP + self._stamped(self.name, voters, learners), self.term)
@@ -330,7 +361,10 @@ class Consensus:
             # A heartbeat only commits entries that the leader knows we have.
             if message["commit_index"] > self.log.last.index:
                 raise ForgottenEntries(message["commit_index"], self.log.last.index)
-            self.commit_index = max(self.commit_index, message["commit_index"])
+            if self.copy is not None and self.copy.match is None:  # it may have other entries
+                self.copy.acknowledged = max(self.copy.acknowledged, message["commit_index"])
+            else:
+                self.commit_index = max(self.commit_index, message["commit_index"])
             if "quiet" not in message:  # a quiet heartbeat only announces a commit
                 self._acknowledge(sender, message)
 
@@ -348,6 +382,8 @@ class Consensus:
         self.clock.follow(message["wall"], now, term, message.get("elapsed", 0))
         self._run_periodic(now)
         self._restart_election_timer(now)
+        if self.copy is not None and (self.copy.term, self.copy.leader) != (term, leader):
+            self.copy = Confirmation(term, leader)
 
     def _append(self, sender: str, message: Message) -> None:
         """Apply the append rule (§5.3), and acknowledge or reject the entries."""
@@ -355,6 +391,10 @@ class Consensus:
         if index > self.commit_index:  # committed entries match (§5.4)
             previous = log.get(index)
             if previous is None or previous.term != message["prevLogTerm"]:
+                if self.copy is not None and index <= self.copy.acknowledged:
+                    # The leader would never go back this far. The next start notices the loss
+                    # only by an index beyond the log.
+                    raise ForgottenEntries(log.last.index + 1, index - 1)
                 self._acknowledge(sender, message, reset_to=self._conflict_hint(index))
                 return
         for command, index, term in message["entries"]:
@@ -390,20 +430,29 @@ class Consensus:
         `flight` counts the leader's rewinds and reconnects for this follower (`replication.py`).
         `round` identifies the heartbeats that confirm its leadership for linearizable reads.
         """
-        self.send(
-            to,
-            {
-                "type": "append_reply",
-                "term": self.term,
-                "match": match,
-                "reset_to": reset_to,
-                "flight": message["flight"],
-                "round": message["round"],
-                "wall": self.clock.wall_ms(),
-                "stall": self._stall,
-                "idle": self.is_idle,
-            },
-        )
+        reply = {
+            "type": "append_reply",
+            "term": self.term,
+            "match": match,
+            "reset_to": reset_to,
+            "flight": message["flight"],
+            "round": message["round"],
+            "wall": self.clock.wall_ms(),
+            "stall": self._stall,
+            "idle": self.is_idle,
+        }
+        if self.copy is None or message["term"] < self.term:
+            self.send(to, reply)
+        else:
+            self._reply_as_copy(self.copy, to, reply)
+
+    def _reply_as_copy(self, copy: Confirmation, leader: str, reply: Message) -> None:
+        copy.record_reply(reply)
+        if copy.is_trusted:
+            self.send(leader, reply)
+        if copy.is_complete:
+            self._election.use_up_vote(leader)  # it may have forgotten a vote in this term
+            self.copy = None
 
 
 def _header(command: bytes) -> list[Any]:

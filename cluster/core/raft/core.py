@@ -153,6 +153,8 @@ class Core(Replicator):
         """Start over with a new session to `name`; messages in flight on the old one are lost."""
         self._connected[name] = True
         self.send(name, self.versions.own.encode())
+        if self.copy is not None and name == self.copy.leader:
+            self.copy.request_id = None  # ask again
         progress = self._progress.get(name)
         if progress is not None:
             progress.connected = True
@@ -411,6 +413,10 @@ class Core(Replicator):
     def _follow(self, now: float, leader: str, message: Message) -> None:
         super()._follow(now, leader, message)
         self._retry_reads()
+        if self.copy is not None and self.copy.request_id is None:
+            self._read_request_id += 1
+            self.copy.request_id = self._read_request_id
+            self.send(leader, {"type": "read_index", "id": self.copy.request_id})
 
     def _receive_read_index(self, now: float, sender: str, message: Message) -> None:
         reply = {"type": "read_index_reply", "id": message["id"]}
@@ -420,6 +426,12 @@ class Core(Replicator):
         self._rounds.add(lambda index: self.send(sender, {**reply, "index": index}))
 
     def _receive_read_index_reply(self, now: float, sender: str, message: Message) -> None:
+        copy = self.copy
+        if copy is not None and message["id"] == copy.request_id and message["index"] is not None:
+            copy.read_index, copy.is_trusted = message["index"], True
+            if copy.withheld is not None:
+                self.send(sender, copy.withheld)
+                copy.withheld = None
         _, waiting = self._forwarded_reads.pop(message["id"], ("", []))
         for done in waiting:
             self._read_confirmed(done, message["index"])

@@ -138,6 +138,11 @@ class Election(_stock.SyncObj):  # type: ignore[misc, name-defined]
             self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(_stock._RAFT_STATE.FOLLOWER)
 
+    def use_up_vote(self, leader: str) -> None:
+        """Grant no vote in this term, which has a leader."""
+        if self._SyncObj__votedForNodeId is None:
+            self._SyncObj__setCurrentTerm(self.term, leader)
+
     def _SyncObj__onBecomeLeader(self) -> None:
         """End the election. PySyncObj never leads, so it neither sends nor commits entries."""
         self._has_won = True

@@ -78,6 +78,7 @@ class DataDir:
         self.index_path, self.incoming_path = path / INDEX, path / INCOMING
         self.identity = identity
         self.lost_data = lost_data  # what was missing, if the old contents were just moved aside
+        self.is_copy = False  # and no leader has confirmed it; see cluster/core/raft/copies.py
         self._lock: int | None = lock
         self._marker = Marker(path / MARK)
 

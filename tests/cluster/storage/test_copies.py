@@ -107,7 +107,10 @@ async def test_the_original_keeps_its_history(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("case", ["two voters", "unapplied promotion", "replaced founder"])
 async def test_other_members_are_left_to_their_leader(tmp_path: Path, case: str) -> None:
-    """A recovery would split the cluster. The state may not have the newest members yet."""
+    """A recovery would split the cluster. The state may not have the newest members yet.
+
+    The directory remains a copy after a restart, unless the operator deletes the stamp.
+    """
     founders = {"two voters": [A, B], "replaced founder": [["a", "earlier", *A[2:]]]}
     machine = Machine(tmp_path, founders.get(case, [A]))
     if case == "unapplied promotion":
@@ -117,8 +120,11 @@ async def test_other_members_are_left_to_their_leader(tmp_path: Path, case: str)
         log.commit()
         log.close()
     await machine.put_back_old_copy()
-    assert await machine.start() == "first"
-    assert machine.output.getvalue() == ""
+    assert await machine.start() == await machine.start() == "first"
+    assert machine.output.getvalue().count("does not vote until") == 2
+    (machine.data / STAMP).unlink()
+    await machine.start()
+    assert machine.output.getvalue().count("\n") == 2
 
 
 @pytest.mark.parametrize("version", [9, operations.VERSION])
