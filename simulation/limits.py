@@ -79,6 +79,9 @@ NODE_LIMITS: Choices = {
     "hooks.execution.reader:OFFERS_MAX": (4,),
     "hooks.execution.reader:SKIPPED_MAX": (1,),
     "hooks.execution.session:RESIDENT_JOINS_MAX": (2,),
+    # comparisons of the stored rows
+    "cluster.core.storage.comparison:PASS_EVERY_S": (4,),
+    "cluster.core.storage.comparison:SLICE_BYTES": (5_000,),
 }
 
 

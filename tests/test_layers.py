@@ -37,9 +37,10 @@ IO_MODULES = {
     "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
     " request_reply server streams write_delays",
-    "cluster/core/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
+    "cluster/core/storage": "comparison datadir disk_space housekeeping indexing large_files"
+    " repairs stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",
-    "cluster/features/backup": "archive atomic_file capture download schedule service throttle",
+    "cluster/features/backup": "archive atomic_file capture download schedule service",
     "cluster/features/erasure": "purge",
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import resource
 import signal
 import sys
 import time
@@ -22,6 +23,7 @@ from cluster.core.node.children import ProcessSpawner
 from cluster.core.node.copied_directory import open_directory
 from cluster.core.node.node import Node
 from cluster.core.node.nonblocking_output import NonBlockingStreams
+from cluster.core.node.repair import RepairDue
 from cluster.core.node.standard_input import stop_at_eof
 from cluster.core.storage.disk_space import Disk
 from cluster.core.system.blocking import Blocking, in_thread
@@ -63,11 +65,23 @@ class RealPorts:
         return [str(info[4][0]) for info in found]
 
 
-async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: bool = False) -> None:
+def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: bool = False) -> None:
     """Run a node until SIGTERM or SIGINT or, with `until_eof`, until standard input ends.
 
     SIGHUP reloads its hooks. Fatal errors are raised with a message for the operator.
     """
+    environment, files_limit = dict(os.environ), resource.getrlimit(resource.RLIMIT_NOFILE)
+    if trio.run(_run, config, streams, until_eof):
+        # A new program has nothing in memory that came from the damaged state. It keeps the process
+        # id, so the repair needs no service manager and does not disturb one.
+        streams.final_flush()
+        resource.setrlimit(resource.RLIMIT_NOFILE, files_limit)
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+async def _run(config: NodeConfig, streams: NonBlockingStreams, until_eof: bool) -> bool:
+    """Return whether the node has to start again, to repair its state."""
+    starts_again = False
     files_max = descriptors.limit()
     refused = process.settle(config.node.scheduling)
     socket_callbacks.install()
@@ -111,8 +125,12 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
         described = {"tremula.node": node.name, "tremula.process": "node"}
         with exporting(os.environ, described, log.warning) as export:
             node.checks.append(export.findings)
-            await node.run(stop)
+            try:
+                await node.run(stop)
+            except RepairDue:
+                starts_again = not stop.is_set()
         nursery.cancel_scope.cancel()
+    return starts_again
 
 
 def _log_lost_lines(log: NodeLog, lines: int, problem: str) -> None:

@@ -6,13 +6,14 @@ scan its data, which takes time and disk reads.
 
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Annotated, Any
 
 import apsw
+import trio
 import typer
 
 from cluster.cli.members import probe_all, request_all
@@ -37,12 +38,14 @@ from tremula.errors import Forbidden, TremulaError, UnknownRequest
 from tremula.net.identity import CertificateError
 
 SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
+PROGRESS_EVERY_S = 1.0
 
 
 async def _doctor(
     cli: Cli,
     deep: Annotated[
-        bool, typer.Option("--deep", help="Also make each node scan all its stored data.")
+        bool,
+        typer.Option("--deep", help="Also make the nodes scan and compare all their stored data."),
     ] = False,
 ) -> None:
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found.
@@ -66,10 +69,21 @@ async def _check_cluster(cli: Cli, own: list[Any], *, deep: bool) -> list[Findin
     is_down = all("unreachable" in node for node in nodes) or find_lost_quorum(nodes)
     more = [] if is_down else await check_handlers(cli)
     if deep:
-        with cli.out.progress("scanning"):
-            scans = await request_all(cli, "doctor.scan", timeout_ms=SCAN_TIMEOUT_MS)
+        with cli.out.progress("scanning") as show:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_show_scans, cli, show)
+                scans = await request_all(cli, "doctor.scan", timeout_ms=SCAN_TIMEOUT_MS)
+                nursery.cancel_scope.cancel()
         more += [_scan(node["endpoint"], scan) for node, scan in zip(nodes, scans, strict=True)]
     return cluster_findings(nodes, own, more)
+
+
+async def _show_scans(cli: Cli, show: Callable[[str], None]) -> None:
+    """Show the progress of each node until cancelled."""
+    while True:
+        await trio.sleep(PROGRESS_EVERY_S)
+        nodes = await probe_all(cli)
+        show("; ".join(f"{node['node']}: {node['scan']}" for node in nodes if node.get("scan")))
 
 
 async def _check_own_handlers(cli: Cli, refusal: Forbidden) -> list[Finding]:

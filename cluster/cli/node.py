@@ -4,10 +4,7 @@ it."""
 import errno
 import os
 from collections.abc import Sequence
-from functools import partial
 from importlib.metadata import distributions
-
-import trio
 
 from cluster.cli.backup import restore
 from cluster.cli.backup.restore import Config
@@ -54,7 +51,7 @@ def _start(config: Config, until_eof: UntilEof = False) -> None:
             raise Failure(str(conflict), code=Exit.USAGE)
         node_config = load(config, os.environ)
         try:
-            trio.run(partial(run_node, node_config, streams, until_eof=until_eof))
+            run_node(node_config, streams, until_eof=until_eof)
         except BaseException as error:
             cause = _cause_of(error)
             if problems := _configuration_problems(cause, node_config):

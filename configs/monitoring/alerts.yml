@@ -36,13 +36,31 @@ groups:
           description: "Peers and clients will refuse the node. Renew it with `cluster certs renew`; no restart is needed."
           runbook: "cluster docs runbooks/renew-certificates"
       - alert: TremulaStatesDiffer
-        # The other nodes count the mismatches, because the diverged node stops and exports nothing.
-        expr: sum by (peer) (tremula_digest_peer_mismatches_total) > 0
+        # The other nodes count the mismatches, because the diverged node starts again. The alert
+        # ends an hour after the last one.
+        expr: >-
+          sum by (peer) (tremula_digest_peer_mismatches_total unless
+          (tremula_digest_peer_mismatches_total == tremula_digest_peer_mismatches_total offset 1h)) > 0
         labels: {severity: page}
         annotations:
           summary: "the state of node {{ $labels.peer }} differs from that of the other nodes"
-          description: "This should never happen. Keep a copy of its data directory, then remove the node and add it again."
-          runbook: "cluster docs runbooks/replace-node"
+          description: "It repairs itself if a majority agrees. Run `cluster doctor`."
+          runbook: "cluster docs runbooks/damaged-state"
+      - alert: TremulaStateDamaged
+        expr: tremula_state_damaged > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "the state of {{ $labels.instance }} is damaged, and not yet repaired"
+          description: "`cluster doctor` says what the repair waits for."
+          runbook: "cluster docs runbooks/damaged-state"
+      - alert: TremulaStateRepaired
+        expr: tremula_state_recent_repairs > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired its state in the last 24 hours"
+          description: "Test the machine's disk and memory."
+          runbook: "cluster docs runbooks/damaged-state"
       - alert: TremulaWritesRefused
         expr: max(tremula_disk_refuses_writes) > 0
         labels: {severity: page}

@@ -81,6 +81,7 @@ nav:
       - runbooks/node-down.md
       - runbooks/quorum-lost.md
       - runbooks/replace-node.md
+      - runbooks/damaged-state.md
       - runbooks/slow-node.md
       - runbooks/disk-full.md
       - runbooks/quota-exceeded.md

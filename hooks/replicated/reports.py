@@ -21,6 +21,7 @@ from tremula.events.event import (
     SYSTEM_NODE_STOPPED,
     SYSTEM_SNAPSHOT_CREATED,
     SYSTEM_SNAPSHOT_INSTALLED,
+    SYSTEM_STATE_REPAIRED,
     VETO_OVERRIDDEN,
 )
 from tremula.limits.events import (
@@ -41,6 +42,9 @@ AUDITED_SINCE: Final = 8
 
 VETOED_SINCE: Final = 9
 """The first entry version with veto rules."""
+
+REPAIRS_SINCE: Final = 13
+"""The first entry version with an event for the repair of a state."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS node_reports(
@@ -149,6 +153,7 @@ def _is_flag(value: Any) -> bool:
 _SHAPES: Final[Mapping[int, tuple[Callable[[Any], bool], ...]]] = {
     SYSTEM_SNAPSHOT_CREATED: (is_count, is_count, is_count),
     SYSTEM_SNAPSHOT_INSTALLED: (is_count, is_count, is_count, _is_optional_text),
+    SYSTEM_STATE_REPAIRED: (_is_text, _is_text),
     SYSTEM_NODE_STARTED: (_is_text, _is_text),
     SYSTEM_NODE_STOPPED: (_is_optional_text,),
     SYSTEM_CONFIG_RELOADED: (_is_flag, _are_texts, _are_texts),
@@ -162,5 +167,6 @@ _SINCE: Final[Mapping[int, int]] = {
     AUDIT_REFUSED: AUDITED_SINCE,
     AUDIT_COMMANDS_RAN: AUDITED_SINCE,
     VETO_OVERRIDDEN: VETOED_SINCE,
+    SYSTEM_STATE_REPAIRED: REPAIRS_SINCE,
 }
 """The first entry version for each event that nodes did not report from the beginning."""

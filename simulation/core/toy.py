@@ -95,6 +95,7 @@ class _Source:
             [rows.index, rows.term, clocks, rows.members.encode(), rows.values]
         )
         self.size = len(self._data)
+        self.is_confirmed = True
 
     def read(self, offset: int, size: int) -> bytes:
         return self._data[offset : offset + min(size, 200)]

@@ -314,7 +314,7 @@ class NodeStage(Stage):
     def can_lose_disk(self, name: str) -> bool:
         """Return whether the cluster can afford to lose this voter's disk now."""
         machines, leader = self._world.machines, self._world.leader()
-        if leader is None or any(machine.is_corrupt for machine in machines.values()):
+        if leader is None or any(m.is_corrupt or m.is_damaged for m in machines.values()):
             return False
         voters = leader.core.members.voters
         return name in voters and len(voters) >= 3 and not self._world.is_changing_members

@@ -20,6 +20,7 @@ import trio
 from cluster.core.config import NodeConfig, load
 from cluster.core.net.network import Network
 from cluster.core.node.node import Node, Ports
+from cluster.core.node.repair import RepairDue
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import StorageFailed
 from cluster.core.storage.disk_space import Disk
@@ -28,10 +29,11 @@ from hooks.ports import Spawn
 from simulation.limits import configured
 from simulation.node.determinism import Scheduler
 from simulation.node.links import Links
-from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
+from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks, WriteFault
 from simulation.options import Options
 from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS, TrueTime
+from simulation.violation import Violation
 from tremula.runtime.loading.registry import Registry
 
 RESERVE_BYTES = 8 << 20  # per disk; small, so that a disk fills up soon
@@ -166,6 +168,7 @@ class Machine:
         self.problem: Exception | None = None  # the error with which the node exited by itself
         self.may_fail = False  # a disk fault justifies an exit
         self.is_corrupt = False  # a byte on its disk is corrupt
+        self.is_damaged = False  # its disk mishandles a write to the state, until the repair
         self._corruption: Random | None = None
         self.start_count = 0
         self._initial_members = founders
@@ -286,12 +289,17 @@ class Machine:
         self._corruption = random
         self.crash()
 
+    def damage_state(self, fault: WriteFault) -> None:
+        """Have the disk mishandle a write. The node must repair that without an operator."""
+        self.is_damaged = True
+        self.disk.write_fault = fault
+
     def wipe(self) -> None:
         """Erase the disk. The next node to start here is new, and waits to be added."""
         assert not self.is_alive, "crash it and wait until it is gone"
         shutil.rmtree(self._folder / "data", ignore_errors=True)
         self._joins = True
-        self.is_corrupt = False
+        self.is_corrupt = self.is_damaged = False
 
     async def wait_exited(self) -> None:
         """Wait until no node runs here."""
@@ -323,7 +331,13 @@ class Machine:
     async def _serve(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
         self.node = Node(config, ports, log)
         self._site.observer.watch(self)
-        await self.node.run(self._stop)
+        try:
+            await self.node.run(self._stop)
+        except RepairDue as damage:
+            if not (self.is_corrupt or self.is_damaged):
+                raise Violation(f"a false alarm on {self.name}: {damage.detail}") from damage
+            # As cluster/cli/daemon.py does.
+            self._should_start = self._should_start or self.is_up
 
     def _clean_up(self) -> None:
         """Clean up after an exited process, as the operating system does."""

@@ -139,6 +139,8 @@ class Observer:
             self.identity = self.identity or node.directory.identity
             if self._founders.get(machine.name) == "":
                 self._founders[machine.name] = node.uid
+            if node.repair.repaired is not None and machine.disk.write_fault is None:
+                machine.is_damaged = False
             self._watch_requests(life)
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
@@ -224,6 +226,8 @@ class Observer:
         for life in self._processes.values():
             if life.core is None or not life.is_current:
                 continue
+            if not life.machine.is_damaged and (problem := life.node.comparisons.problem):
+                raise Violation(f"a false alarm on {life.name}: {problem}")
             machine = life.node.machine
             machine.commit()  # some rows are written once for many entries
             found = digest_tables(machine.connection)

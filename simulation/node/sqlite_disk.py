@@ -66,6 +66,25 @@ class Truncate(NamedTuple):
         image.extend(bytes(self.size - len(image)))
 
 
+class WriteFault(NamedTuple):
+    """A disk reports success for the next write of some bytes to a file, but does not store it."""
+
+    kind: Literal["lost", "flipped", "misplaced"]  # a misplaced write replaces the page before
+    file_name: str
+    content: bytes
+
+    def distort(self, write: Write, old: bytes) -> list[Write]:
+        """Return what the disk writes instead, given the `old` content at that place."""
+        if self.kind == "flipped":
+            return [
+                write._replace(data=write.data[:-9] + bytes([write.data[-9] ^ 1]) + write.data[-8:])
+            ]
+        writes = [write._replace(data=old.ljust(len(write.data), b"\0"))]
+        if self.kind == "misplaced":
+            writes.append(write._replace(offset=max(0, write.offset - len(write.data))))
+        return writes
+
+
 class Killed(apsw.IOError):
     """Raised by every call from a process that was killed."""
 
@@ -164,6 +183,7 @@ class NodeDisk:
         self.left_bytes = DISK_BYTES  # the free space that the operating system reports
         self.files_max: int | None = None  # the process's limit on open files; reset on restart
         self.sync_fails: SyncFailure = "never"  # unsynced data waits for the next sync
+        self.write_fault: WriteFault | None = None  # reset when it has happened
         self.sync_s = (0.0, 0.0)  # the duration of a sync: minimum and random spread
         self.charge_time: Callable[[float], None] = lambda seconds: None
         # Called with "before write", "after write" and likewise for sync, truncate and delete. An
@@ -377,9 +397,14 @@ class SimulatedFile(apsw.VFSFile):
             growth = max(offset + len(written) - self.state.stamp[0], 0)
             if self._disk.full or growth > self._disk.left_bytes:
                 raise apsw.FullError("the simulated disk is full")
-            super().xWrite(written, offset)
+            writes, fault = [Write(offset, written)], self._disk.write_fault
+            if fault and self._path.endswith(f"/{fault.file_name}") and fault.content in written:
+                self._disk.write_fault = None
+                writes = fault.distort(writes[0], super().xRead(len(written), offset))
+            for write in writes:
+                super().xWrite(write.data, write.offset)
+                self.state.record_change(write, self._path)
             self._disk.left_bytes -= growth
-            self.state.record_change(Write(offset, written), self._path)
 
     def xTruncate(self, newsize: int) -> None:
         with self._disk.call("truncate", self._incarnation):

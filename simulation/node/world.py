@@ -31,7 +31,7 @@ from simulation.node.machine import Machine
 from simulation.node.models.deduplication import SHORT_WINDOWS
 from simulation.node.models.plain import PlainState, check_caches
 from simulation.node.sqlite_disk import SimulatedDisks
-from simulation.node.workloads import Workload
+from simulation.node.workloads import Workload, damage
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
 from simulation.node.workloads.controls import Controls
 from simulation.node.workloads.defrags import Defrags
@@ -136,7 +136,10 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "hook_workers": HookWorkers,
 }
 """The workloads that a run may have in addition to the registers."""
-NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {"programs": Programs}
+NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
+    "damage": damage.Damage,
+    "programs": Programs,
+}
 """These run only if they are named. Adding one to `WORKLOADS` changes what every seed does."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
@@ -409,6 +412,8 @@ def _draw_options(
         interference=tuple(name for name in INTERFERENCE if variation.random() < 0.5),
         limits=draw_limits(variation, limits),
     )
+    if "damage" in workloads:
+        return replace(options, limits={**options.limits, **damage.LIMITS}, membership_rate=0.0)
     may_expire = "publishers" in workloads and USES_MESSAGE_IDS.isdisjoint(workloads)
     if may_expire and variation.random() < 0.75:
         return replace(options, limits={**options.limits, **SHORT_WINDOWS})

@@ -33,6 +33,7 @@ def test_codes_never_change() -> None:
         21: "hooks.system.snapshot_created",
         22: "hooks.system.snapshot_installed",
         23: "hooks.system.health_changed",
+        28: "hooks.system.state_repaired",
         24: "hooks.system.node_started",
         25: "hooks.system.node_stopped",
         26: "hooks.system.config_reloaded",

@@ -211,6 +211,7 @@ class Source:
     """A fake snapshot that records whether it was closed."""
 
     size = 1
+    is_confirmed = True
 
     def __init__(self, members: Membership) -> None:
         self.index, self.term, self.members = 5, 1, members

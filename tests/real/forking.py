@@ -156,6 +156,7 @@ def _run_node(request: Any, status: int, log: int) -> None:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv[1:] = ["node", "start", "--config", config]
+    sys.orig_argv[1:] = ["-m", "cluster.cli", *sys.argv[1:]]  # with which it starts again
     import_module("cluster.cli").main()
 
 

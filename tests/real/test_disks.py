@@ -25,19 +25,18 @@ SILENCE_S = 2.0  # more than three election timeouts
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("file", ["raft.db", "state.db"])
-async def test_a_corrupt_file_prevents_start_until_recovery(tmp_path: Path, file: str) -> None:
+async def test_a_corrupt_log_prevents_start_until_recovery(tmp_path: Path) -> None:
     """A node with a flipped byte does not start. It logs recovery steps, which work."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
         await client.put("needle", NEEDLE)
         await caught_up(cluster, client, "c")
         await cluster.stop("c")
         node = cluster.nodes["c"]
-        corrupt(node.data_dir / file, NEEDLE if file == "raft.db" else b"SQLite format 3")
+        corrupt(node.data_dir / "raft.db", NEEDLE)
         await node.start()
         assert await node.wait_for_exit() == 1
         log_text = " ".join(node.log().split())
-        assert f"{file} is corrupt" in log_text, node.tail()
+        assert "raft.db is corrupt" in log_text, node.tail()
         assert all(text in log_text for text in RECOVERY), node.tail()
         # Follow the logged steps.
         shutil.move(node.data_dir, tmp_path / "moved-away")
@@ -52,31 +51,37 @@ async def test_a_corrupt_file_prevents_start_until_recovery(tmp_path: Path, file
 
 
 @pytest.mark.slow
-async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
-    """The node detects a corrupt page of state.db when it reads it, and stops without serving
-    it."""
+@pytest.mark.parametrize("needle", [NEEDLE, b"SQLite format 3"], ids=["value", "header"])
+async def test_a_node_repairs_a_flipped_byte_in_its_state(tmp_path: Path, needle: bytes) -> None:
+    """The same process goes on to serve the right value, and keeps the damaged file."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
         await client.put("needle", NEEDLE)
         await caught_up(cluster, client, "c")
         await cluster.stop("c")
         node = cluster.nodes["c"]
+        corrupt(node.data_dir / "state.db", needle)
+        await cluster.start("c")
+        async with cluster.client("c") as at_c:
+            entry = await at_c.get("needle", level="local")
+        assert entry is not None
+        assert entry.value == NEEDLE
+        assert "repaired the state" in node.log()
+        assert (node.data_dir / "state.db.damaged").exists()
+
+
+@pytest.mark.slow
+async def test_the_only_node_refuses_a_corrupt_state(tmp_path: Path) -> None:
+    """It has no peers to wait for, so it exits and names the remedy."""
+    async with RealCluster(tmp_path, "a") as cluster:
+        async with cluster.client() as client:
+            await client.put("needle", NEEDLE)
+        await cluster.stop("a")
+        node = cluster.nodes["a"]
         corrupt(node.data_dir / "state.db", NEEDLE)
         await node.start()
-
-        async def ask() -> bool:
-            if not node.running:
-                return True
-            try:
-                async with cluster.client("c", timeout_ms=500) as at_c:
-                    entry = await at_c.get("needle", level="local")
-            except Exception:  # any error is fine; only a value would be wrong
-                return False
-            raise AssertionError(f"served {entry}")
-
-        await until(ask, "c notices and stops")
         assert await node.wait_for_exit() == 1
-        assert "state.db is corrupt" in " ".join(node.log().split()), node.tail()
-        assert await client.put("x", b"1") > 0
+        assert "restore a backup" in " ".join(node.log().split()), node.tail()
+        assert not (node.data_dir / "damaged").exists()
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ def test_a_node_is_replaced_after_each_kind_of_loss(site: Site) -> None:
     site.set_up()
     site.run("cluster kv put greeting hello")
     site.stop("c")
-    site.path("c", "/var/lib/tremula/state.db").write_bytes(b"garbage" * 1_000)
+    site.path("c", "/var/lib/tremula/raft.db").write_bytes(b"garbage" * 1_000)
     site.start("c")
     assert site.wait_for_exit("c") != 0
     site.follow("replace-node", "Corrupt or lost data", "Next step")

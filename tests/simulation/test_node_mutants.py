@@ -22,6 +22,7 @@ import pytest
 from simulation.node.world import World
 from tests.simulation.access_mutants import ACCESS_MUTANTS
 from tests.simulation.consumer_mutants import CONSUMER_MUTANTS
+from tests.simulation.damage_mutants import DAMAGE_MUTANTS
 from tests.simulation.erasure_mutants import ERASURE_MUTANTS
 from tests.simulation.etcd_mutants import ETCD_MUTANTS
 from tests.simulation.forward_mutants import FORWARD_MUTANTS
@@ -47,7 +48,7 @@ ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
-    *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS, *PROGRAM_MUTANTS,
+    *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS, *PROGRAM_MUTANTS, *DAMAGE_MUTANTS,
 )  # fmt: skip
 IN_CI = 2
 SINGLE_NODE_SEEDS = 6

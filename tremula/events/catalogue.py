@@ -175,6 +175,15 @@ _TYPES: Final = (
         },
     ),
     EventType(
+        "hooks.system.state_repaired",
+        "A node replaced its damaged state with a snapshot that a majority had confirmed.",
+        {
+            "node": _NODE,
+            "damage": Field("string", "What the node had found."),
+            "from": Field("string", "The node that sent the snapshot."),
+        },
+    ),
+    EventType(
         "hooks.system.health_changed",
         "A member became unreachable for the leader, or reachable again.",
         {

@@ -32,6 +32,7 @@ SYSTEM_NODE_STARTED: Final = 24
 SYSTEM_NODE_STOPPED: Final = 25
 SYSTEM_CONFIG_RELOADED: Final = 26
 SYSTEM_SETTINGS_CHANGED: Final = 27
+SYSTEM_STATE_REPAIRED: Final = 28
 HOOK_REGISTERED: Final = 30
 HOOK_FAILED: Final = 31
 HOOK_DISABLED: Final = 32
@@ -87,6 +88,8 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     SYSTEM_SNAPSHOT_CREATED: "hooks.system.snapshot_created",
     # [node, index, term, size_bytes, source node | nil]
     SYSTEM_SNAPSHOT_INSTALLED: "hooks.system.snapshot_installed",
+    # [node, damage, source node]
+    SYSTEM_STATE_REPAIRED: "hooks.system.state_repaired",
     # [node, previous state, current state, reason]
     SYSTEM_HEALTH_CHANGED: "hooks.system.health_changed",
     # [node, software version, uid of the data directory]

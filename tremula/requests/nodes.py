@@ -128,7 +128,7 @@ def doctor_node() -> list[t.Finding]:
 
 @Request("doctor.scan", ACTION, "cluster.core.node.doctor:scan", "admin", BOUNDED, is_local=True)
 def doctor_scan() -> t.ScanResult:
-    """Verify the checksums and indexes of this node's database."""
+    """Compare this node's rows with its peers', and verify its checksums and indexes."""
 
 
 @Request(

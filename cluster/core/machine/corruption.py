@@ -15,17 +15,21 @@ RECOVERY_ADVICE = (
     "Stop this node, move its data directory away, remove the node from the cluster and add it "
     "again with `cluster member replace`; it then gets the state from its peers."
 )
+REPAIR_ADVICE = (
+    "A node repairs its state from a majority of its peers. Without them, restore a backup: see "
+    "`cluster docs runbooks/damaged-state`."
+)
 
 
 class CorruptState(Exception):
     """`state.db` is damaged, and the node must stop using it.
 
     This is the only way to report damage: raise it while the state is opened, or in any task of the
-    node. The check that found it needs to do nothing else.
+    node. The check that found it needs to do nothing else (cluster/core/node/repair.py).
     """
 
     def __init__(self, path: str, detail: str) -> None:
-        super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {RECOVERY_ADVICE}")
+        super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {REPAIR_ADVICE}")
         self.path = path
         self.detail = detail
 

@@ -23,7 +23,8 @@ def copy_rows(
     is_cancelled: Callable[[], bool] = lambda: False,
     syncs: bool = False,
 ) -> None:
-    """Copy one consistent state of `source` into the empty file `path`.
+    """Copy one consistent state of `source` into the empty file `path`: that of its read
+    transaction, if it has one.
 
     Blocks. To stop it from another thread, make `is_cancelled` true and interrupt `source`. After
     an apsw.Error, close `source` and delete the copy.
@@ -41,10 +42,15 @@ def copy_rows(
         with target:
             for _, _, statement in schema:
                 target.execute(statement)
+    # A transaction forbids the settings below. An unfinished query keeps its snapshot instead.
+    snapshot = source.execute("SELECT name FROM sqlite_schema")
+    if source.in_transaction:
+        source.execute("COMMIT")
     source.execute("ATTACH ? AS copy", (str(path),))
     source.pragma("journal_mode", "OFF", schema="copy")
     source.pragma("synchronous", "FULL" if syncs else "OFF", schema="copy")
     source.execute("BEGIN")
+    snapshot.close()
     for kind, name, _ in schema:
         if is_cancelled():
             raise apsw.InterruptError("the copy was cancelled")

@@ -203,6 +203,11 @@ def open_state(
     return connection
 
 
+def schemas() -> tuple[str, ...]:
+    """Return the SQL that creates all tables."""
+    return (*_SCHEMAS, *_SCHEMAS_ADDED, *plugins().schemas)
+
+
 def load(connection: apsw.Connection) -> Meta:
     """Read the position of the state."""
     *columns, members = connection.execute(
@@ -358,11 +363,20 @@ def verify(connection: apsw.Connection) -> int:
     """
     path = connection.filename
     pages = verify_pages(connection) if path else 0
-    with translate_errors(path):
-        problem = connection.execute("PRAGMA integrity_check(1)").get
-    if problem != "ok":
-        raise CorruptState(path, str(problem))
+    verify_structure(connection)
     return pages
+
+
+def verify_structure(connection: apsw.Connection, *, with_indexes: bool = True) -> None:
+    """Check that every page is used once, and that tables match their indexes, which takes longer.
+
+    Raises CorruptState.
+    """
+    with translate_errors(connection.filename):
+        check = "integrity_check" if with_indexes else "quick_check"
+        problem = connection.execute(f"PRAGMA {check}(1)").get
+    if problem != "ok":
+        raise CorruptState(connection.filename, " ".join(str(problem).split()))
 
 
 def verify_pages(connection: apsw.Connection) -> int:
@@ -436,7 +450,7 @@ def _initialise(connection: apsw.Connection, path: str) -> None:
         connection.execute("BEGIN IMMEDIATE")
         connection.pragma("application_id", APPLICATION_ID)
         connection.pragma("user_version", FORMAT)
-        for schema in (*_SCHEMAS, *_SCHEMAS_ADDED, *plugins().schemas):
+        for schema in schemas():
             connection.execute(schema).fetchall()
         connection.execute("COMMIT")
     connection.pragma("journal_mode", "WAL")

@@ -88,6 +88,13 @@ class AddressBook:
         for name, uid, address in reversed(json.loads(encoded)):
             self.record(name, uid, address)
 
+    def routes(self) -> dict[str, list[str]]:
+        """Return the known addresses by name, whatever the uid."""
+        routes: dict[str, list[str]] = {}
+        for name, _, address in self._rows():
+            routes.setdefault(name, []).append(address)
+        return routes
+
     def find(self, name: str, uid: str) -> list[str]:
         """Return the known addresses of the node with this name and uid, newest first."""
         return self._learned.get((name, uid), [])

@@ -70,6 +70,9 @@ class Peering:
     ) -> None:
         self.engine: Engine | None = None
         self.administration: Administration | None = None
+        # By type, for messages that are not for Raft. They also work before the node has a state.
+        self.handlers: dict[str, Callable[[str, Message], None]] = {}
+        self._dials_known_nodes = False
         self._config = config
         self._name: str = config.node.name
         self._address = str(own_address(config))
@@ -195,6 +198,21 @@ class Peering:
                 self.transport.disconnect(member.name, "removed: it hears so when it dials again")
         self._dial_members(core)
 
+    @property
+    def knows_other_nodes(self) -> bool:
+        """Whether the cluster has other members or, without a state that tells, may have."""
+        if self.core is not None:
+            return len(self.core.members.members) > 1
+        return bool(self._addresses.routes()) or not self._is_configured_alone()
+
+    def dial_known_nodes(self) -> None:
+        """Dial every node that this one has heard of, until a state names the members."""
+        self._dials_known_nodes = True
+        routes = self._addresses.routes()
+        for name, addresses in self._configured_peers().items():
+            routes.setdefault(name, []).extend(addresses)
+        self.transport.dial(routes, self._configured_members())
+
     def _dial_members(self, core: Core) -> None:
         """Dial each member at its Raft address, its advertised addresses and its configured one.
 
@@ -311,6 +329,8 @@ class Peering:
         if self.core is not None:
             self.core.log.set_meta(ADDRESSES_NOTE, self._addresses.encode())
             self._dial_members(self.core)
+        elif self._dials_known_nodes:
+            self.dial_known_nodes()
         if self._addresses.has_ungossiped():
             self.transport.broadcast(self._addresses.advertisement())
 
@@ -344,6 +364,9 @@ class Peering:
     def received(self, sender: str, messages: Sequence[Message]) -> None:
         """Route a peer's messages. Hot path."""
         if self.engine is None or self.administration is None:
+            for message in messages:
+                if handler := self.handlers.get(message["type"]):
+                    handler(sender, message)
             return
         rest: list[Message] = []
         for message in messages:
@@ -353,6 +376,8 @@ class Peering:
                 self._on_digest(sender, message["index"], message["digest"])
             elif message["type"] == "room":
                 self._on_disk_report(sender, message["short"])
+            elif handler := self.handlers.get(message["type"]):
+                handler(sender, message)
             else:
                 self.administration.receive(sender, message)
         if rest:

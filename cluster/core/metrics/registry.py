@@ -213,6 +213,13 @@ CORE_METRICS: Mapping[str, Sampled] = {
     "tremula_digest_peer_mismatches_total": Sampled(
         "State mismatches by peer. The peer that most nodes report has the wrong state.", ("peer",)
     ),
+    "tremula_state_damaged": Sampled(
+        "1 while the node's state waits for a repair, or differs and no majority decides."
+    ),
+    "tremula_state_recent_repairs": Sampled("Repairs of this node's state in the last 24 hours."),
+    "tremula_state_check_age_seconds": Sampled(
+        "Time within which a majority has confirmed all stored data. Absent until it first has."
+    ),
     # Ports
     "tremula_certificate_ends_seconds": Sampled(
         "Unix time at which the node's certificate expires. Absent without TLS."

@@ -7,18 +7,26 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import apsw
 import trio
 
 from cluster.core.machine import state
-from cluster.core.machine.corruption import RECOVERY_ADVICE, CorruptState, translate_errors
+from cluster.core.machine.corruption import (
+    RECOVERY_ADVICE,
+    REPAIR_ADVICE,
+    CorruptState,
+    translate_errors,
+)
 from cluster.core.machine.idempotency import count_full_callers
 from cluster.core.node.token_findings import certificate_role_finding
 from cluster.core.raft.log import StorageFailed
 from cluster.core.server.reads import read_in_thread
+from cluster.core.storage.storage import Hash
+from cluster.core.system.blocking import cancellation_check
 from cluster.core.system.file_permissions import permission_findings
 from cluster.core.system.findings import PAUSED, Finding
 from pubsub import history
-from tremula.errors import Overloaded
+from tremula.errors import Overloaded, Stopping
 
 if TYPE_CHECKING:
     from cluster.core.node.node import Node
@@ -63,17 +71,46 @@ def _private_paths(node: Node) -> Iterator[Path | None]:
 
 
 async def scan(node: Node, principal: str) -> dict[str, Any]:
-    """`doctor.scan`: verify the checksum of every page of `state.db`, and every table against its
-    indexes. One scan runs at a time, in a thread, while the node keeps serving."""
-    if node.is_scanning:
+    """`doctor.scan`: compare all rows with those of the peers. Then verify the checksum of every
+    page of `state.db`, and every table against its indexes. One scan runs at a time, in a thread,
+    while the node keeps serving."""
+    if node.scan_progress is not None:
         raise Overloaded("doctor.scan", 1)
-    node.is_scanning = True
-    path = node.directory.state_path
+    path, read_bytes = node.directory.state_path, 0
+    size, free = state.sizes(node.machine.connection)
+
+    def on_step(step_bytes: int) -> None:
+        nonlocal read_bytes
+        check()
+        read_bytes += step_bytes
+        node.scan_progress = f"comparing rows, {min(99, 100 * read_bytes // (size - free))}%"
+
+    def work(reader: apsw.Connection, hash_: Hash) -> None:
+        hash_(reader, on_step)
+
+    node.scan_progress = "comparing rows"
     try:
-        with translate_errors(path):
-            pages = await read_in_thread(node, state.verify)
-    except (CorruptState, StorageFailed) as problem:
-        return {"problems": [str(problem)], "remedy": RECOVERY_ADVICE}
+        async with cancellation_check() as check:
+            try:
+                verdict = await node.comparisons.compare(work, is_paced=False)
+                node.scan_progress = "verifying pages and indexes"
+                with translate_errors(path):
+                    pages = await read_in_thread(node, state.verify)
+            except CorruptState as damage:
+                node.comparisons.report_damage(damage)
+                return {
+                    "problems": [f"{path} is corrupt: {damage.detail}"],
+                    "remedy": REPAIR_ADVICE,
+                }
+            except StorageFailed as problem:
+                return {"problems": [str(problem)], "remedy": RECOVERY_ADVICE}
+            except InterruptedError:
+                raise Stopping() from None
     finally:
-        node.is_scanning = False
-    return {"problems": [], "detail": f"{pages} pages of {path.name} are whole"}
+        node.scan_progress = None
+    if verdict.differing:
+        problem_text = f"its state differs from that of {', '.join(verdict.differing)}"
+        return {"problems": [problem_text], "remedy": REPAIR_ADVICE}
+    peers = ", ".join(name for name in verdict.agreeing if name != node.name)
+    compared = f"its rows equal those of {peers}" if peers else "no peer could compare its rows"
+    return {"problems": [], "detail": f"{pages} pages of {path.name} are whole, and {compared}"}

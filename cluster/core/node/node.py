@@ -19,7 +19,6 @@ from cluster.core.access import operator_token
 from cluster.core.config import NodeConfig
 from cluster.core.config.startup_errors import attribute_errors_to
 from cluster.core.machine.access import secrets
-from cluster.core.machine.corruption import find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.weights import weigh
 from cluster.core.members.administration import Administration, Request
@@ -29,6 +28,7 @@ from cluster.core.net import descriptors
 from cluster.core.net.network import Listener
 from cluster.core.node.certificates import CertificateWatcher
 from cluster.core.node.clocks import Clocks
+from cluster.core.node.comparing import install_comparisons
 from cluster.core.node.copied_directory import UNCONFIRMED
 from cluster.core.node.gateway import GatewaySupervisor
 from cluster.core.node.hooks.port import HookPort, Host
@@ -41,6 +41,7 @@ from cluster.core.node.metrics.backlogs import publish_backlog_metrics
 from cluster.core.node.metrics.handlers import publish_handler_metrics
 from cluster.core.node.readiness import Readiness
 from cluster.core.node.refusals import Limit, Refusals
+from cluster.core.node.repair import Repair
 from cluster.core.node.replica import Replica
 from cluster.core.node.reporting import NodeReporter
 from cluster.core.node.shutdown import shut_down
@@ -55,6 +56,7 @@ from cluster.core.security.credentials import Credentials
 from cluster.core.server import Server
 from cluster.core.server.admission import Admission
 from cluster.core.server.extensions import Components, WriteGate
+from cluster.core.storage.comparison import Comparisons
 from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.disk_space import Disk, DiskSpace
 from cluster.core.storage.housekeeping import Housekeeping
@@ -99,6 +101,7 @@ class Node:
     # Set once the node has a state, before the plugins are installed:
     raft_log: SqliteLog
     housekeeping: Housekeeping
+    comparisons: Comparisons
     clocks: Clocks
     timers: LeaderTimers
     gate: WriteGate
@@ -143,7 +146,7 @@ class Node:
         self.server: Server | None = None
         self.reporting: NodeReporter | None = None
         self.client = LocalClient(self.name, partial(replica.propose, is_own=True), ports.random)
-        self.is_scanning = False  # `cluster doctor --deep` is checking its files
+        self.scan_progress: str | None = None  # while `cluster doctor --deep` checks its files
         self.own_token = secrets.generate_token(ports.random.randbytes)  # for handlers' clients
         self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
         self.checks.append(self.hooks.findings)
@@ -166,6 +169,9 @@ class Node:
         )
         self.transport = self.certificates.transport = self.peering.transport
         self.checks.append(self.peering.findings)
+        self.repair = Repair(self.directory, self.peering, self.disk_space, ports.wall_ms, log)
+        self.checks.append(self.repair.findings)
+        node_metrics.publish_repairs(self.metrics, self.repair)
         addresses = self.peering.client_addresses
         self.gateway = GatewaySupervisor(config, ports.environment, log, ports.spawn, addresses)
 
@@ -194,12 +200,13 @@ class Node:
     async def run(self, stop: trio.Event) -> None:
         """Serve until `stop` is set; then hand over leadership, drain, and close.
 
-        Raises CorruptState, whichever task has found that the state is damaged.
+        Raises CorruptState, whichever task has found that the state is damaged. After RepairDue,
+        run a new node on the directory.
         """
         try:
             await self._run(stop)
         except Exception as error:
-            if damage := find_damage(error, self.directory.state_path):
+            if damage := self.repair.explain(error):
                 raise damage from None
             raise
 
@@ -243,12 +250,14 @@ class Node:
     async def _serve(self, stop: trio.Event) -> None:
         if self.cluster_id is None:
             await self.peering.find_cluster()
-        raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
+        raft_log = self.replica.open_log()
+        self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
+        await self.repair.run(raft_log)
+        storage, engine = self.replica.open(raft_log, self.transport, self._make_core)
         if self.ports.preallocates_files:
             raft_log.preallocate()
         self.replica.on_members = self.peering.sync_members
         self.peering.engine = engine
-        self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
         self.peering.administration = administration = Administration(
             engine.core,
             candidates=self.peering.candidates,
@@ -284,6 +293,8 @@ class Node:
             self._start_tasks(Stage.SERVING, nursery)
             self.log.info("serving", cluster=self.cluster_id, client=str(self.config.listen.client))
             self.reporting.node_started(VERSION, self.uid)
+            if (repaired := self.repair.repaired) is not None:
+                self.reporting.state_repaired(repaired.damage, repaired.source)
             await stop.wait()
             self.replica.is_stopping = True
             administration.announce_stop()
@@ -308,12 +319,22 @@ class Node:
         self.raft_log, self.gate, self.components = raft_log, server.gate, server.components
         self.begin_requests, self.start_requests = engine.begin_requests, engine.start_requests
         self.replica.waiters.append(server.callers.has_waiters)
-        self.housekeeping = self._make_housekeeping(storage, raft_log, engine)
+        self.housekeeping = self.replica.make_housekeeping(raft_log, self._report_compaction)
         self.clocks = Clocks(engine.core, lambda: self.machine, self.log)
         self.checks += self.clocks.findings, partial(leader_findings, self, self.clocks)
         self.timers = LeaderTimers(lambda: self.machine, self.clocks, self.client, self._log_lost)
         self.on_applied.append(self.timers.applied)
         self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
+        self.comparisons = install_comparisons(
+            self.replica,
+            self.peering,
+            self.checks,
+            self.metrics,
+            self.blocking,
+            self.random,
+            self.log,
+        )
+        self.tasks[Stage.RAFT].append(self.comparisons.run)
         self.supervise(self.gateway)
         for plugin in load_plugins("node_plugin"):
             plugin.install(self)
@@ -363,22 +384,6 @@ class Node:
             self.checks.append(provider.findings)
         return Server(
             self, limits=config.limits.client, certificate_required=needs, provider=provider
-        )
-
-    def _make_housekeeping(
-        self, storage: Storage, raft_log: SqliteLog, engine: Engine
-    ) -> Housekeeping:
-        raft = self.config.raft
-        return Housekeeping(
-            storage,
-            raft_log,
-            engine.wake,
-            needed_index=engine.core.needed_index,
-            log_entries_max=raft.log_entries_max,
-            log_bytes_max=raft.log_bytes_max,
-            on_compacted=self._report_compaction,
-            disk_bytes_max=self.disk_space.log_bytes_max,
-            state_bytes=lambda: self.disk_space.state_bytes,
         )
 
     def _make_reporting(self, core: Core, storage: Storage, index: EventIndex) -> NodeReporter:
@@ -524,6 +529,7 @@ class Node:
             },
             **{name: read() for name, read in self.status_fields.items()},
             "problem": self.readiness_problem(),
+            "scan": self.scan_progress,
             "paused": history.is_paused(machine.connection),
             "failed_attempts": 0 if service is None else service.history.failed_attempts,
             "recent_failures": service.history.recent_failures(self.wall_ms()) if service else 0,
@@ -558,6 +564,8 @@ class Node:
     def readiness_problem(self) -> str | None:
         """Return why this node cannot serve now, or None if it can."""
         core = self.core
+        if core is None and (problem := self.repair.problem()):
+            return problem
         if core is None:
             is_loaded = self.hooks.is_loaded
             return "waiting to form or join a cluster" if is_loaded else "loading its hooks"

@@ -22,11 +22,13 @@ from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.raft.transport import Transport
 from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.divergence import Divergence
+from cluster.core.storage.housekeeping import Housekeeping
 from cluster.core.storage.indexing import AppliedLog, EventIndex, IndexView
 from cluster.core.storage.storage import Storage
 from cluster.core.system.blocking import Blocking
@@ -57,6 +59,7 @@ class Replica:
     ) -> None:
         self.name: str = config.node.name
         self.directory = directory
+        self._raft_config = config.raft
         self.storage: Storage | None = None
         self.engine: Engine | None = None
         self.index: EventIndex | None = None
@@ -83,13 +86,21 @@ class Replica:
         self._last_members: Membership | None = None
         self._position = (0, 0)  # the applied and the persisted index after the last step
 
-    def open(
-        self, transport: Transport, make_core: Callable[[SqliteLog, Machine], Core]
-    ) -> tuple[SqliteLog, Storage, Engine]:
-        """Open the Raft log and the state, and create the engine."""
+    def open_log(self) -> SqliteLog:
+        """Open the Raft log, which a repair of the state needs before `open`."""
         raft_log = SqliteLog.open(self.directory.log_path)
         raft_log.on_checkpoint = self._log_checkpoint
         self.directory.finish_installation(raft_log)
+        raft_log.on_truncate = self.directory.marker().lower
+        return raft_log
+
+    def open(
+        self,
+        raft_log: SqliteLog,
+        transport: Transport,
+        make_core: Callable[[SqliteLog, Machine], Core],
+    ) -> tuple[Storage, Engine]:
+        """Open the state, and create the engine."""
         first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
         self.storage = Storage(
             self.directory,
@@ -100,8 +111,6 @@ class Replica:
             self._founding_version,
         )
         self._disk_space.has_alarm = bool(self.storage.machine.alarms)
-        marker = self.directory.marker()
-        raft_log.on_truncate = marker.lower
         core = make_core(raft_log, self.storage.machine)
         self.storage.on_results = partial(self._respond_early, core)
         driver = Driver(
@@ -118,10 +127,10 @@ class Replica:
         self.engine = Engine(
             driver,
             after_step=partial(self._after_step, core, self.storage, transport),
-            mark=marker.write,
+            mark=self.directory.marker().write,
             observe_step=self._metrics.raft_tick_seconds.observe,
         )
-        return raft_log, self.storage, self.engine
+        return self.storage, self.engine
 
     def start_index(self) -> EventIndex:
         """Open the event index, and have it follow the applied state."""
@@ -133,6 +142,24 @@ class Replica:
         self.index.may_grow = lambda: not self._disk_space.is_short
         self.on_applied.append(self.index.applied)
         return self.index
+
+    def make_housekeeping(
+        self, raft_log: SqliteLog, on_compacted: Callable[[int, int], None]
+    ) -> Housekeeping:
+        """Return the task that checkpoints the state and compacts the log."""
+        assert self.storage is not None, _NOT_OPEN
+        assert self.engine is not None, _NOT_OPEN
+        return Housekeeping(
+            self.storage,
+            raft_log,
+            self.engine.wake,
+            needed_index=self.engine.core.needed_index,
+            log_entries_max=self._raft_config.log_entries_max,
+            log_bytes_max=self._raft_config.log_bytes_max,
+            on_compacted=on_compacted,
+            disk_bytes_max=self._disk_space.log_bytes_max,
+            state_bytes=lambda: self._disk_space.state_bytes,
+        )
 
     def close(self, raft_log: SqliteLog) -> None:
         """Record how far the Raft log goes, and close all databases."""
@@ -254,8 +281,9 @@ class Replica:
         if due is not None:
             index, digest = due
             message = {"type": "digest", "index": index, "digest": digest}
+            is_confirmed = core.log.get_meta(UNCONFIRMED_NOTE) is None
             for member in core.members.members:
-                if member.name != self.name:
+                if member.name != self.name and is_confirmed:
                     transport.send(member.name, message)
             self.divergence.check(digests, core.members.voters, core.members.quorum)
 

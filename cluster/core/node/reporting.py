@@ -33,6 +33,7 @@ from tremula.events.event import (
     SYSTEM_NODE_STOPPED,
     SYSTEM_SNAPSHOT_CREATED,
     SYSTEM_SNAPSHOT_INSTALLED,
+    SYSTEM_STATE_REPAIRED,
     VETO_OVERRIDDEN,
 )
 from tremula.limits.events import REPORT_TEXT_BYTES_MAX, REPORT_TEXTS_MAX
@@ -108,6 +109,11 @@ class NodeReporter:
     ) -> None:
         """Report that this node has installed another node's state."""
         self._enqueue(SYSTEM_SNAPSHOT_INSTALLED, (index, term, size_bytes, sender))
+
+    def state_repaired(self, damage: str, source: str) -> None:
+        """Report that a snapshot has replaced this node's damaged state."""
+        if self.machine().entry_version >= reports.REPAIRS_SINCE:
+            self._enqueue(SYSTEM_STATE_REPAIRED, (_short(damage), source))
 
     def config_reloaded(
         self, accepted: bool, changes: Sequence[str], problems: Sequence[str]

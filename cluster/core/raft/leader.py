@@ -242,8 +242,7 @@ class Replicator(Consensus):
         batch = batches[position]
         if batch is None:
             # The peer's next entry was compacted, so it needs a snapshot (§7).
-            progress.snapshotting = self.needs_tick = True
-            progress.snapshot_from = self.applied_index
+            self.require_snapshot(progress)
             return self._heartbeat_message(progress)
         message, last_index, size = batch
         if last_index >= progress.next:
@@ -326,6 +325,11 @@ class Replicator(Consensus):
         """
         connected = [p.needed_index for p in self.progress().values() if p.connected]
         return min(connected, default=self.log.last.index)
+
+    def require_snapshot(self, progress: Progress) -> None:
+        """Send a peer no entries until it has installed a snapshot."""
+        progress.snapshotting = self.needs_tick = True
+        progress.snapshot_from = self.applied_index
 
     def snapshots_due(self) -> list[str]:
         """Return the peers that need entries which have been compacted."""

@@ -56,6 +56,13 @@ _KEYS: dict[str, _Keys] = {
     "release": {"entry_version": _INT},
     "whereabouts": {"known": _LIST},
     "digest": {"index": _INT, "digest": _BYTES},
+    "compare_request": {"id": _INT, "paced": _BOOL},
+    "compare": {
+        "id": _INT, "release": (str,), "index": _INT, "start": _LIST, "bytes": _INT_OR_NONE,
+        "members": _LIST, "requests": (dict,), "paced": _BOOL,
+    },
+    "compare_result": {"id": _INT, "digest": (bytes, type(None))},
+    "repair": {"problem": (str,), "index_min": _INT_OR_NONE},
     "snapshot_chunk": {
         "term": _INT, "id": _INT, "index": _INT, "log_term": _INT, "members": _LIST,
         "offset": _INT, "data": _BYTES, "digest": (bytes, type(None)),
@@ -145,6 +152,12 @@ def _check_snapshot_chunk(message: Message) -> bool:
     return bool(0 < index < NUMBER_MAX and 0 <= term <= message["term"])
 
 
+def _check_compare(message: Message) -> bool:
+    names = [*message["members"], *message["start"][:1]]
+    ids = message["requests"].values()
+    return all(isinstance(name, str) for name in names) and all(type(id_) is int for id_ in ids)
+
+
 def _check_admin(message: Message) -> bool:
     seen = message.get("seen")
     return seen is None or (isinstance(seen, list) and all(isinstance(name, str) for name in seen))
@@ -173,4 +186,5 @@ _EXTRA_CHECKS: dict[str, Callable[[Message], bool]] = {
     "snapshot_chunk": _check_snapshot_chunk,
     "whereabouts": _check_addresses,
     "admin": _check_admin,
+    "compare": _check_compare,
 }

@@ -7,6 +7,7 @@ crash between two steps, the next start completes them.
 
 A snapshot that the receiver's log already covers is acknowledged but not installed, because entries
 that it acknowledged to an earlier leader may be their only second copy (Fig. 13, step 6).
+Only a node that repairs its state installs such a snapshot (cluster/core/node/repair.py).
 """
 
 from __future__ import annotations
@@ -16,11 +17,15 @@ from collections.abc import Callable
 from typing import Protocol
 
 from cluster.core.raft.core import Core
+from cluster.core.raft.log import LogStore
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
 
 RESEND_S = 2.0
 """A chunk is sent again after this long without a reply, as when the receiver restarts."""
+UNCONFIRMED_NOTE = "unconfirmed"
+"""Set in the log while the state comes from a snapshot that no quorum has confirmed. It may share
+the damage of its sender, so it must not help to outvote another node."""
 
 
 class SnapshotSource(Protocol):
@@ -30,6 +35,7 @@ class SnapshotSource(Protocol):
     term: int
     members: Membership
     size: int
+    is_confirmed: bool  # a quorum of voters had the same state at `index`
 
     def read(self, offset: int, size: int) -> bytes: ...
     def close(self) -> None: ...
@@ -55,7 +61,8 @@ class SnapshotStore(Protocol):
 class _Sending:
     """A snapshot transfer to one peer, in one term."""
 
-    def __init__(self, transfer_id: int, term: int) -> None:
+    def __init__(self, transfer_id: int, term: int, is_repair: bool) -> None:
+        self.is_repair = is_repair
         self.transfer_id = transfer_id
         self.term = term
         self.source: SnapshotSource | None = None
@@ -66,11 +73,76 @@ class _Sending:
 
 
 class _Receiving:
-    def __init__(self, sender: str, transfer_id: int, term: int, sink: SnapshotSink) -> None:
-        self.key = (sender, transfer_id, term)
+    def __init__(self, key: tuple[str, int, int], sink: SnapshotSink) -> None:
+        self.key = key  # the sender, its transfer and its term
         self.sink = sink
         self.offset = 0
         self.digest = hashlib.blake2b(digest_size=16)
+
+
+class ChunkReceiver:
+    """Writes the chunks of the newest transfer to a sink."""
+
+    def __init__(self, open_sink: Callable[[], SnapshotSink]) -> None:
+        self._open_sink = open_sink
+        self._receiving: _Receiving | None = None
+
+    @property
+    def is_active(self) -> bool:
+        return self._receiving is not None
+
+    def receive(self, sender: str, chunk: Message) -> tuple[int, SnapshotSink | None]:
+        """Return the offset to request next, and the sink once the snapshot is whole and intact."""
+        receiving, key = self._receiving, (sender, chunk["id"], chunk["term"])
+        if receiving is None or receiving.key != key:
+            self.close()
+            if chunk["offset"] != 0:
+                return 0, None
+            receiving = self._receiving = _Receiving(key, self._open_sink())
+        if chunk["offset"] != receiving.offset:
+            return receiving.offset, None
+        receiving.sink.write(chunk["data"])
+        receiving.digest.update(chunk["data"])
+        receiving.offset += len(chunk["data"])
+        if chunk["digest"] is None:
+            return receiving.offset, None
+        if receiving.digest.digest() != chunk["digest"]:
+            self.close()
+            return 0, None
+        self._receiving = None
+        return receiving.offset, receiving.sink
+
+    def close(self) -> None:
+        """Discard an incomplete snapshot."""
+        if self._receiving is not None:
+            self._receiving.sink.discard()
+            self._receiving = None
+
+
+def is_covered(log: LogStore, chunk: Message) -> bool:
+    """Return whether the log has the snapshot's last entry."""
+    entry = log.get(chunk["index"])
+    return entry is not None and entry.term == chunk["log_term"]
+
+
+def install(
+    log: LogStore, sink: SnapshotSink, chunk: Message, move_log: Callable[[], None]
+) -> None:
+    """Make a complete snapshot the state. `move_log` makes the log continue at its index."""
+    sink.seal()
+    log.set_meta("installing", chunk["index"])
+    log.set_meta(UNCONFIRMED_NOTE, None if chunk.get("confirmed") else chunk["index"])
+    move_log()
+    log.commit()
+    sink.install()
+    # Persist this before the next snapshot can reuse the file that the note refers to.
+    log.set_meta("installing", None)
+    log.commit()
+
+
+def reply_to(chunk: Message, offset: int, installed: int | None) -> Message:
+    reply = {"type": "snapshot_reply", "term": chunk["term"], "id": chunk["id"]}
+    return {**reply, "offset": offset, "installed": installed}
 
 
 class Snapshots:
@@ -81,14 +153,14 @@ class Snapshots:
         self._store = store
         self._on_installed = on_installed
         self._sending: dict[str, _Sending] = {}
-        self._receiving: _Receiving | None = None
+        self._chunks = ChunkReceiver(store.receive_snapshot)
         self.sent = 0  # snapshots that peers installed since the start
         self.installed = 0  # snapshots that this node installed
         self._last_transfer_id = 0
 
     @property
     def receiving(self) -> bool:
-        return self._receiving is not None
+        return self._chunks.is_active
 
     def drive(self, now: float) -> None:
         """Start, continue or cancel the leader's transfers. Call once per tick."""
@@ -104,7 +176,7 @@ class Snapshots:
 
     def close(self) -> None:
         self.stop_sending()
-        self._stop_receiving()
+        self._chunks.close()
 
     def stop_sending(self) -> None:
         """Cancel all outgoing transfers."""
@@ -113,21 +185,30 @@ class Snapshots:
 
     # --- sending ---
 
-    def _begin(self, name: str) -> None:
+    def repair(self, name: str) -> None:
+        """Send a peer a snapshot whatever its log has, but only one that a quorum has confirmed."""
+        self._core.require_snapshot(self._core.progress()[name])
+        self._begin(name, is_repair=True)
+
+    def is_repairing(self, name: str) -> bool:
+        return name in self._sending and self._sending[name].is_repair
+
+    def _begin(self, name: str, is_repair: bool = False) -> None:
         self._drop(name)
         self._last_transfer_id += 1
-        sending = _Sending(self._last_transfer_id, self._core.term)
+        sending = _Sending(self._last_transfer_id, self._core.term, is_repair)
         self._sending[name] = sending
 
         def ready(source: SnapshotSource | None) -> None:
-            if self._sending.get(name) is not sending:
-                if source is not None:
-                    source.close()
-            elif source is None:
+            is_current = self._sending.get(name) is sending
+            if source is not None and is_current and (not is_repair or source.is_confirmed):
+                sending.source = source
+                return
+            if source is not None:
+                source.close()
+            if is_current:
                 del self._sending[name]
                 self._core.snapshot_abandoned(name)
-            else:
-                sending.source = source
 
         self._store.create_snapshot(ready)
 
@@ -163,6 +244,7 @@ class Snapshots:
                 "offset": sending.offset,
                 "data": data,
                 "digest": sending.digest.digest() if end == source.size else None,
+                "confirmed": source.is_confirmed,
             },
         )
 
@@ -192,55 +274,15 @@ class Snapshots:
     def receive_chunk(self, now: float, sender: str, message: Message) -> None:
         if message["term"] != self._core.term or sender != self._core.leader:
             return  # from an old leader, or ahead of the new term's heartbeat and then resent
-        index = message["index"]
-        mine = self._core.log.get(index)
-        covered = mine is not None and mine.term == message["log_term"]
-        if covered or self._core.commit_index >= index:
-            self._stop_receiving()
-            self._reply(sender, message, 0, index)
+        core, index = self._core, message["index"]
+        if is_covered(core.log, message) or core.commit_index >= index:
+            self._chunks.close()
+            core.send(sender, reply_to(message, 0, index))
             return
-        receiving = self._receiving
-        key = (sender, message["id"], message["term"])
-        if receiving is None or receiving.key != key:
-            self._stop_receiving()
-            if message["offset"] != 0:
-                self._reply(sender, message, 0, None)
-                return
-            receiving = _Receiving(*key, self._store.receive_snapshot())
-            self._receiving = receiving
-        if message["offset"] == receiving.offset:
-            receiving.sink.write(message["data"])
-            receiving.digest.update(message["data"])
-            receiving.offset += len(message["data"])
-            if message["digest"] is not None:
-                self._finish(now, sender, message, receiving)
-                return
-        self._reply(sender, message, receiving.offset, None)
-
-    def _finish(self, now: float, sender: str, message: Message, receiving: _Receiving) -> None:
-        self._receiving = None
-        if receiving.digest.digest() != message["digest"]:
-            receiving.sink.discard()
-            self._reply(sender, message, 0, None)
-            return
-        index = message["index"]
-        receiving.sink.seal()
-        self._core.log.set_meta("installing", index)
-        self._core.installed(now, index, message["log_term"], Membership.decode(message["members"]))
-        self._core.log.commit()
-        receiving.sink.install()
-        self.installed += 1
-        # Persist this before the next snapshot can reuse the file that the note refers to.
-        self._core.log.set_meta("installing", None)
-        self._core.log.commit()
-        self._on_installed()
-        self._reply(sender, message, receiving.offset, index)
-
-    def _stop_receiving(self) -> None:
-        if self._receiving is not None:
-            self._receiving.sink.discard()
-            self._receiving = None
-
-    def _reply(self, to: str, message: Message, offset: int, installed: int | None) -> None:
-        reply = {"type": "snapshot_reply", "term": self._core.term, "id": message["id"]}
-        self._core.send(to, {**reply, "offset": offset, "installed": installed})
+        offset, sink = self._chunks.receive(sender, message)
+        if sink is not None:
+            position = index, message["log_term"], Membership.decode(message["members"])
+            install(core.log, sink, message, lambda: core.installed(now, *position))
+            self.installed += 1
+            self._on_installed()
+        core.send(sender, reply_to(message, offset, None if sink is None else index))

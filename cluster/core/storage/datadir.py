@@ -8,6 +8,7 @@
     index.db        the event index
     operator-token  see cluster/core/access/operator_token.py
     restoring       exists while `cluster backup restore` has not finished
+    damaged         exists until the state is repaired; see cluster/core/storage/repairs.py
 
 The uid is created with the directory. A wiped directory gets a new one. So does a directory that
 lost data that the node may have acknowledged (an older copy, a missing or truncated file): its
@@ -40,11 +41,11 @@ from cluster.core.system.private_files import make_private_directory, open_priva
 
 FORMAT = 1
 IDENTITY, MARK, LOCK = "identity.json", "raft.mark", "lock"
-RESTORING = "restoring"
+RESTORING, DAMAGED = "restoring", "damaged"
 LOG, STATE, INCOMING, INDEX = "raft.db", "state.db", "state.db.incoming", "index.db"
 _FILES = (
     LOG, f"{LOG}-wal", f"{LOG}-shm", STATE, f"{STATE}-wal", f"{STATE}-shm", INCOMING, MARK,
-    INDEX, f"{INDEX}-wal", f"{INDEX}-shm",
+    INDEX, f"{INDEX}-wal", f"{INDEX}-shm", DAMAGED,
 )  # fmt: skip
 
 
@@ -324,7 +325,7 @@ def _applied_index(path: Path, cluster_id: str) -> int:
         with closing(state.connect(path)) as connection:
             meta = state.load(connection)
         return meta.applied_index if meta.cluster_id in (cluster_id, None) else 0
-    except (apsw.Error, CorruptState):
+    except (apsw.Error, CorruptState, TypeError, ValueError):
         return 0
 
 

@@ -1,8 +1,9 @@
-"""Detect that a node's state differs from that of its peers, by comparing digests at run time.
+"""Decide from digests whether a node's state differs from that of its peers.
 
-Every node sends its peers the digest of its state at regular log indexes. A node stops if a quorum
-of voters agrees on a different digest, because it would serve wrong results. If only a minority
-disagrees, it counts the mismatch and continues.
+A node is damaged if a quorum of voters agrees on a different digest. If only a minority disagrees,
+it counts the mismatch and continues. `judge` applies that rule to the hashes of what is stored
+(comparison.py). `Divergence` applies it to the digests of the applied entries, which every node
+sends its peers at regular log indexes.
 
 This module does no I/O.
 """
@@ -10,7 +11,8 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.storage.datadir import STATE
@@ -28,6 +30,42 @@ class Diverged(CorruptState):
         super().__init__(STATE, f"it differs from that of {', '.join(peers)} at log index {index}")
         self.index = index
         self.peers = tuple(peers)
+
+
+class Verdict(NamedTuple):
+    """The outcome of a comparison for one node. Members that abstained are in neither list."""
+
+    agreeing: Sequence[str] = ()  # including the node itself
+    differing: Sequence[str] = ()
+    is_confirmed: bool = False  # a quorum of voters has the node's digest
+    is_outvoted: bool = False  # a quorum of voters agrees on another
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the node's state may be the wrong one."""
+        return bool(self.differing) and not self.is_confirmed
+
+
+def judge(
+    node: str,
+    digests: Mapping[str, bytes],
+    voters: Sequence[str],
+    quorum: int,
+    unconfirmed: Collection[str] = (),
+) -> Verdict:
+    """Compare the digest of `node` with those of the other members.
+
+    The `unconfirmed` ones have a copy of another's state, and cannot outvote a node.
+    """
+    own = digests[node]
+    votes = Counter(digests[voter] for voter in voters if voter in digests)
+    against = votes - Counter(digests[voter] for voter in voters if voter in unconfirmed)
+    return Verdict(
+        agreeing=sorted(name for name in digests if digests[name] == own),
+        differing=sorted(name for name in digests if digests[name] != own),
+        is_confirmed=votes[own] >= quorum,
+        is_outvoted=any(count >= quorum for digest, count in against.items() if digest != own),
+    )
 
 
 class Divergence:
@@ -63,14 +101,10 @@ class Divergence:
         """
         for index in [index for index in sorted(self._reports) if index in digests]:
             reports = self._reports[index]
-            against: dict[bytes, list[str]] = {}
-            for peer in voters:
-                if peer in reports and reports[peer] != digests[index]:
-                    against.setdefault(reports[peer], []).append(peer)
-            for peers in against.values():
-                if len(peers) >= quorum:
-                    raise Diverged(index, peers)
+            of_voters = {peer: reports[peer] for peer in voters if peer in reports}
+            verdict = judge("", {"": digests[index], **of_voters}, voters, quorum)
+            if verdict.is_outvoted:
+                raise Diverged(index, verdict.differing)
             if len(reports) >= len(voters) - 1:  # all peers have reported
-                for peers in against.values():
-                    self.mismatches_with.update(peers)
+                self.mismatches_with.update(verdict.differing)
                 del self._reports[index]

@@ -25,7 +25,7 @@ from cluster.core.machine.plugins import plugins
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import Membership, cluster_id
 from cluster.core.raft.sqlite_log import SqliteLog
-from cluster.core.storage.datadir import DataDir, DataDirError
+from cluster.core.storage.datadir import DAMAGED, DataDir, DataDirError
 from hooks.replicated import waking
 from pubsub import history
 from pubsub import log as event_log
@@ -205,6 +205,11 @@ def _check(directory: DataDir) -> None:
     for file in (directory.log_path, directory.state_path):
         if not file.exists():
             raise DataDirError(f"{file} is missing: the copy is not complete")
+    if (path / DAMAGED).exists():
+        raise DataDirError(
+            f"the state in {path} is damaged: use another node's directory or a backup. To accept "
+            f"the damage, delete {path / DAMAGED}"
+        )
 
 
 def _describe(directory: DataDir, connection: apsw.Connection) -> Source:

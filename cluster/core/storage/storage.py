@@ -13,7 +13,7 @@ import os
 import threading
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
@@ -33,6 +33,7 @@ from cluster.core.raft.log import StorageFailed
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.core.storage.datadir import DataDir, replace_database
+from cluster.core.storage.divergence import Verdict
 from cluster.core.storage.large_files import freed_in_thread
 from cluster.core.system.blocking import Blocking, cancellation_check, in_thread
 from cluster.core.system.private_files import open_private
@@ -51,6 +52,23 @@ That slows the writers down, and keeps the write-ahead file bounded."""
 NO_SPACE_BACKOFF_S = 1.0
 INCOMING_SYNC_BYTES = 8 << 20
 """A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
+
+
+Hash = Callable[[apsw.Connection, Callable[[int], None]], None]
+"""Hashes a state for a comparison. It passes the bytes of each step to its second argument."""
+Work = Callable[[apsw.Connection, Hash], None]
+"""Runs in a thread with a reader of the state, and calls Hash with that reader or with a copy."""
+
+
+class Disputed(Exception):
+    """The state differs from that of a peer, and no majority says which is right."""
+
+    def __init__(self, peers: Sequence[str]) -> None:
+        super().__init__(f"its state differs from that of {', '.join(peers)}: run `cluster doctor`")
+
+
+def _stop_node(damage: CorruptState) -> None:
+    raise damage
 
 
 class _HasMachine(Protocol):
@@ -109,6 +127,10 @@ class Storage:
         self.on_installed: Callable[[], None] = lambda: None
         self.on_results: OnResults | None = None  # see `Machine.apply`
         self.has_space_for = has_space_for
+        # Runs Work, and compares its hash with those of the peers (comparison.py).
+        self.compare: Callable[[Work, bool], Awaitable[Verdict]] = self.read_alone
+        self.report_damage: Callable[[CorruptState], None] = _stop_node  # found by a check
+        self._calls_at: dict[int, list[Callable[[], None]]] = {}  # by log index
         for stale in directory.path.glob("*.db.copy-*"):
             stale.unlink()
         self.machine = self._open(applied_index_min)
@@ -168,7 +190,19 @@ class Storage:
         if applied.batch is not None:
             self.tail.append(applied.batch)
         self._on_applied(applied)
+        if self._calls_at:
+            self._run_due_calls()
         return applied.results
+
+    def call_at(self, index: int, call: Callable[[], None]) -> None:
+        """Call a function between two entries, as soon as `index` is applied or was skipped."""
+        self._calls_at.setdefault(index, []).append(call)
+        self._run_due_calls()
+
+    def _run_due_calls(self) -> None:
+        for index in [each for each in self._calls_at if each <= self.machine.applied_index]:
+            for call in self._calls_at.pop(index):
+                call()
 
     def connect(self) -> apsw.Connection:
         """Return the connection that sees the whole applied state."""
@@ -228,14 +262,42 @@ class Storage:
         closes the connection. Raises Overloaded if no more files can be opened.
         """
         with self._lock:
-            try:
-                connection = state.connect(self._directory.state_path, is_secondary=True)
-                state.load(connection)  # opens the remaining files
-            except apsw.CantOpenError:
-                raise Overloaded("the node's table of open files", descriptors.limit()) from None
+            connection = self._connect_reader("")
             with translate_errors(self._directory.state_path):
                 verified_wal.verify_frames(connection)  # it has no cache, and so reads them
             return connection
+
+    def pin_reader(self) -> apsw.Connection:
+        """Commit, and open a connection that keeps seeing exactly this state.
+
+        Call it in the event loop, which alone replaces the file. Raises like `open_reader`. It
+        does not verify the write-ahead file: a copy does that, and a hash would be outvoted.
+        """
+        self.machine.commit()
+        return self._connect_reader("BEGIN")
+
+    def _connect_reader(self, begin: str) -> apsw.Connection:
+        try:
+            connection = state.connect(self._directory.state_path, is_secondary=True)
+            connection.execute(begin)
+            state.load(connection)  # opens the remaining files
+        except apsw.CantOpenError:
+            raise Overloaded("the node's table of open files", descriptors.limit()) from None
+        return connection
+
+    async def read_alone(self, work: Work, is_paced: bool) -> Verdict:
+        """Do the work of a comparison in which no peer can take part."""
+
+        def run() -> None:
+            with (
+                translate_errors(self._directory.state_path),
+                closing(self.open_reader()) as reader,
+            ):
+                work(reader, lambda connection, on_step: None)
+
+        await commit_in_steps(self)
+        await self._blocking(run)
+        return Verdict()
 
     # --- defragmentation (cluster/features/space/defrag.py) ---
 
@@ -283,8 +345,8 @@ class Storage:
         async with self._creating:  # one at a time, so that each sees the space that is left
             if self.has_space_for(state.copy_bytes(self.machine.connection)):
                 async with cancellation_check() as check:  # a shutdown must not wait for the copy
-                    # out of disk space or file descriptors: the peer waits, and the node continues
-                    with suppress(StorageFailed, OSError, Overloaded):
+                    # The peer waits. `take_snapshot` has reported any damage.
+                    with suppress(StorageFailed, OSError, Overloaded, CorruptState, Disputed):
                         source = await self.take_snapshot(self.snapshot_path(), check)
         if source is None:
             await trio.sleep(NO_SPACE_BACKOFF_S)  # then the peer's need is checked again
@@ -296,28 +358,37 @@ class Storage:
         return self._directory.path / f"state.db.copy-{self._snapshot_count}"
 
     async def take_snapshot(
-        self, path: Path, on_step: Callable[[], None] = lambda: None
+        self, path: Path, on_step: Callable[[], None] = lambda: None, *, is_paced: bool = False
     ) -> Snapshot:
-        """Copy the applied state in a thread. `path` exists only meanwhile, whatever the outcome.
+        """Copy the state in a thread, and compare the copy with the peers' states at its index.
 
-        See `state.backup` for `on_step`. Raises StorageFailed, CorruptState, OSError, Overloaded.
+        `path` exists only meanwhile, whatever the outcome. See `state.backup` for `on_step`. Raises
+        StorageFailed, CorruptState, Disputed, OSError or Overloaded.
         """
-        await commit_in_steps(self)
-        return await self._blocking(self._take_snapshot_in_thread, path, on_step)
 
-    def _take_snapshot_in_thread(self, path: Path, on_step: Callable[[], None]) -> Snapshot:
+        def copy(reader: apsw.Connection, hash_: Hash) -> None:
+            with translate_errors(path), closing(reader):
+                reader.pragma("cache_size", 100)  # each page is read once
+                state.backup(reader, path, on_step, syncs=False)
+            with state.connected(path) as connection:
+                hash_(connection, lambda size: on_step())
+
         try:
-            with translate_errors(path), closing(self.open_reader()) as connection:
-                connection.pragma("cache_size", 100)  # each page is read once
-                state.backup(connection, path, on_step, syncs=False)
-            return Snapshot(path)
+            verdict = await self.compare(copy, is_paced)
+            if verdict.is_disputed:
+                raise Disputed(verdict.differing)
+            return await self._blocking(_open_verified, path, verdict, on_step)
+        except CorruptState as damage:
+            self.report_damage(damage)
+            raise
         finally:
-            path.unlink(missing_ok=True)  # the open file is enough, and a crash leaves nothing
+            with freed_in_thread(path):  # the open file is enough, and a crash leaves nothing
+                path.unlink(missing_ok=True)  # noqa: ASYNC240 - it frees no blocks
 
     # --- receiving a snapshot ---
 
     def receive_snapshot(self) -> SnapshotSink:
-        return _FileSink(self._directory.incoming_path, self._install_snapshot)
+        return FileSink(self._directory.incoming_path, self._install_snapshot)
 
     def _install_snapshot(self) -> None:
         with self._lock, freed_in_thread(self._directory.state_path):
@@ -335,10 +406,24 @@ class Storage:
             self.machine.connection.close()
 
 
+def _open_verified(path: Path, verdict: Verdict, on_step: Callable[[], None]) -> Snapshot:
+    """Check what the hash of a copy does not cover. If a peer agreed, it covers the indexes."""
+
+    def is_interrupted() -> bool:
+        on_step()
+        return False
+
+    with state.connected(path) as copy:
+        copy.set_progress_handler(is_interrupted, 20_000)
+        state.verify_structure(copy, with_indexes=len(verdict.agreeing) < 2)
+    return Snapshot(path, verdict.is_confirmed)
+
+
 class Snapshot:
     """An open copy of the state, for a peer or a backup."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_confirmed: bool) -> None:
+        self.is_confirmed = is_confirmed
         with state.connected(path) as copy:
             self.meta = meta = state.load(copy)
             self.entry_version = state.entry_version(copy)
@@ -366,7 +451,9 @@ class Snapshot:
                 self._file.close()
 
 
-class _FileSink:
+class FileSink:
+    """Writes an incoming snapshot to a file."""
+
     def __init__(self, path: Path, install: Callable[[], None]) -> None:
         self._path = path
         self.install = install

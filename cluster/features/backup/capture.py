@@ -19,16 +19,13 @@ from cluster.core.machine import state
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.node.node import Node
 from cluster.core.raft.log import StorageFailed
-from cluster.core.storage.storage import Snapshot
+from cluster.core.storage.storage import Disputed, Snapshot
+from cluster.core.storage.throttle import Stopped, Throttle
 from cluster.features.backup.archive import CHUNK_BYTES, Manifest, new_compressor
-from cluster.features.backup.throttle import Stopped, Throttle
 from tremula.errors import Overloaded, Rejected
 from tremula.values.units import format_size
 from tremula.version import VERSION
 
-WAL_BYTES_THROTTLED_MAX: Final = 256 << 20
-"""The write-ahead file and the Raft log grow during the copy. From this size on, finishing the copy
-does less harm than throttling it."""
 WATCH_INTERVAL_S: Final = 0.1
 
 Sink = Callable[[Manifest, bytes, bool], Awaitable[None]]
@@ -64,7 +61,7 @@ class Capture:
             try:
                 await self._run(sink)
                 problem = None
-            except (StorageFailed, CorruptState, Overloaded, OSError) as error:
+            except (StorageFailed, CorruptState, Disputed, Overloaded, OSError) as error:
                 problem = f"node {self._node.name}: {error}"
             except Stopped:
                 pass
@@ -90,7 +87,10 @@ class Capture:
     async def _run(self, sink: Sink) -> None:
         node, path = self._node, self._storage.snapshot_path()
         created_ms = node.wall_ms()
-        snapshot = await self._storage.take_snapshot(path, partial(self._after_copy_step, path))
+        on_step = partial(self._after_copy_step, path)
+        snapshot = await self._storage.take_snapshot(path, on_step, is_paced=True)
+        if not snapshot.is_confirmed:
+            node.log.warning("no majority could be asked to confirm this backup")
         with closing(snapshot):
             self._copied = self.total_bytes = snapshot.size
             manifest = Manifest(
@@ -111,10 +111,7 @@ class Capture:
     def _after_copy_step(self, path: Path) -> None:
         with suppress(FileNotFoundError):
             self._copied = os.stat(path).st_size
-        with suppress(FileNotFoundError):
-            if os.stat(f"{self._node.directory.state_path}-wal").st_size < WAL_BYTES_THROTTLED_MAX:
-                self._throttle.rest()
-        self._throttle.begin_step()
+        self._throttle.rest_while_reading(self._node.directory.state_path)
 
     def _compress_next(self, snapshot: Snapshot) -> bytes:
         self._throttle.begin_step()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from cluster.core.machine import state
-from cluster.features.backup.throttle import Stopped
+from cluster.core.storage.throttle import Stopped
 
 ROWS = 20_000
 

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from cluster.features.backup import throttle
-from cluster.features.backup.throttle import REST_FACTOR, Stopped, Throttle
+from cluster.core.storage import throttle
+from cluster.core.storage.throttle import REST_FACTOR, Stopped, Throttle
 
 
 @pytest.mark.parametrize(("entries_per_step", "running"), [(0, 1), (10, 1), (10, 2)])

@@ -17,6 +17,7 @@ import msgpack
 import pytest
 
 from cluster.core.machine import state
+from cluster.core.storage.contents import hash_slice
 from tests.cluster.entries import Driver
 from tests.cluster.machine.test_released_wording import EFFECTS
 from tests.fuzz.examples import EXAMPLES, Id
@@ -49,6 +50,9 @@ def assert_same_rows(driver: Driver, folder: Path) -> None:
                 continue
             query = f"SELECT * FROM {table}"
             assert [*driver.connection.execute(query)] == [*released.execute(query)], table
+    # Nodes compare all tables, also those that the release did not have.
+    with closing(state.open_state(folder / "state.db")) as upgraded:
+        assert hash_slice(upgraded, []) == hash_slice(driver.connection, [])
 
 
 def send(driver: Driver, calls: Iterable[Any]) -> int:

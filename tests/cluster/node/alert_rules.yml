@@ -114,6 +114,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="TremulaStatesDiffer", alertstate="firing", severity="page", peer="c"}', value: 1}
 
+  - name: one node waits for a repair, and another had one
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x20"}
+      - {series: 'tremula_state_damaged{instance="b"}', values: "1x20"}
+      - {series: 'tremula_state_recent_repairs{instance="c"}', values: "0x5 1x15"}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaStateDamaged", alertstate="firing", severity="page", instance="b"}', value: 1}
+          - {labels: 'ALERTS{alertname="TremulaStateRepaired", alertstate="firing", severity="ticket", instance="c"}', value: 1}
+
   - name: the cap of the log took unread events
     interval: 1m
     input_series:

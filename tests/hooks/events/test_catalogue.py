@@ -27,6 +27,7 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.system.snapshot_created": (1, "node index term size_bytes"),
     "hooks.system.snapshot_installed": (1, "node index term size_bytes from"),
     "hooks.system.health_changed": (1, "node previous current reason"),
+    "hooks.system.state_repaired": (1, "node damage from"),
     "hooks.system.node_started": (1, "node version uid"),
     "hooks.system.node_stopped": (1, "node reason"),
     "hooks.system.config_reloaded": (1, "node accepted changes problems"),

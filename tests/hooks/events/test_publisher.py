@@ -26,6 +26,7 @@ SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
     "hooks.system.snapshot_created": ("a", 900, 4, 65_536),
     "hooks.system.snapshot_installed": ("c", 900, 4, 65_536, None),
     "hooks.system.health_changed": ("c", "healthy", "unreachable", "a has no connection to it"),
+    "hooks.system.state_repaired": ("c", "it is out of order", "a"),
     "hooks.system.node_started": ("c", "0.1.0", "00ff00ff00ff00ff"),
     "hooks.system.node_stopped": ("c", None),
     "hooks.system.config_reloaded": ("c", False, ("handler x",), ("raft: needs a restart",)),

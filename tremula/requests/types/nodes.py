@@ -94,6 +94,7 @@ class Status(TypedDict):
     gateway: GatewayStatus | None
     etcd: NotRequired[Annotated[GatewayStatus | None, Doc("Its etcd port.")]]
     problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
+    scan: NotRequired[Annotated[str | None, Doc("The progress of a running `doctor.scan`.")]]
     paused: NotRequired[Annotated[bool, Doc("Whether it was restored paused, and not resumed.")]]
     backup: NotRequired[BackupStatus]
     failed_attempts: NotRequired[

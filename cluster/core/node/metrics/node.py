@@ -10,6 +10,7 @@ import apsw
 from cluster.core.metrics.registry import NodeMetrics, Values
 from cluster.core.net.network import Listener
 from cluster.core.node.gateway import GatewaySupervisor
+from cluster.core.node.repair import Repair
 from cluster.core.node.replica import Replica
 from cluster.core.raft.transport import Transport
 from cluster.core.security.credentials import Credentials
@@ -57,6 +58,11 @@ def publish_raft(metrics: NodeMetrics, replica: Replica, transport: Transport) -
         "tremula_digest_peer_mismatches_total",
         lambda: {(peer,): count for peer, count in divergence.mismatches_with.items()},
     )
+
+
+def publish_repairs(metrics: NodeMetrics, repair: Repair) -> None:
+    metrics.sample("tremula_state_damaged", lambda: {(): repair.damage is not None})
+    metrics.sample("tremula_state_recent_repairs", lambda: {(): len(repair.recent())})
 
 
 def publish_state(metrics: NodeMetrics, replica: Replica, disk_space: DiskSpace) -> None:

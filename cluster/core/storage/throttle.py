@@ -1,4 +1,4 @@
-"""Slow a backup's thread down while the node applies writes, and stop it on request.
+"""Slow a backup's threads down while the node applies writes, and stop them on request.
 
 The thread sleeps instead of running at a low priority: it could lose the CPU while it holds the
 GIL, and the event loop would wait for it.
@@ -6,9 +6,12 @@ GIL, and the event loop would wait for it.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 REST_FACTOR: Final = 6  # under load, backups work for one part in seven of the time
@@ -16,6 +19,9 @@ REST_S_MAX: Final = 1.0
 BUSY_ENTRIES: Final = 5  # this many log entries within the window count as load
 BUSY_WINDOW_S: Final = 0.5
 BUSY_HOLD_S: Final = 1.0
+WAL_BYTES_THROTTLED_MAX: Final = 256 << 20
+"""The write-ahead file and the Raft log grow while a reader is open. From this size on, finishing
+the read does less harm than throttling it."""
 
 
 class Stopped(Exception):
@@ -39,6 +45,13 @@ class Throttle:
         if self._stopped.is_set():
             raise Stopped
         self._step_began = time.monotonic()
+
+    def rest_while_reading(self, state_path: str | Path) -> None:
+        """End a step that has read the state, and begin the next. Raises Stopped."""
+        with suppress(FileNotFoundError):
+            if os.stat(f"{state_path}-wal").st_size < WAL_BYTES_THROTTLED_MAX:
+                self.rest()
+        self.begin_step()
 
     def rest(self) -> None:
         """Under load, sleep in proportion to the step, including its waits for disk and CPU."""

@@ -1,0 +1,208 @@
+"""Whole nodes find a lost write by comparing their rows, and repair it only with a majority."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+import pytest
+import trio
+
+from cluster.core.machine import state
+from cluster.core.node import doctor
+from cluster.core.node.node import Node
+from cluster.core.node.repair import REQUEST_EXPIRES_S
+from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
+from cluster.core.storage import comparison, repairs
+from cluster.core.storage.storage import Disputed
+from simulation.node.sqlite_disk import WriteFault
+from simulation.node.world import World
+from tests.simulation.scripted import Scripted, leader, until
+
+pytestmark = pytest.mark.slow
+PAGE = b"\xa1" * (state.PAGE_BYTES - 16)
+
+
+def node_of(world: World, name: str) -> Node:
+    node = world.machines[name].node
+    assert node is not None
+    return node
+
+
+def folder_of(world: World, name: str) -> Path:
+    return world.site.folder / name / "data"
+
+
+def has(world: World, name: str, condition: Callable[[Node], object]) -> bool:
+    node = world.machines[name].node
+    return node is not None and bool(condition(node))
+
+
+async def ready(world: World, *names: str) -> None:
+    for name in names:
+        await until(partial(has, world, name, lambda node: node.readiness_problem() is None))
+
+
+async def followers(world: World) -> list[str]:
+    await ready(world, "a", "b", "c")
+    return sorted(set("abc") - {await leader(world)})
+
+
+def change_row(world: World, name: str) -> None:
+    """Change a row that no entry reads, and leave all checksums valid."""
+    machine = node_of(world, name).machine
+    machine.commit()
+    world.machines[name].is_damaged = True
+    machine.connection.execute("INSERT INTO authors VALUES('test', ?, NULL, 0)", (name,))
+
+
+async def repaired(world: World, name: str) -> None:
+    await until(partial(has, world, name, lambda node: node.repair.repaired))
+    await ready(world, name)
+
+
+async def findings(world: World, name: str) -> str:
+    found = await doctor.findings(node_of(world, name))
+    return " ".join(f"{f['level']}: {f['detail']}" for f in found if f["check"] == "damage")
+
+
+async def take_snapshot(world: World, name: str) -> bool:
+    storage = node_of(world, name).storage
+    assert storage is not None
+    snapshot = await storage.take_snapshot(storage.snapshot_path())
+    snapshot.close()
+    return snapshot.is_confirmed
+
+
+@pytest.mark.parametrize(("role", "kind"), [("leader", "lost"), ("follower", "misplaced")])
+def test_the_background_check_repairs_a_node(
+    role: str, kind: Literal["lost", "misplaced"], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It goes slice by slice. The node keeps its identity and the damaged file."""
+    monkeypatch.setattr(comparison, "PASS_EVERY_S", 1.0)
+    monkeypatch.setattr(comparison, "SLICE_EVERY_S", 0.5)
+    monkeypatch.setattr(comparison, "SLICE_BYTES", 30_000)
+
+    async def script(world: World) -> None:
+        name = (await followers(world))[0] if role == "follower" else await leader(world)
+        await ready(world, name)
+        before = node_of(world, name)
+        world.machines[name].damage_state(WriteFault(kind, "state.db", PAGE))
+        async with world.open_client(1_730, world.fork_random()) as client:
+            await client.put("unread", PAGE * 4)
+        await repaired(world, name)
+        node = node_of(world, name)
+        assert node.uid == before.uid
+        assert node.raft_log.last.index >= before.raft_log.last.index
+        assert node.raft_log.term >= before.raft_log.term
+        assert (folder_of(world, name) / repairs.KEPT).exists()
+        assert "warning: its state was repaired from" in await findings(world, name)
+        events = world.archive.events
+        await until(lambda: any(e.topic == "hooks.system.state_repaired" for e in events))
+        await until(lambda: node.comparisons.agreed_at is not None)
+
+    Scripted(script).run()
+
+
+def test_a_damaged_leader_sends_no_snapshot() -> None:
+    """The copy is compared before it is used, and its node then repairs itself."""
+
+    async def script(world: World) -> None:
+        follower, _ = await followers(world)
+        name = await leader(world)
+        assert await take_snapshot(world, follower)
+        change_row(world, name)
+        with pytest.raises(Exception, match="differs from that of"):
+            await take_snapshot(world, name)
+        await repaired(world, name)
+
+    Scripted(script).run()
+
+
+def test_nothing_changes_without_a_majority() -> None:
+    """Two nodes that differ keep serving and refuse backups, until the third decides."""
+
+    async def script(world: World) -> None:
+        damaged, absent = await followers(world)
+        name = await leader(world)
+        world.machines[absent].crash()
+        await trio.sleep(1)
+        change_row(world, damaged)
+        with pytest.raises(Disputed):
+            await take_snapshot(world, name)
+        for each in (name, damaged):
+            assert "problem: its state differs" in await findings(world, each)
+            assert not (folder_of(world, each) / "damaged").exists()
+        world.machines[absent].start()
+        await ready(world, absent)
+        scan = await doctor.scan(node_of(world, name), "test")
+        assert scan["problems"] == [f"its state differs from that of {damaged}"]
+        await repaired(world, damaged)
+        await trio.sleep(REQUEST_EXPIRES_S)
+        assert "problem" not in await findings(world, name)
+
+    Scripted(script).run()
+
+
+def test_a_copy_that_was_not_confirmed_outvotes_nobody() -> None:
+    """Otherwise a damaged node and the receiver of its snapshot would overwrite the intact one."""
+
+    async def script(world: World) -> None:
+        copy, intact = await followers(world)
+        name = await leader(world)
+        log = node_of(world, copy).raft_log
+        log.set_meta(UNCONFIRMED_NOTE, 1)
+        change_row(world, intact)  # it cannot tell which side is wrong
+        await doctor.scan(node_of(world, name), "test")
+        await trio.sleep(1)
+        assert "problem: its state differs" in await findings(world, intact)
+        world.machines[intact].crash()
+        (folder_of(world, intact) / "damaged").touch()  # the operator decides
+        world.machines[intact].start()
+        await repaired(world, intact)
+        await doctor.scan(node_of(world, name), "test")
+        await until(lambda: log.get_meta(UNCONFIRMED_NOTE) is None)
+
+    Scripted(script).run()
+
+
+def test_a_node_that_keeps_being_damaged_waits_for_an_operator() -> None:
+    """It changes nothing, and its peers say why. Without its history it is repaired again."""
+
+    async def script(world: World) -> None:
+        name, other = await followers(world)
+        folder, machine = folder_of(world, name), world.machines[name]
+        for _ in range(repairs.RECENT_REPAIRS_MAX):
+            repairs.mark_repaired(folder, repairs.Repaired(machine.wall_ms(), "earlier", other))
+        change_row(world, name)
+        await doctor.scan(node_of(world, other), "test")
+        await trio.sleep(3)
+        assert "repaired 3 times in a day" in (node_of(world, name).readiness_problem() or "")
+        assert f"problem: {name}: the state is damaged" in await findings(world, other)
+        assert not (folder / repairs.KEPT).exists()
+        machine.crash()
+        (folder / repairs.HISTORY).unlink()
+        machine.start()
+        await repaired(world, name)
+
+    Scripted(script).run()
+
+
+def test_another_release_is_not_compared() -> None:
+    """Its rows may be hashed in another way. The other two still confirm a backup."""
+
+    async def script(world: World) -> None:
+        name, _ = await followers(world)
+        handlers = node_of(world, name).peering.handlers
+        receive = handlers["compare"]
+        handlers["compare"] = lambda sender, order: receive(sender, {**order, "release": "9.9"})
+        change_row(world, name)
+        assert await take_snapshot(world, await leader(world))
+        assert not await take_snapshot(world, name)
+        assert node_of(world, name).readiness_problem() is None
+        node_of(world, name).machine.commit()
+        node_of(world, name).machine.connection.execute("DELETE FROM authors WHERE kind = 'test'")
+
+    Scripted(script).run()
