@@ -134,13 +134,11 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "webhooks": Webhooks,
     "workflows": Workflows,
     "hook_workers": HookWorkers,
-}
-"""The workloads that a run may have in addition to the registers."""
-NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
-    "damage": damage.Damage,
     "programs": Programs,
 }
-"""These run only if they are named. Adding one to `WORKLOADS` changes what every seed does."""
+"""The workloads that a run may have in addition to the registers."""
+NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {"damage": damage.Damage}
+"""These run only if they are named: beside damaged disks, a run cannot notice a false alarm."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
     "rollbacks": Rollbacks,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.core.machine import read_sets
+from cluster.core.server.write_delays import WriteDelays
 from hooks.execution import conditional_writes
 from hooks.execution.progress import Progress
 from hooks.execution.transactions import Transactions
@@ -39,5 +40,7 @@ PROGRAM_MUTANTS = [
          "min(floor, lowest.get(p, floor + 1) - 1)", "floor", "goes back"),
         ("a_lost_race_is_a_dead_letter", conditional_writes.can_never_hold,
          "changed <= since", "True", "needless dead letter"),
+        ("writers_never_wait", WriteDelays.must_wait,
+         "return self._left_s(write) > 0", "return False", "starves"),
     )
 ]  # fmt: skip

@@ -1,7 +1,8 @@
 """Hooks that run random programs as transactions, beside a client that writes the same keys.
 
 The commits have a serial order (`simulation.node.models.programs`), which keeps the order of each
-key. Each program commits once, and only one that gives up becomes a dead letter.
+key. Each program commits once, and only one that gives up becomes a dead letter. After the
+faults, a slow *probe* must commit while the client keeps changing the key that it reads.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
 
-NUMBER: Final = 2_900
+NUMBER: Final = 6_100
 HANDLERS: Final[dict[str, dict[str, Any]]] = {
     "single": {"partitions": 4},
     "in_batches": {"partitions": 2, "batch_max": 4},
@@ -38,6 +39,8 @@ WRITES: Final = 4  # by the client, while the programs of a burst run
 WRITE_PAUSE_S: Final = 0.05
 SLOW_PROBABILITY: Final = 0.1
 SLOW_S: Final = 0.1
+PROBE: Final = "probe"  # its event key
+PROBE_RUNS_MAX: Final = 25  # it takes about five, unless nodes are still recovering
 
 
 class Programs(ClientsWorkload):
@@ -45,6 +48,7 @@ class Programs(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Writer, [NUMBER])
+        self.probe_runs = 0
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
@@ -53,7 +57,8 @@ class Programs(ClientsWorkload):
             @hook(programs.TOPICS + name, name=name, start="earliest", retry_count=10, **options)
             async def handle(context: HookContext) -> list[effects.Effect]:
                 returned = await programs.run(context.events, context)
-                if self.random.random() < SLOW_PROBABILITY:
+                self.probe_runs += context.key == PROBE
+                if context.key == PROBE or self.random.random() < SLOW_PROBABILITY:
                     await trio.sleep(SLOW_S)
                 return returned
 
@@ -91,6 +96,7 @@ class Writer(RoundsClient[Programs]):
     """Publishes bursts of programs, and writes their keys."""
 
     ROUNDS = 5
+    _probe: int | None = None  # its revision
 
     async def play_round(self, client: Client) -> None:
         """See `RoundsClient`."""
@@ -110,5 +116,16 @@ class Writer(RoundsClient[Programs]):
             await self.send(client, "txn", [], effects.items([random.choice(writes)]), [])
 
     async def finish(self, client: Client) -> bool:
-        """See `RoundsClient`."""
-        return True
+        """Publish the probe, and keep changing its key until it has committed."""
+        key, name = programs.KEYS[0], "single"
+        if self._probe is None:
+            event = effects.publish(programs.TOPICS + name, [["read", key]], key=PROBE)
+            self._probe = (await self.send(client, event.name, *event.arguments)).result
+        while self._probe is not None and (node := self.world.any_node()) is not None:
+            if groups.is_completed(node.machine.connection, group_name(name), PROBE, self._probe):
+                return True
+            if self.workload.probe_runs > PROBE_RUNS_MAX:
+                raise Violation(f"a writer starves the transaction of event {self._probe}")
+            await self.send(client, "increment", key, 1)
+            await trio.sleep(WRITE_PAUSE_S)
+        return False

@@ -4,9 +4,7 @@ import json
 
 import pytest
 
-from simulation.node.world import World
 from tests.hooks.transactions import bank
-from tests.tiers import seeds
 from tremula import publish
 from tremula.testing import Cluster, SimulatedCluster
 
@@ -59,9 +57,3 @@ def test_a_slow_transaction_is_not_starved(seed: int) -> None:
             assert int((await client.get("shared")).value) == 1_000_000 + sent
 
     SimulatedCluster(seed).run(scenario, hooks=[bank])
-
-
-@pytest.mark.parametrize("seed", seeds(40, in_ci=1))
-def test_random_programs_have_a_serial_order(seed: int) -> None:
-    """Whole nodes run the workload `programs`, with the faults and limits of the seed."""
-    World(seed, workloads=("programs",)).run()
