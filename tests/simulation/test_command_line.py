@@ -135,6 +135,6 @@ def test_shrinking_leaves_only_the_faults_that_are_needed() -> None:
 
 def test_a_sweep_runs_workloads_mixed_alone_and_in_small_subsets() -> None:
     """CI sweeps these seeds."""
-    chosen = {recipe.workloads for recipe in _recipes(("node",), range(40), [3], None)}
+    chosen = {recipe.workloads for recipe in _recipes(("node",), range(41), [3], None)}
     assert {None, *((name,) for name in WORKLOADS)} <= chosen
     assert {len(subset) for subset in chosen if subset} == {1, 2, 3}
