@@ -89,12 +89,12 @@ def verify_frames(connection: apsw.Connection) -> None:
         return
     verified_header, verified = b"", 0
     for _ in range(ROUNDS_MAX):
-        frames, moved = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        frames, moved = _count_frames(connection)
         if frames <= moved:
             return
         header = _read_header(connection)
         # Ask again, so that the numbers belong to this header or to a later one.
-        frames, moved = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        frames, moved = _count_frames(connection)
         start = max(moved, verified) if header == verified_header else moved
         if start >= frames:
             return
@@ -122,6 +122,18 @@ def verify_recovery(connection: apsw.Connection, counter: Counter) -> None:
         raise apsw.CorruptError(
             f"its write-ahead file is damaged: it ends at {column} {current}, and had {stored}"
         )
+
+
+def _count_frames(connection: apsw.Connection) -> tuple[int, int]:
+    """Return the number of frames, and of those moved.
+
+    While a writer updates these numbers, SQLite reports a lock without calling the busy handler.
+    """
+    for _ in range(connection.pragma("busy_timeout")):
+        with suppress(apsw.BusyError):
+            return connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        apsw.sleep(1)
+    return connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
 
 
 def _read_header(connection: apsw.Connection) -> bytes:

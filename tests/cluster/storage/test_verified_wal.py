@@ -152,7 +152,7 @@ def test_concurrent_writes_and_checkpoints_raise_no_alarm(home: MemberStorage) -
             while not done.is_set():
                 try:
                     verified_wal.verify_frames(reader)
-                except apsw.CorruptError as error:
+                except apsw.Error as error:
                     errors.append(error)
 
     connection = home.storage.machine.connection
@@ -169,6 +169,23 @@ def test_concurrent_writes_and_checkpoints_raise_no_alarm(home: MemberStorage) -
         done.set()
         thread.join()
     assert errors == []
+
+
+def test_a_writer_s_lock_does_not_fail_a_verification(home: MemberStorage) -> None:
+    """A reader's StorageFailed would stop a healthy node."""
+    locks = [apsw.BusyError("database is locked")] * 2
+
+    class Contended(apsw.Connection):
+        def wal_checkpoint(self, dbname: str | None = None, mode: int = 0) -> tuple[int, int]:
+            if locks:
+                raise locks.pop()
+            return super().wal_checkpoint(dbname, mode)
+
+    with closing(Contended(str(home.directory.state_path), vfs=state.CHECKSUMS)) as reader:
+        reader.set_busy_timeout(1_000)
+        state.load(reader)
+        verified_wal.verify_frames(reader)
+    assert not locks
 
 
 @pytest.mark.parametrize("damage", ["flipped", "truncated"])
