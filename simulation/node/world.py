@@ -138,7 +138,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
 }
 """The workloads that a run may have in addition to the registers."""
 NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {"damage": damage.Damage}
-"""These run only if they are named: beside damaged disks, a run cannot notice a false alarm."""
+"""These run only if they are named, because they need fixed members and their own limits."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
     "rollbacks": Rollbacks,

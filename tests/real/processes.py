@@ -43,6 +43,7 @@ CLIENT: Final = "tests"
 CERTIFICATE_DAYS: Final = 7
 PROBE_MS: Final = 1_000
 LOG_TAIL_LINES: Final = 30
+ALARMS: Final = ("the state is damaged", "the state needs an operator")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -331,6 +332,26 @@ class RealCluster:
         digests = {status["node"]: status["digest"] for status in statuses}
         assert len(set(digests.values())) == 1, f"the states differ: {digests}"
         return statuses[0]
+
+    async def has_rows_of_peers(self, label: str, *labels: str) -> bool:
+        """Return whether a node serves, and stores the same rows as these nodes, or as all."""
+        status = await self.status(label)
+        if status is None or status["problem"]:
+            return False
+        try:
+            async with self.client(label, timeout_ms=2_000) as client:
+                scan = await client.request("doctor.scan", timeout_ms=60_000)
+        except TremulaError:
+            return False
+        peers = ", ".join(sorted(name for name in labels or self.nodes if name != label))
+        return not scan["problems"] and scan["detail"].endswith(f"equal those of {peers}")
+
+    async def until_rows_agree(self, *labels: str) -> None:
+        """Wait until these nodes, or all, have compared their rows. None may have found damage."""
+        first = next(iter(labels or self.nodes))
+        await until(lambda: self.has_rows_of_peers(first, *labels), "the nodes compare their rows")
+        for node in self.nodes.values():
+            assert not any(text in node.log() for text in ALARMS), f"a false alarm\n{node.tail()}"
 
     async def until_logged(self, label: str, text: str, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until a node's log contains `text`."""

@@ -47,3 +47,4 @@ async def test_one_node_of_three_begins_a_new_cluster(tmp_path: Path) -> None:
             await add_learner(cluster, client, "b")
             await promote(client, "b")
             await cluster.until_converged("a", "b")
+            await cluster.until_rows_agree("a", "b")

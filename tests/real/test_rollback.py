@@ -93,6 +93,7 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, ver
             assert refusal.value.code == "upgrade_incomplete"
             await send_every_request(client, version)
         await cluster.until_converged()
+        await cluster.until_rows_agree("a", "b")  # the old node abstains
         for label in "abc":
             await cluster.stop(label)
         new_tables, old_tables = read_tables(nodes["a"].data_dir), read_tables(nodes["c"].data_dir)
@@ -124,6 +125,7 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path, ver
         async with cluster.client() as client:
             await client.request("lease.grant", [60_000])
         await cluster.until_converged()
+        await cluster.until_rows_agree()
         await cluster.stop("c")
         nodes["c"].environment = old
         await nodes["c"].start()
