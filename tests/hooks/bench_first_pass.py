@@ -2,6 +2,8 @@
 
 Three nodes run an empty function. Meanwhile a client writes to another prefix with 64 requests in
 flight, and its rate is compared with that before the pass. Memory is the largest node's.
+
+It first compares these writes on two clusters, with that hook and with one on an unused topic.
 """
 
 import time
@@ -15,6 +17,7 @@ import typer
 
 from tests.cleanup import scratch_folder
 from tests.peers.peer_cluster import resident_mib
+from tests.peers.workers import ON_NODES, compare, open_cluster
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula import TrioClient, put
@@ -23,6 +26,11 @@ HOOK = """
 from tremula import hook
 @hook(keys="rows/")
 def mirror(context, change): pass
+"""
+ON_TOPIC = """
+from tremula import hook
+@hook("unused")
+def idle(context): pass
 """
 BATCH = 500
 IN_FLIGHT = 64
@@ -62,8 +70,7 @@ async def write_rate(client: TrioClient, meanwhile: Callable[[], Awaitable[None]
 async def measure(folder: Path, keys: int, writes: bool) -> None:
     code = trio.Path(folder / "bench_code.py")
     await code.write_text("")
-    settings = '[hooks]\nmodules = ["bench_code"]\n'
-    async with RealCluster(folder, settings=settings) as cluster, cluster.client() as client:
+    async with RealCluster(folder, settings=ON_NODES) as cluster, cluster.client() as client:
         await fill(client, keys)
         peak_mib = 0.0
 
@@ -87,7 +94,22 @@ async def measure(folder: Path, keys: int, writes: bool) -> None:
         print(f"{keys:,} keys: {time.monotonic() - began:.1f} s, {peak_mib:.0f} MiB{share}")
 
 
+async def measure_other_prefix(folder: Path) -> None:
+    async with (
+        open_cluster(folder, HOOK, settings=ON_NODES) as with_hook,
+        open_cluster(folder, ON_TOPIC, settings=ON_NODES) as without,
+    ):
+        rates = [
+            partial(write_rate, client, partial(trio.sleep, 1)) for client in (with_hook, without)
+        ]
+        for client in (with_hook, without):
+            await until(client.hooks.list)
+        await compare("writes beside a hook on keys, and on a topic", rates[0], rates[1], 15)
+
+
 def main(keys: int = 100_000, writes: bool = True) -> None:
+    with scratch_folder("first-pass-") as folder:
+        trio.run(measure_other_prefix, folder)
     for size in (keys, 10 * keys):
         with scratch_folder("first-pass-") as folder:
             trio.run(measure, folder, size, writes)

@@ -128,8 +128,8 @@ PAIRS = {
 def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> dict[str, float]:
     """Run `cluster bench` in a subprocess.
 
-    Return the throughput ("/s"), median latency ("ms"), client CPU in percent ("client") and server
-    CPU time per operation ("us").
+    Return the throughput ("/s"), the median latency ("ms") and its "p99", client CPU in percent
+    ("client") and server CPU time per operation ("us").
     """
     before = server_cpu_seconds(cluster)
     finished = run_program(
@@ -149,6 +149,7 @@ def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> di
     return {
         "/s": result["operations_per_s"],
         "ms": result["latency_ms"].get("p50", math.nan),
+        "p99": result["latency_ms"].get("p99", math.nan),
         "client": result["client_cpu_percent"],
         "us": 1e6 * (server_cpu_seconds(cluster) - before)
         / (result["operations_per_s"] * (result["elapsed_s"] + WARM_UP_S)),
