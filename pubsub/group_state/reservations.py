@@ -75,16 +75,10 @@ def last_delay_ms(connection: apsw.Connection) -> int:
     return int(connection.execute("SELECT max(delay_until_ms) FROM key_reservations").get or 0)
 
 
-def delay_ms(connection: apsw.Connection, key: str, group_id: int | None) -> int:
-    """Return until when a write to a key waits, on the elapsed clock, or 0.
-
-    The effects of a job do not wait for a job of the same queue, whose outcome may be behind them.
-    """
-    query = (
-        "SELECT delay_until_ms FROM key_reservations AS r WHERE key_digest = ?"
-        " AND NOT EXISTS (SELECT 1 FROM jobs WHERE id = r.revision AND group_id = ?)"
-    )
-    return int(connection.execute(query, (_digest(key), group_id)).get or 0)
+def delay_ms(connection: apsw.Connection, key: str) -> int:
+    """Return until when a write to a key waits, on the elapsed clock, or 0."""
+    query = "SELECT delay_until_ms FROM key_reservations WHERE key_digest = ?"
+    return int(connection.execute(query, (_digest(key),)).get or 0)
 
 
 def is_first_conflict(apply: Apply, revision: int) -> bool:

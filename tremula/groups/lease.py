@@ -214,6 +214,12 @@ class LeasedEvents(Generic[W]):
                 self._unsent_at = now
         return taken
 
+    def take_newest(self) -> QueuedVerdict[W]:
+        """Take the verdict that `settle` has just queued."""
+        queued = self.unsent.pop()
+        self._awaited -= queued[2] is not None
+        return queued
+
     def take_batch(self, now: float) -> list[QueuedVerdict[W]]:
         """Take as many verdicts as fit into one request, with each event at most once."""
         self._queue_acks()

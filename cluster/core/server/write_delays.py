@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgpack
 import trio
 
-from cluster.core.machine.nesting import contents
+from cluster.core.machine.nesting import contents, inner_lists
 from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.node import ServedNode
 from pubsub.group_state import group_settings, reservations
@@ -34,7 +34,7 @@ class _Write:
     """What some requests write."""
 
     targets: set[str] = field(default_factory=set)  # keys, topics and queues
-    keys: set[tuple[str, int | None]] = field(default_factory=set)  # each with the writer's group
+    keys: set[str] = field(default_factory=set)
     wait_s_max: float = inf
 
 
@@ -122,25 +122,36 @@ class WriteDelays:
 
     def _left_s(self, write: _Write) -> float:
         connection, now_ms = self._node.machine.connection, self._node.elapsed_ms()
-        ends = (reservations.delay_ms(connection, key, group) for key, group in write.keys)
+        ends = (reservations.delay_ms(connection, key) for key in write.keys)
         return max(0, max(ends, default=0) - now_ms) / 1000
 
     def _describe(self, name: str, args: list[Any]) -> _Write:
-        write, group_id, connection = _Write(), None, self._node.machine.connection
+        write, connection = _Write(), self._node.machine.connection
         if REQUESTS[name].nests == "effects" and args:
             if (group := load_group(connection, args[0])) is None:
                 return write
-            group_id = group.id
-            lease_s = group_settings.load(connection, group_id).lease_ms / 1000
+            lease_s = group_settings.load(connection, group.id).lease_ms / 1000
             write.wait_s_max = lease_s * _LEASE_SHARE
-        for operation, arguments in _operations(name, args):
-            if operation == read_sets.CHECK:  # this may be the transaction that all wait for
-                return _Write()
+        for operation, arguments in _plain_operations(name, args):
             if arguments and type(arguments[0]) is str:
                 write.targets.add(arguments[0])
                 if operation in read_sets.KEY_WRITES:
-                    write.keys.add((arguments[0], group_id))
+                    write.keys.add(arguments[0])
         return write
+
+
+def _plain_operations(name: str, args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
+    """Leave out transactions, because one of them may be the one that all wait for.
+
+    A worker sends such a job's outcome alone. A checkpoint cannot be divided, and passes whole.
+    """
+    parts = [args]
+    if name == "group.settle":
+        parts = [[*args[:3], [unit]] for unit in inner_lists(args[3:4])]
+    for part in parts:
+        operations = list(_operations(name, part))
+        if all(operation != read_sets.CHECK for operation, _ in operations):
+            yield from operations
 
 
 def _operations(name: object, args: object) -> Iterator[tuple[str, list[Any]]]:

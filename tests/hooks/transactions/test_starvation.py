@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
-from tremula import HookContext, Run, current_step, hook, increment, job, put, workflow
+from tremula import HookContext, Run, current_step, hook, increment, job, put, submit, workflow
 from tremula.client import Client
 from tremula.effects import Effect
 from tremula.errors import Rejected
@@ -54,6 +54,24 @@ async def add_job(context: HookContext) -> Effect:
     return increment("busy")
 
 
+@job("copies")
+async def add_in_same_queue(context: HookContext) -> Effect:
+    return increment("busy")
+
+
+@job("copies")
+async def read_in_same_queue(context: HookContext) -> None:
+    await context.store.get("busy", int)
+
+
+@workflow("runs")
+async def add_run(run: Run) -> None:
+    async def step() -> None:
+        current_step().store.increment("busy")
+
+    await run.step("add", step)
+
+
 STARTS: dict[str, Action] = {
     "hook": lambda client: client.publish("copy", ""),
     "job": lambda client: client.submit(copy_job),
@@ -64,13 +82,17 @@ WRITES: dict[str, Action] = {
     "batch": lambda client: client.batch([increment("busy"), put("other", "")]),
     "hook": lambda client: client.publish("add", ""),
     "job": lambda client: client.submit(add_job),
+    "same queue": lambda client: client.submit_many(
+        [submit("copies", "read_in_same_queue"), submit("copies", "add_in_same_queue")]
+    ),
+    "step": lambda client: client.start_workflow(add_run),
 }
 
 
 @pytest.mark.parametrize(
     ("place", "writer"),
     [("hook", "increment"), ("job", "batch"), ("step", "increment"), ("job", "hook"),
-     ("hook", "job")],
+     ("hook", "job"), ("job", "same queue"), ("step", "step")],
 )  # fmt: skip
 def test_a_busy_writer_does_not_starve_a_transaction(place: str, writer: str) -> None:
     """The writes do not wait for each other. None fails, and each is applied once."""
@@ -89,7 +111,8 @@ def test_a_busy_writer_does_not_starve_a_transaction(place: str, writer: str) ->
             await cluster.settle()
             assert sent == int((await client.get("busy")).value)
 
-    functions = [copy_hook, copy_job, copy_run, add_hook, add_job]
+    functions = [copy_hook, copy_job, copy_run, add_hook, add_job, add_run]
+    functions += add_in_same_queue, read_in_same_queue
     SimulatedCluster(1).run(scenario, hooks=functions, nodes=3 if writer == "batch" else 1)
 
 

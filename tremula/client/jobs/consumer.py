@@ -26,6 +26,7 @@ from tremula.client.jobs.handle import Job, log
 from tremula.client.jobs.large_results import LargeResults
 from tremula.client.jobs.lease_keeper import JobLeaseKeeper
 from tremula.client.jobs.registration import Registration
+from tremula.client.jobs.reruns import Reruns
 from tremula.client.requesting import Requesting
 from tremula.client.subscription import Subscription
 from tremula.errors import (
@@ -70,6 +71,7 @@ class _JobIntake(CompetingIntake):
         self._last_activity_at = 0.0  # when a job last arrived or was requested
         self._last_settled_at = -inf
         self._last_token = 0  # of the last fetch whose response was read
+        self.reruns = Reruns()
 
     def next_nowait(self) -> Delivery | None:
         """See `Intake`."""
@@ -81,11 +83,22 @@ class _JobIntake(CompetingIntake):
             self._release(delivery)  # Its lease ran out while the event loop was blocked.
         return delivery
 
+    @property
+    def is_flushed(self) -> bool:
+        """See `Intake`."""
+        return super().is_flushed and not self.reruns.outcomes
+
+    def abandon(self) -> None:
+        """See `Intake`."""
+        super().abandon()
+        self.reruns.abandon()
+
     async def run(self) -> None:
         """See `Intake`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
             nursery.start_soon(self._release_idle)
+            nursery.start_soon(self.reruns.run, self._send_alone, self._host.tell_news)
             nursery.start_soon(self._watch_cancellations)
             if (connect := self._requesting.open_another) is not None:
                 nursery.start_soon(JobLeaseKeeper(self, self._worker.queue, connect).run)
@@ -108,7 +121,8 @@ class _JobIntake(CompetingIntake):
     async def renew_through(self, client: Requesting, blocked_s: float) -> None:
         """See `Leaseholder`."""
         worker, sent_at = self._worker, self.now()
-        tokens = {item[0]: item[1] for item, _, _ in self._in_flight} | self._jobs.tokens()
+        tokens = {item[0]: item[1] for item, _, _ in (*self._in_flight, *self.reruns.outcomes)}
+        tokens |= self._jobs.tokens()
         for delivery, cancelling in list(worker.in_flight.items()):
             if blocked_s * 1000 > (Job(delivery, worker, cancelling).timeout_ms or inf):
                 tokens.pop(delivery.revision, None)
@@ -153,6 +167,17 @@ class _JobIntake(CompetingIntake):
         if self._worker.large_results.unchecked:
             batch = [await self._worker.large_results.fit(each) for each in batch]
         await super()._send(batch, sent_at, is_certain=is_certain)
+
+    async def _send_alone(self, outcome: QueuedVerdict[Waiter]) -> None:
+        await self._send([outcome], trio.current_time(), is_certain=True)
+
+    def settle_ahead(self) -> None:
+        """Let the newest outcome pass the others."""
+        self.reruns.add(self._jobs.take_newest())
+
+    def on_conflicts(self, revisions: list[int]) -> None:
+        """See `CompetingIntake`."""
+        self.reruns.record_conflicts(revisions)
 
     def on_extension_refused(self, revision: int, code: str) -> None:
         """See `CompetingIntake`."""
@@ -296,6 +321,8 @@ class _Worker(Consumer):
         if job.traceparent is not None:
             verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
+        if job.delivery.revision in intake.reruns.jobs:
+            intake.settle_ahead()
         if self.registration.has_limits:  # the function's next job may be held until the commit
             intake.expedite()
         job.verdict_name = verdict_name
