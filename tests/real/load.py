@@ -24,9 +24,10 @@ PAUSE_S: Final = 0.01  # backoff after an error
 class Load:
     """Writes keys under `PREFIX` and records the acknowledged writes."""
 
-    def __init__(self, client: Client, writers: int) -> None:
+    def __init__(self, client: Client, writers: int, pause_s: float = 0.0) -> None:
         self.acknowledged: dict[str, list[int]] = {f"{PREFIX}{n}": [] for n in range(writers)}
         self._client = client
+        self._pause_s = pause_s  # between two writes of one writer
 
     @property
     def count(self) -> int:
@@ -47,6 +48,8 @@ class Load:
                 self.acknowledged[key].append(number)
             except TremulaError:
                 await trio.sleep(PAUSE_S)
+            if self._pause_s:
+                await trio.sleep(self._pause_s)
 
     async def wait_for_writes(self, count: int, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until `count` more writes have been acknowledged."""
@@ -75,9 +78,9 @@ class Load:
 
 
 @asynccontextmanager
-async def open_load(client: Client, writers: int = 8) -> AsyncIterator[Load]:
+async def open_load(client: Client, writers: int = 8, pause_s: float = 0.0) -> AsyncIterator[Load]:
     """Run writers during the block, which starts after the first writes are acknowledged."""
-    load = Load(client, writers)
+    load = Load(client, writers, pause_s)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(load.run)
         await load.wait_for_writes(writers)

@@ -2,10 +2,11 @@
 
     python -m tests.real.proof_damage --faults 200
 
-A damaged state must be repaired without an operator. A node that exits is started again, as by
-systemd. A damaged log may be refused, and the run then follows the runbook. In the end all nodes
-must store the same rows, with every acknowledged write. A second run of the same length without
-faults must raise no alarm.
+A scan follows each fault, so that the run need not wait for the background check. A damaged state
+must then be repaired without an operator. A node that exits is started again, as by systemd. A
+damaged log may be refused, and the run then follows the runbook. In the end all nodes must store
+the same rows, with every acknowledged write. A second cluster has the same load and no faults, and
+must raise no alarm.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import os
 import shutil
 import sys
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -33,11 +35,15 @@ from tremula.errors import TremulaError
 FILES: Final = {"state.db": 6, "state.db-wal": 2, "raft.db": 1, "raft.db-wal": 1}
 KINDS: Final = ("flipped bit", "lost write", "misplaced write", "truncation")
 MOMENTS: Final = ("running", "stopped", "killed")
-KEYS, VALUE_BYTES_MAX = 2_000, 6_000
+KEYS: Final = 500
+VALUE_BYTES_MAX: Final = (100,) * 9 + (6_000,)  # the log keeps every value, so few are large
+WRITERS, WRITE_PAUSE_S = 2, 0.03
+CALM_SCAN_EVERY_S: Final = 20.0
 WRITES_S: Final = 1.5  # before each fault; a checkpoint writes to state.db meanwhile
 RECOVERY_S: Final = 120.0
 EXITS_MAX: Final = 3
 REPAIRED: Final = "repaired the state"
+LOG_DAMAGE: Final = ("this node forgot", "raft.db is corrupt")
 REFUSALS: Final = ("member replace", "runbooks/")
 
 
@@ -69,10 +75,10 @@ def page_at(content: bytes, offset: int) -> bytes:
 async def overwrite_keys(client: Client, random: Random) -> None:
     """Keep pages of all kinds changing, until cancelled."""
     while True:
-        value = random.randbytes(random.randrange(VALUE_BYTES_MAX))
+        value = random.randbytes(random.randrange(random.choice(VALUE_BYTES_MAX)))
         with suppress(TremulaError):
             await client.put(f"filler/{random.randrange(KEYS)}", value)
-        await trio.sleep(0.01)
+        await trio.sleep(WRITE_PAUSE_S)
 
 
 async def inject(cluster: RealCluster, random: Random) -> tuple[str, str] | None:
@@ -107,7 +113,7 @@ async def recover(cluster: RealCluster, node: RealNode, logged: int, may_replace
     with trio.fail_after(RECOVERY_S):
         while not await cluster.has_rows_of_peers(node.label):
             log = " ".join(node.log()[logged:].split())
-            is_refused = "this node forgot" in log or exits >= EXITS_MAX
+            is_refused = any(text in log for text in LOG_DAMAGE) or exits >= EXITS_MAX
             if is_refused and outcome is None:
                 assert may_replace, f"the state needs an operator\n{node.tail()}"
                 assert any(text in log for text in REFUSALS), f"no remedy\n{node.tail()}"
@@ -140,39 +146,46 @@ async def verify(cluster: RealCluster, client: Client, load: Load) -> None:
                 entry = await at_node.get(key, level="local")
                 assert entry is not None, f"{label} has lost {key}"
                 assert int(entry.value) >= numbers[-1], f"{label} has lost a write to {key}"
-    print(f"all nodes have all {load.count:,} acknowledged writes", flush=True)
+    print(
+        f"{cluster.folder.name}: all nodes have all {load.count:,} acknowledged writes", flush=True
+    )
 
 
-async def run_with_faults(folder: Path, faults: int, random: Random) -> float:
-    """Return the duration of the faults."""
-    outcomes: Counter[tuple[str, str]] = Counter()
+async def run_cluster(
+    folder: Path, random: Random, meanwhile: Callable[[RealCluster], Awaitable[None]]
+) -> None:
+    """Run a cluster under load until `meanwhile` returns, and verify its data."""
     async with RealCluster(folder) as cluster, cluster.client() as client:
-        began = trio.current_time()
-        async with open_load(client, 2) as load, trio.open_nursery() as nursery:
-            nursery.start_soon(overwrite_keys, client, Random(random.random()))
-            while outcomes.total() < faults:
-                if result := await inject(cluster, random):
-                    outcomes[result] += 1
+        async with (
+            open_load(client, WRITERS, WRITE_PAUSE_S) as load,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(overwrite_keys, client, random)
+            await meanwhile(cluster)
             nursery.cancel_scope.cancel()
-        seconds = trio.current_time() - began
         await verify(cluster, client, load)
+
+
+async def prove(folder: Path, faults: int, random: Random) -> None:
+    outcomes: Counter[tuple[str, str]] = Counter()
+
+    async def inject_faults(cluster: RealCluster) -> None:
+        while outcomes.total() < faults:
+            if result := await inject(cluster, random):
+                outcomes[result] += 1
+
+    async def only_scan(cluster: RealCluster) -> None:
+        while outcomes.total() < faults:
+            await trio.sleep(CALM_SCAN_EVERY_S)
+            await cluster.until_rows_agree()
+
+    began = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for name, meanwhile in (("faults", inject_faults), ("calm", only_scan)):
+            nursery.start_soon(run_cluster, folder / name, Random(random.random()), meanwhile)
     for (file, outcome), count in sorted(outcomes.items()):
         print(f"{count:>5}  {file:<14}{outcome}")
-    return seconds
-
-
-async def run_without_faults(folder: Path, seconds: float, random: Random) -> None:
-    async with RealCluster(folder) as cluster, cluster.client() as client:
-        async with open_load(client, 2) as load, trio.open_nursery() as nursery:
-            nursery.start_soon(overwrite_keys, client, random)
-            until = trio.current_time() + seconds
-            while trio.current_time() < until:
-                await trio.sleep(WRITES_S)
-                await cluster.has_rows_of_peers(random.choice(NAMES))
-            nursery.cancel_scope.cancel()
-        await verify(cluster, client, load)
-        await cluster.until_rows_agree()
-    print(f"no alarm in {seconds:.0f} s without faults")
+    print(f"no alarm in {trio.current_time() - began:.0f} s without faults")
 
 
 def main() -> None:
@@ -183,8 +196,7 @@ def main() -> None:
     arguments = parser.parse_args()
     random = Random(arguments.seed)
     with scratch_folder("tremula-proof-", arguments.folder) as folder:
-        seconds = trio.run(run_with_faults, folder / "faults", arguments.faults, random)
-        trio.run(run_without_faults, folder / "calm", seconds, random)
+        trio.run(prove, folder, arguments.faults, random)
 
 
 if __name__ == "__main__":
