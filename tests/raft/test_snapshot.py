@@ -68,7 +68,7 @@ def test_a_lost_chunk_or_reply_causes_a_resend(kind: str) -> None:
     lost: list[int] = []
 
     def lose_some(sent: Sent) -> Message | None:
-        if sent.message["type"] == kind and len(nodes.sent(sent.source, kind)) in (2, 4):
+        if sent.message["type"] == kind and len(nodes.sent(sent.source, kind)) in (1, 4):
             lost.append(sent.message["offset"])
             return None
         return sent.message

@@ -1,9 +1,9 @@
 """Send a snapshot to a peer whose next entry has been compacted (Raft §7).
 
-The leader sends the snapshot in chunks, one at a time. The receiver writes them to a separate file
-and verifies the whole before it discards its log. Installation has three steps: make the file
-durable; reset the log, in one commit with an `installing` note; make the file the state. After a
-crash between two steps, the next start completes them.
+The leader sends the snapshot in chunks, several at a time (send_window.py). The receiver writes
+them to a separate file and verifies the whole before it discards its log. Installation has three
+steps: make the file durable; reset the log, in one commit with an `installing` note; make the file
+the state. After a crash between two steps, the next start completes them.
 
 A snapshot that the receiver's log already covers is acknowledged but not installed, because entries
 that it acknowledged to an earlier leader may be their only second copy (Fig. 13, step 6).
@@ -20,9 +20,14 @@ from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogStore
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
+from cluster.core.raft.send_window import SendWindow
 
 RESEND_S = 2.0
-"""A chunk is sent again after this long without a reply, as when the receiver restarts."""
+"""Chunks are sent again after this long without progress, as when the receiver restarts."""
+FIRST_CHUNK_BYTES = 4096
+"""A small chunk measures the round trip, whatever the rate of the link."""
+CHUNKS_PER_REPLY_MAX = 3
+"""Reading a chunk blocks the event loop."""
 UNCONFIRMED_NOTE = "unconfirmed"
 """Set in the log while the state comes from a snapshot that no quorum has confirmed. It may share
 the damage of its sender, so it must not help to outvote another node."""
@@ -66,7 +71,7 @@ class _Sending:
         self.transfer_id = transfer_id
         self.term = term
         self.source: SnapshotSource | None = None
-        self.offset = 0
+        self.window = SendWindow()
         self.sent_at = float("-inf")
         self.digest = hashlib.blake2b(digest_size=16)
         self.digested = 0
@@ -172,7 +177,8 @@ class Snapshots:
             if sending is None or sending.term != self._core.term:
                 self._begin(name)
             elif sending.source is not None and now - sending.sent_at > RESEND_S:
-                self._send_chunk(now, name, sending)
+                sending.window = SendWindow(sending.window.acknowledged)
+                self._send_chunks(now, name, sending)
 
     def close(self) -> None:
         self.stop_sending()
@@ -217,21 +223,34 @@ class Snapshots:
         if sending is not None and sending.source is not None:
             sending.source.close()
 
-    def _send_chunk(self, now: float, name: str, sending: _Sending) -> None:
-        source = sending.source
+    def _send_chunks(self, now: float, name: str, sending: _Sending) -> None:
+        source, window = sending.source, sending.window
         assert source is not None, "a copy is sent once it exists"
-        try:
-            data = source.read(sending.offset, self._core.bounds.snapshot_chunk_bytes)
-        except OSError:  # only the copy is affected, so make another
-            self._drop(name)
-            self._core.snapshot_abandoned(name)
-            return
-        end = sending.offset + len(data)
-        if end > sending.digested:
-            sending.digest.update(data[sending.digested - sending.offset :])
-            sending.digested = end
         sending.sent_at = now
-        self._core.progress()[name].snapshot_percent = 100 * sending.offset // source.size
+        self._core.progress()[name].snapshot_percent = 100 * window.acknowledged // source.size
+        size = self._core.bounds.snapshot_chunk_bytes
+        if not window.is_measured:
+            size = min(size, FIRST_CHUNK_BYTES)
+        for _ in range(CHUNKS_PER_REPLY_MAX):
+            if window.sent >= source.size or not window.has_space:
+                return
+            try:
+                data = source.read(window.sent, size)
+            except OSError:  # only the copy is affected, so make another
+                self._drop(name)
+                self._core.snapshot_abandoned(name)
+                return
+            self._send_chunk(name, sending, source, data)
+            window.record_sent(now, len(data))
+
+    def _send_chunk(
+        self, name: str, sending: _Sending, source: SnapshotSource, data: bytes
+    ) -> None:
+        offset = sending.window.sent
+        end = offset + len(data)
+        if end > sending.digested:
+            sending.digest.update(data[sending.digested - offset :])
+            sending.digested = end
         self._core.send(
             name,
             {
@@ -241,7 +260,7 @@ class Snapshots:
                 "index": source.index,
                 "log_term": source.term,
                 "members": source.members.encode(),
-                "offset": sending.offset,
+                "offset": offset,
                 "data": data,
                 "digest": sending.digest.digest() if end == source.size else None,
                 "confirmed": source.is_confirmed,
@@ -259,15 +278,13 @@ class Snapshots:
             self.sent += 1
             self._drop(sender)
             return
-        if message["offset"] == sending.offset > 0:
-            return  # the reply to a resent chunk; answering it would double every later chunk
-        if message["offset"] < sending.offset:  # the receiver started over
-            sending.digest = hashlib.blake2b(digest_size=16)
-            sending.digested = 0
-            sending.offset = 0
+        if message["offset"] == sending.window.acknowledged:
+            return  # a chunk was lost or repeated; a response would double every later chunk
+        if message["offset"] < sending.window.acknowledged:  # the receiver started over
+            sending.window = SendWindow()
         else:
-            sending.offset = message["offset"]
-        self._send_chunk(now, sender, sending)
+            sending.window.record_reply(now, message["offset"])
+        self._send_chunks(now, sender, sending)
 
     # --- receiving ---
 
