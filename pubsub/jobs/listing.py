@@ -8,7 +8,7 @@ import apsw
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import COLUMNS, Job
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.search import Condition, condition_of
+from pubsub.jobs.search import Condition, condition_of, register_functions
 from pubsub.wall_clock import correction_at
 from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -166,6 +166,7 @@ def _prepare(
     condition = condition_of(filters, is_restricted=access is not None)
     if isinstance(condition, Rejection):
         return condition
+    register_functions(connection)
     if access is not None:
 
         def may_read_content(*arguments: Any) -> bool:

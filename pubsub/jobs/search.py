@@ -1,15 +1,37 @@
 """Translate the filters of a job listing to an SQL condition on the table `jobs`.
 
 SQLite does all of the matching, so that a search in a thread does not hold the GIL while it scans.
+Only a long text is matched in Python, because SQLite's `instr` can take quadratic time.
 """
 
 import json
+import operator
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
+
+import apsw
 
 from tremula.events.topics import did_you_mean
 from tremula.jobs.states import NAMES
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+
+SHORT_TEXT_BYTES: Final = 256
+
+
+def _contains(whole: str, part: str) -> str:
+    """Return SQL that looks for one text in another."""
+    return (
+        f"CASE WHEN octet_length({part}) <= {SHORT_TEXT_BYTES} THEN instr({whole}, {part})"
+        f" WHEN octet_length({whole}) >= octet_length({part})"
+        f" THEN contains(CAST({whole} AS BLOB), CAST({part} AS BLOB)) ELSE false END"
+    )
+
+
+def register_functions(connection: apsw.Connection) -> None:
+    """Prepare a connection for conditions."""
+    contains: Callable[..., bool] = operator.contains
+    connection.create_scalar_function("contains", contains, 2, deterministic=True)
 
 
 def _bytes_after_length(length_bytes: int) -> str:
@@ -22,13 +44,12 @@ def _bytes_after_length(length_bytes: int) -> str:
 
 
 def _in_details(text: str) -> str:
-    return (
-        f"CAST(jobs.id AS TEXT) = {text} OR instr(lower(concat_ws(char(10),"
-        " name, order_key, limit_key, unique_key, tenant,"
+    details = (
+        "lower(concat_ws(char(10), name, order_key, limit_key, unique_key, tenant,"
         " (SELECT group_concat(tag, char(10)) FROM job_tags AS t WHERE t.id = jobs.id),"
-        " (SELECT group_concat(error, char(10)) FROM job_failures AS f WHERE f.id = jobs.id)"
-        f")), lower({text}))"
+        " (SELECT group_concat(error, char(10)) FROM job_failures AS f WHERE f.id = jobs.id)))"
     )
+    return f"CAST(jobs.id AS TEXT) = {text} OR {_contains(details, f'lower({text})')}"
 
 
 def _in_payload(text: str) -> str:
@@ -36,10 +57,8 @@ def _in_payload(text: str) -> str:
         f"CASE substr(content, 2, 1) WHEN x'c4' THEN {_bytes_after_length(1)}"
         f" WHEN x'c5' THEN {_bytes_after_length(2)} ELSE {_bytes_after_length(4)} END"
     )
-    return (
-        f"(SELECT instr(lower({payload}), lower({text}))"
-        " FROM job_contents AS c WHERE c.id = jobs.id)"
-    )
+    contains = _contains(f"lower({payload})", f"lower({text})")
+    return f"(SELECT {contains} FROM job_contents AS c WHERE c.id = jobs.id)"
 
 
 _FILTERS: Final = {  # the cheap ones first
@@ -57,7 +76,7 @@ _FILTERS: Final = {  # the cheap ones first
         ":runs = ((group_id, name) IN (SELECT j.group_id, j.name"
         " FROM workflow_runs AS r CROSS JOIN jobs AS j ON j.id = r.id))"
     ),
-    "error": "id IN (SELECT f.id FROM job_failures AS f WHERE instr(error, :error) > 0)",
+    "error": f"id IN (SELECT f.id FROM job_failures AS f WHERE {_contains('error', ':error')})",
     "search": _in_details(":search"),
     "text": " OR ".join(
         [

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -23,7 +23,8 @@ from cluster.core.server.key_rows import without_leases
 from cluster.core.server.keys import get
 from cluster.core.server.node import ServedNode
 from cluster.core.storage.storage import commit_in_steps
-from tremula.errors import TremulaError
+from cluster.core.system.blocking import THREADS_MAX
+from tremula.errors import Closed, TremulaError
 from tremula.requests import REQUESTS, Kind, Request
 from tremula.runtime.tasks.callback_result import await_callback
 
@@ -32,6 +33,9 @@ GETS_PER_WRITE: Final = 32
 """Flush after this many responses, so that the client can process them while the rest is served:
 measured a sixth faster. Responses to mutations are not split like this, because the client would
 react to the first half by sending a smaller next entry."""
+SEARCHES_MAX: Final = THREADS_MAX // 2
+"""More searches wait, so that checkpoints always find a thread."""
+WATCH_EVERY_S: Final = 0.1
 
 T = TypeVar("T")
 
@@ -42,20 +46,50 @@ async def catch_up(node: ServedNode) -> None:
         raise error
 
 
-async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
+async def read_in_thread(
+    node: ServedNode,
+    read: Callable[[apsw.Connection], T],
+    is_wanted: Callable[[], bool] = lambda: True,
+) -> T:
     """Call `read` in a thread, with a snapshot of the applied state on its own connection.
 
-    Raise Overloaded if the node cannot open more files.
+    Its queries are interrupted if the task is cancelled. If the result is no longer wanted, they
+    are too, and this raises Closed. Raise Overloaded if the node cannot open more files.
     """
     await commit_in_steps(node)  # in the thread, it could tear the entry being applied
+    readers: list[apsw.Connection] = []
+    has_ended = trio.Event()
 
     def run() -> T:
         with closing(node.open_reader()) as reader:
             deferred.register(reader)
             reader.execute("BEGIN")  # all reads see the same state
+            readers.append(reader)
             return read(reader)
 
-    return await node.blocking(run)
+    async def watch() -> None:
+        try:
+            while is_wanted():  # noqa: ASYNC110
+                await trio.sleep(WATCH_EVERY_S)
+        finally:
+            while not has_ended.is_set():  # an interruption between two queries has no effect
+                for reader in readers:
+                    with suppress(apsw.ConnectionClosedError):
+                        reader.interrupt()
+                with trio.move_on_after(WATCH_EVERY_S, shield=True):
+                    await has_ended.wait()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        try:
+            return await node.blocking(run)
+        except Exception as error:  # the nursery would wrap it
+            failure = Closed() if isinstance(error, apsw.InterruptError) else error
+        finally:
+            has_ended.set()
+            nursery.cancel_scope.cancel()
+    await trio.lowlevel.checkpoint_if_cancelled()
+    raise failure
 
 
 class Read(NamedTuple):
@@ -78,6 +112,7 @@ class ReadScheduler:
         self._contain_fault = contain
         self._queue: deque[tuple[Caller, Read]] = deque()
         self._queued = trio.Event()
+        self._searches = trio.CapacityLimiter(SEARCHES_MAX)
         self._parked: dict[Caller, list[Read]] = {}  # reads of slow clients
 
     def start(self, caller: Caller, read: Read) -> None:
@@ -157,8 +192,12 @@ class ReadScheduler:
         if caller.is_pending(read.request_id):  # a timeout would only make the client start another
             longest_ms = self._context.limits.timeout_ms_max
             caller.pending[read.request_id] = caller.deadline(trio.current_time(), longest_ms)
+        is_wanted = partial(caller.is_pending, read.request_id)
         try:
-            result = await read_in_thread(self._node, read.run)
+            async with self._searches:
+                if not is_wanted():
+                    raise Closed()
+                result = await read_in_thread(self._node, read.run, is_wanted)
             result = await caller.encode_in_steps(read.request_id, result)
         except Exception as error:
             result = self._contain_fault(read.row.name, error)

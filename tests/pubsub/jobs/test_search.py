@@ -31,6 +31,17 @@ def test_text_matches_the_whole_payload_and_nothing_around_it(size: int, filler:
     assert found(queue, search="head") == []
 
 
+def test_a_long_text_is_found_in_linear_time() -> None:
+    """With SQLite's `instr`, these payloads would take longer than a test may."""
+    queue = Queue()
+    text = "A" * 450_000 + "ü"
+    for _ in range(40):
+        queue.submit(b"a" * 900_000)
+    job_id = queue.submit(b"\xff" + text.lower().encode())
+    assert found(queue, text=text) == [job_id]
+    assert found(queue, search=text) == found(queue, error=text) == []
+
+
 def test_text_matches_json_with_and_without_escapes() -> None:
     """Encoders differ in how they write the same string."""
     queue = Queue()
