@@ -45,7 +45,7 @@ async def _doctor(
     cli: Cli,
     deep: Annotated[
         bool,
-        typer.Option("--deep", help="Also make the nodes scan and compare all their stored data."),
+        typer.Option("--deep", help="Also scan and compare all stored data. Needs `admin`."),
     ] = False,
 ) -> None:
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found.

@@ -70,6 +70,24 @@ async def test_a_node_repairs_a_flipped_byte_in_its_state(tmp_path: Path, needle
 
 
 @pytest.mark.slow
+async def test_a_node_gets_a_deleted_state_back(tmp_path: Path) -> None:
+    """Its log is intact, so it has forgotten nothing and stays a voter."""
+    settings = "[raft]\nlog_bytes_max = 4194304\n"
+    async with RealCluster(tmp_path, settings=settings) as cluster, cluster.client("c") as client:
+
+        async def is_compacted() -> bool:
+            await client.put("large", bytes(500_000))
+            return bool((await client.status())["log_first_index"] > 1)
+
+        await until(is_compacted)
+        await cluster.stop("c")
+        (cluster.nodes["c"].data_dir / "state.db").unlink()
+        await cluster.start("c")
+        assert "repaired the state" in cluster.nodes["c"].log()
+        await until(lambda: cluster.has_rows_of_peers("c"))
+
+
+@pytest.mark.slow
 async def test_the_only_node_refuses_a_corrupt_state(tmp_path: Path) -> None:
     """It has no peers to wait for, so it exits and names the remedy."""
     async with RealCluster(tmp_path, "a") as cluster:

@@ -13,7 +13,6 @@ import trio
 from cluster.core.machine import state
 from cluster.core.node import doctor
 from cluster.core.node.node import Node
-from cluster.core.node.repair import REQUEST_EXPIRES_S
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import comparison, repairs
 from cluster.core.storage.storage import Disputed
@@ -140,7 +139,6 @@ def test_nothing_changes_without_a_majority() -> None:
         scan = await doctor.scan(node_of(world, name), "test")
         assert scan["problems"] == [f"its state differs from that of {damaged}"]
         await repaired(world, damaged)
-        await trio.sleep(REQUEST_EXPIRES_S)
         assert "problem" not in await findings(world, name)
 
     Scripted(script).run()

@@ -72,6 +72,7 @@ class Peering:
         self.administration: Administration | None = None
         # By type, for messages that are not for Raft. They also work before the node has a state.
         self.handlers: dict[str, Callable[[str, Message], None]] = {}
+        self.on_link_down: Callable[[str], None] = lambda name: None
         self._dials_known_nodes = False
         self._config = config
         self._name: str = config.node.name
@@ -392,6 +393,7 @@ class Peering:
 
     def link_down(self, name: str, reason: str) -> None:
         self._log.info("peer disconnected", peer=name, reason=reason)
+        self.on_link_down(name)
         if self.engine is not None and self.administration is not None:
             self.engine.link_down(name)
             self.administration.link_down(name)

@@ -41,6 +41,7 @@ def install_comparisons(
     storage.compare, storage.report_damage = comparisons.compare, comparisons.report_damage
     damaged_peers = DamagedPeers(engine, comparisons)
     peering.handlers.update(comparisons.handlers, repair=damaged_peers.receive)
+    peering.on_link_down = damaged_peers.link_down
     checks += comparisons.findings, damaged_peers.findings
 
     def age() -> dict[tuple[str, ...], float]:

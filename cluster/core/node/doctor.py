@@ -110,7 +110,10 @@ async def scan(node: Node, principal: str) -> dict[str, Any]:
         node.scan_progress = None
     if verdict.differing:
         problem_text = f"its state differs from that of {', '.join(verdict.differing)}"
-        return {"problems": [problem_text], "remedy": REPAIR_ADVICE}
+        return {
+            "problems": [problem_text],
+            "remedy": "Start all nodes, so that a majority decides.",
+        }
     peers = ", ".join(name for name in verdict.agreeing if name != node.name)
     compared = f"its rows equal those of {peers}" if peers else "no peer could compare its rows"
     return {"problems": [], "detail": f"{pages} pages of {path.name} are whole, and {compared}"}

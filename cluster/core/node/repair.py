@@ -225,6 +225,10 @@ class DamagedPeers:
             return None
         return request
 
+    def link_down(self, name: str) -> None:
+        """A repaired node reconnects, and one that is still damaged repeats its request."""
+        self._requests.pop(name, None)
+
     def receive(self, sender: str, message: Message) -> None:
         """Handle a `repair` message."""
         now, snapshots = trio.current_time(), self._engine.snapshots

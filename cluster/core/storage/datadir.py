@@ -309,12 +309,10 @@ def _describe_lost_data(path: Path, cluster_id: str) -> str | None:
             )
         if log.get_meta("installing") is not None and (path / INCOMING).exists():
             return None  # a complete snapshot is about to replace the state
-        if (path / STATE).exists():
+        if (path / STATE).exists():  # a missing state is rebuilt from the log, or repaired
             applied = _applied_index(path / STATE, cluster_id)
             if applied > log.last.index:
                 return f"{LOG} ends at index {log.last.index}, and {STATE} had applied {applied}"
-        elif log.first.index > 1 or index > 1:
-            return f"{STATE} is missing"  # a state that was never created is rebuilt from the log
     return None
 
 

@@ -60,7 +60,10 @@ class Backups:
             if download.caller is caller and not download.is_dropped:
                 return download
         idle_s = self._node.config.limits.client.backup_idle_s
-        detail = f"its connection was lost, or it was not read for {idle_s:g} s"
+        detail = (
+            f"its connection was lost, or it was not read for {idle_s:g} s. If the node has "
+            "restarted, for example to repair its state, `cluster doctor` says why"
+        )
         raise Rejected("unknown_backup", detail)
 
     def status(self) -> dict[str, Any]:

@@ -159,10 +159,6 @@ def forget_term(path: Path) -> None:
     change_log(path, lambda log: log.reset(LogEntry(b"", ENTRIES, 1)))
 
 
-def forget_state(path: Path) -> None:
-    (path / "state.db").unlink()
-
-
 def forget_identity(path: Path) -> None:
     (path / IDENTITY).unlink()
 
@@ -182,7 +178,6 @@ def forget_entries_and_mark(path: Path) -> None:
             "raft.db ends at index 6 of term 3, it had reached index 9 of term 2",
         ),
         (forget_term, "raft.db ends at index 9 of term 0, it had reached index 9 of term 2"),
-        (forget_state, "state.db is missing"),
         (forget_identity, "identity.json is missing"),
         (forget_entries_and_mark, "raft.db ends at index 6, and state.db had applied 9"),
     ],
