@@ -32,6 +32,7 @@ from cluster.features.support.diagnosis import (
     find_lost_quorum,
     handler_findings,
     handler_list_arguments,
+    stall_findings,
     state_findings,
 )
 from tremula.errors import Forbidden, TremulaError, UnknownRequest
@@ -94,7 +95,7 @@ async def _check_own_handlers(cli: Cli, refusal: Forbidden) -> list[Finding]:
         rows = await client.hooks.list() if is_team else []
     level: Level = "warning" if is_team else "problem"
     unchecked = Finding("access", level, text, "Use a token with that grant.")
-    return [unchecked, *state_findings(rows)]
+    return [unchecked, *state_findings(rows), *stall_findings(rows)]
 
 
 def check_installation() -> Iterator[Finding]:

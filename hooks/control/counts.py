@@ -23,10 +23,16 @@ class Counts(NamedTuple):
     completed: int
     dead_letters_ever: int
     dead_letters_held: int
+    stalled_ms: int = 0  # how long its oldest event has waited, if that is unusually long
 
 
-def counts_of(connection: apsw.Connection, handler: str, lag_of: Callable[[str], int]) -> Counts:
-    """Count a handler's events, or the whole queue if it serves one. `lag_of` takes a group."""
+def counts_of(
+    connection: apsw.Connection,
+    handler: str,
+    lag_of: Callable[[str], int],
+    stalled_ms_of: Callable[[str], int],
+) -> Counts:
+    """Count a handler's events, or the whole queue if it serves one. The functions take a group."""
     policy, groups = _policy_of(connection, handler), handler_groups.of_handler(connection, handler)
     jobs = JobCounts()
     if policy.get("queue") and policy.get("execution_mode") != ExecutionMode.JOB:
@@ -40,6 +46,7 @@ def counts_of(connection: apsw.Connection, handler: str, lag_of: Callable[[str],
         completed=max(0, stored.completed - jobs.unfinished - jobs.failed),
         dead_letters_ever=stored.dead_letters_ever + jobs.deaths,
         dead_letters_held=stored.dead_letters_held + jobs.dead_held,
+        stalled_ms=max(map(stalled_ms_of, groups), default=0),
     )
 
 

@@ -222,6 +222,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "node_names": sorted(nodes),
         "partitions_here": sum(each["owner"] in local_members for each in partitions),
         "lag": counts.lag,
+        **({"stalled_ms": counts.stalled_ms} if counts.stalled_ms else {}),
         "completed": counts.completed,
         "dead_letters": counts.dead_letters_ever,  # as in earlier releases
         "dead_letters_ever": counts.dead_letters_ever,

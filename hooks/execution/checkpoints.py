@@ -20,6 +20,7 @@ from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
 from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
@@ -35,8 +36,8 @@ class Checkpoints:
     _: KW_ONLY
     on_fenced: Callable[[], None]  # must reread the assignments immediately
     on_response: Callable[[str], None]  # gets the handler's name after each result
-    on_given_up: Callable[[str, int, str, bool], None] = lambda *_: None
-    """Gets the handler, revision and error of each failed event, and whether it was skipped."""
+    on_given_up: Callable[[str, int, str, str], None] = lambda *_: None
+    """Gets the handler, revision and error of each failed event, and what becomes of it."""
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
@@ -122,15 +123,17 @@ class Checkpoints:
         self, progress: Progress, checkpoint: Checkpoint, refused: Sequence[tuple[int, str]]
     ) -> None:
         handler = progress.work.definition.name
+        retried = KEY_RETRIED if progress.work.definition.keys is not None else None
         for revision, reason in refused:
             self._port.log.warning(
                 "effects refused", handler=handler, revision=revision, reason=reason
             )
             self._history.record_refused(handler, revision, reason)
-            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, False)
+            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, retried or DEAD)
         for item in checkpoint.items:
             if item.error is not None:
-                self.on_given_up(handler, item.revision, item.error, item.skipped)
+                fate = retried or (SKIPPED if item.skipped else DEAD)
+                self.on_given_up(handler, item.revision, item.error, fate)
             if item.replaced_by is not None:
                 self._history.record_coalesced(handler, item.revision, item.replaced_by)
         progress.on_confirmed(len(refused))

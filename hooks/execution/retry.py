@@ -14,6 +14,7 @@ from hooks.execution import key_hooks
 from hooks.execution.partition import Item
 from hooks.limits import HookLimits
 from tremula.jobs.backoff import DEFAULT_DELAYS_MS
+from tremula.runtime.calls.outcomes import Failed
 
 JITTER: Final = 0.1
 """Explicitly configured delays are lengthened by up to this fraction."""
@@ -71,10 +72,12 @@ class RetryTimes:
         return max(now_ms - item.first_failure_ms, recorded_ms or 0)
 
 
-def gives_up(item: Item, definition: HandlerDefinition, times: RetryTimes, now_ms: int) -> bool:
+def gives_up(
+    item: Item, outcome: Failed, definition: HandlerDefinition, times: RetryTimes, now_ms: int
+) -> bool:
     """Return whether the attempt that has just failed was the event's last."""
-    if definition.keys is not None:  # the cluster retries its keys
-        return True
+    if definition.keys is not None:  # the cluster retries its keys, but only with its own delays
+        return outcome.retry_in_ms is None
     if definition.retry_for_ms is None:
         return is_last(item.attempt, definition.retry_count)
     return times.on_failure(item, now_ms) >= definition.retry_for_ms

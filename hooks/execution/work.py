@@ -342,7 +342,7 @@ class HandlerWork:
                 return
             outcome = effects
         is_exhausted = not is_probe and retry.gives_up(
-            newest, self.definition, self.retry_times, now_ms
+            newest, outcome, self.definition, self.retry_times, now_ms
         )
         blocks = retry.blocks(self.definition) and not outcome.never_blocks
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):

@@ -105,9 +105,9 @@ class WorkerRunner(Runner):
         if call is not None and call.series is not None:
             call.series.cut()
 
-    def report_given_up(self, handler: str, revision: int, error: str, is_skipped: bool) -> None:
+    def report_given_up(self, handler: str, revision: int, error: str, fate: str) -> None:
         """Let the worker log it. It sees neither refused effects nor the errors of a filter."""
-        self._send((GAVE_UP, handler, revision, error, is_skipped), len(error))
+        self._send((GAVE_UP, handler, revision, error, fate), len(error))
 
     def _checked(self, wire: Any, output: str = "") -> Outcome | None:
         try:

@@ -11,7 +11,8 @@ ATTACHED: Final = "attached"  # heartbeat_ms, refusals, limits
 READY: Final = "ready"
 STANDBY: Final = "standby"  # handler, reason or nil
 LEASE: Final = "lease"  # stamp, lease_ms
-GAVE_UP: Final = "gave_up"  # handler, revision, error, is_skipped
+GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
+DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
 # From the worker to the node:
 HEARTBEAT: Final = "heartbeat"  # stamp

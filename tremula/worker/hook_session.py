@@ -28,6 +28,12 @@ REPORT_MESSAGES_MAX: Final = 500  # in one request
 
 Message = tuple[Any, ...]
 
+_FATES = {
+    worker_session.DEAD: "is a dead letter",
+    worker_session.SKIPPED: "was skipped",
+    worker_session.KEY_RETRIED: "has failed, and its key is retried",
+}
+
 
 class _HookCall(Call):
     def __init__(self, session: HookSession, attempt_id: int, request: Request) -> None:
@@ -157,8 +163,8 @@ class HookSession:
                     log.info('the hook "%s" gets events again', name)
                 case [worker_session.STANDBY, name, reason, *_]:
                     log.warning('the hook "%s" gets no events in this worker: %s', name, reason)
-                case [worker_session.GAVE_UP, name, revision, error, is_skipped, *_]:
-                    verdict = "was skipped" if is_skipped else "is a dead letter"
+                case [worker_session.GAVE_UP, name, revision, error, fate, *_]:
+                    verdict = _FATES.get(fate, "has failed")
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
 
     def take_bookmark(self, revision: int) -> None:

@@ -44,6 +44,15 @@ def group_findings(
     return found
 
 
+def stalled_ms(
+    connection: apsw.Connection, count_backlog: CountBacklog, now_ms: int, group: str
+) -> int:
+    """Return how long the oldest event of a stalled group has waited, or else 0."""
+    waiting = count_backlog(group)
+    age = age_s(connection, waiting.oldest, now_ms)
+    return round(age * 1000) if waiting.events and age >= STALLED_AFTER_S else 0
+
+
 def _lost_event_findings(group: dict[str, Any], steady_ms: int) -> Iterator[Finding]:
     """Report for a day that retention deleted events that the group had not read."""
     if group["lost"] and steady_ms < group["lost_steady_ms"] + LOSS_REPORTED_MS:

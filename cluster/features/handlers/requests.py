@@ -17,6 +17,7 @@ import trio
 
 from cluster.core.access.event_permissions import ALL_DATA
 from cluster.core.machine.access.grants import Need, first_missing
+from cluster.core.node.group_findings import stalled_ms
 from cluster.core.node.local_client import TIMEOUT_S
 from cluster.core.server import event_store
 from cluster.core.server.caller import Caller
@@ -182,13 +183,16 @@ def _visible(node: Node, caller: Caller, *further: Need) -> list[str] | None:
 async def _count(node: Node, handlers: set[str] | None) -> control_queries.Counted:
     """Count the events of some handlers, or of all, in a thread. Sleeping webhooks are omitted."""
 
+    now_ms = node.wall_ms()
+
     def count(reader: apsw.Connection) -> dict[str, Counts]:
         awake = map(handler_of, (*groups.patterns(reader), *sleeping.awake(reader)))
         names = dict.fromkeys((*filter(None, awake), *registrations.resident_names(reader)))
         with backlog_counter(reader, node.open_index) as count_backlog:
             lag = cache(partial(lag_of, reader, count_backlog))  # handlers share queues
+            stalled = partial(stalled_ms, reader, count_backlog, now_ms)
             return {
-                name: counts_of(reader, name, lag)
+                name: counts_of(reader, name, lag, stalled)
                 for name in names
                 if handlers is None or name in handlers
             }

@@ -274,6 +274,15 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
             yield finding
 
 
+def stall_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report the running handlers whose events wait, for callers who get no node's findings."""
+    for row in rows:
+        if row.get("stalled_ms") and row["state"] == "enabled" and row["members"]:
+            name, age = row["handler"], format_seconds(row["stalled_ms"] / 1000)
+            text = f"{name}: its oldest event has waited for {age}, and its lag is {row['lag']}"
+            yield Finding("handlers", "warning", text, f"cluster hook history {name}")
+
+
 def _dead_letter_finding(row: dict[str, Any]) -> Finding:
     name, count = row["handler"], count_of(row["dead_letters_held"], "dead letter")
     if queue := row.get("queue"):  # the count is that of the whole queue

@@ -124,7 +124,7 @@ async def test_any_node_reports_the_status_of_every_handler(clock: MockClock) ->
             fleet.cluster.put(f"k{number}")
         await fleet.until_done("h")
         await trio.sleep(6)
-        counted = {"h": counts_of(fleet.cluster.connection, "h", lambda group: 3)}
+        counted = {"h": counts_of(fleet.cluster.connection, "h", lambda group: 3, lambda group: 0)}
         rows = {row["handler"]: row for row in control_queries.list_handlers(a.service, counted)}
         assert sorted(rows) == ["elsewhere", "h", "off"]
         assert (rows["h"]["members"], rows["h"]["partitions_here"], rows["h"]["lag"]) == (2, 8, 3)

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from cluster.features.handlers import key_rounds
+from cluster.features.support.diagnosis import stall_findings
 from hooks.replicated import key_feeds
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.workers.teams import Teams, Worker, simulated
@@ -165,6 +166,26 @@ async def test_a_bad_value_holds_only_its_key_until_a_newer_one_exists(teams: Te
     mirror.check_chains()
     await teams.cluster.sleep(6)
     assert (await mirror.progress())["failing"] == 0
+
+
+@simulated()
+async def test_a_chosen_delay_is_kept_and_the_team_sees_the_wait(teams: Teams) -> None:
+    """The cluster's own backoff would retry within a second."""
+    calls: list[float] = []
+
+    async def handle(*_: object) -> Outcome:
+        calls.append(trio.current_time())
+        return Failed("later", retry_in_ms=40_000) if len(calls) == 1 else DONE
+
+    token = await teams.token("shop", *GRANTS)
+    await teams.start(token, MIRROR, handle=handle)
+    team, revision = await teams.connect(token), await teams.admin.put("shop/x", b"1")
+    assert not list(stall_findings(await team.hooks.list()))
+    await teams.cluster.sleep(35)
+    (finding,) = stall_findings(await team.hooks.list())
+    assert finding.detail.startswith(f"{NAME}: its oldest event has waited for 3")
+    assert await teams.outcome(revision, NAME) == "done"
+    assert calls[1] - calls[0] > 39
 
 
 @simulated()

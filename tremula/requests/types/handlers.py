@@ -33,6 +33,7 @@ class _HandlerFields(TypedDict):
     dead_letters_ever: Annotated[int, Doc("All dead letters so far, including removed ones.")]
     dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
     problem: str | None
+    stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
     workers: NotRequired[Annotated[list[str], Doc("Those that run it now, as `NODE/WORKER`.")]]
