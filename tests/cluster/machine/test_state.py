@@ -81,7 +81,7 @@ def test_flipped_bit_anywhere_is_detected(tmp_path: Path) -> None:
         bad = bytearray(good)
         bad[offset] ^= 1 << offset % 8
         path.write_bytes(bad)
-        with pytest.raises(CorruptState, match=r"remove the node from the cluster"):
+        with pytest.raises(CorruptState, match="repairs its state"):
             verified(path)
 
 
