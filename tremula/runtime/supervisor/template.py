@@ -160,8 +160,8 @@ class Template(trio.abc.AsyncResource):
 
     async def aclose(self) -> None:
         """End the process. Its children continue."""
-        self._socket.close()
         if self.is_alive:
             os.killpg(self.process.pid, signal.SIGKILL)
+        self._socket.close()  # only now: it ends a hanging import, but not what that has started
         with trio.CancelScope(shield=True):
             await self.process.wait()
