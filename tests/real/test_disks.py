@@ -195,7 +195,9 @@ async def test_a_flipped_bit_in_the_write_ahead_file_is_not_kept(tmp_path: Path)
                     return NEEDLE in wal.read_bytes()
 
                 await until(is_written, "the state is committed")
-                corrupt(wal, NEEDLE)
+                with wal.open("r+b") as file:  # in place, because the node is running
+                    file.seek(wal.read_bytes().index(NEEDLE))
+                    file.write(bytes([NEEDLE[0] ^ 0x10]))
                 await cluster.until_logged("a", "state.db is corrupt")
         assert await node.wait_for_exit() == 1
         await cluster.start("a")
@@ -349,12 +351,11 @@ async def refused(client: Client) -> list[str]:
 
 def corrupt(file: Path, needle: bytes) -> None:
     """Flip one bit in the first occurrence of `needle` in the file."""
-    data = file.read_bytes()
+    data = bytearray(file.read_bytes())
     offset = data.find(needle)
     assert offset >= 0, f"{file} does not hold {needle[:20]!r}"
-    with file.open("r+b") as opened:  # in place, because the node may be running
-        opened.seek(offset + 1)
-        opened.write(bytes([data[offset + 1] ^ 0x10]))
+    data[offset + 1] ^= 0x10
+    file.write_bytes(data)
 
 
 async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
