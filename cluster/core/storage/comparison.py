@@ -29,7 +29,7 @@ from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import contents
 from cluster.core.storage.contents import Position, Slice
-from cluster.core.storage.divergence import Diverged, Divergence, Verdict, judge
+from cluster.core.storage.divergence import Diverged, Divergence, Verdict, compare_digests
 from cluster.core.storage.storage import Storage, Work
 from cluster.core.storage.throttle import Stopped, Throttle
 from cluster.core.system.blocking import Blocking, cancellation_check
@@ -286,7 +286,7 @@ class Comparisons:
         slices: list[Slice] = []
 
         def hash_(connection: apsw.Connection, on_step: Callable[[int], None]) -> None:
-            if order["bytes"] or len(order["members"]) > 1:  # or nobody would look at it
+            if order["bytes"] or len(order["members"]) > 1:  # else no peer compares it
                 bytes_max = order["bytes"] or inf
                 slices.append(contents.hash_slice(connection, order["start"], bytes_max, on_step))
 
@@ -309,7 +309,9 @@ class Comparisons:
         digests = {name: result["digest"] for name, result in results.items()}
         unconfirmed = [name for name, result in results.items() if result.get("unconfirmed")]
         members = self._core.members
-        verdict = judge(self._core.name, digests, members.voters, members.quorum, unconfirmed)
+        verdict = compare_digests(
+            self._core.name, digests, members.voters, members.quorum, unconfirmed
+        )
         self._record(order, own, verdict, began)
         if verdict.is_outvoted:
             raise Diverged(order["index"], verdict.differing)

@@ -1,9 +1,9 @@
 """Decide from digests whether a node's state differs from that of its peers.
 
 A node is damaged if a quorum of voters agrees on a different digest. If only a minority disagrees,
-it counts the mismatch and continues. `judge` applies that rule to the hashes of what is stored
-(comparison.py). `Divergence` applies it to the digests of the applied entries, which every node
-sends its peers at regular log indexes.
+it counts the mismatch and continues. `compare_digests` applies that rule to the hashes of what is
+stored (comparison.py). `Divergence` applies it to the digests of the applied entries, which every
+node sends its peers at regular log indexes.
 
 This module does no I/O.
 """
@@ -46,7 +46,7 @@ class Verdict(NamedTuple):
         return bool(self.differing) and not self.is_confirmed
 
 
-def judge(
+def compare_digests(
     node: str,
     digests: Mapping[str, bytes],
     voters: Sequence[str],
@@ -102,7 +102,7 @@ class Divergence:
         for index in [index for index in sorted(self._reports) if index in digests]:
             reports = self._reports[index]
             of_voters = {peer: reports[peer] for peer in voters if peer in reports}
-            verdict = judge("", {"": digests[index], **of_voters}, voters, quorum)
+            verdict = compare_digests("", {"": digests[index], **of_voters}, voters, quorum)
             if verdict.is_outvoted:
                 raise Diverged(index, verdict.differing)
             if len(reports) >= len(voters) - 1:  # all peers have reported

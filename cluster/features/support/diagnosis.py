@@ -192,7 +192,7 @@ def _digest_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             )  # fmt: skip
         elif len(digests) > 1:
             names = ", ".join(sorted(digests))
-            yield Finding("digest", "ok", f"the same writes up to log index {index}: {names}")
+            yield Finding("digest", "ok", f"the same state at log index {index}: {names}")
 
 
 def _lag_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:

@@ -12,7 +12,7 @@ from cluster.core.machine import state
 from cluster.core.machine.dense_copy import copy_rows
 from cluster.core.storage import contents
 from cluster.core.storage.contents import hash_slice
-from cluster.core.storage.divergence import judge
+from cluster.core.storage.divergence import compare_digests
 from tests.lost_writes import lose_write
 
 GOLDEN = Path(__file__).parents[2] / "golden"
@@ -121,6 +121,6 @@ def test_only_a_quorum_of_voters_decides(
 ) -> None:
     """Node a judges itself. A dash is a node that abstains."""
     sent = {n: d.encode() for n, d in zip("abcd", digests, strict=False) if d != "-"}
-    verdict = judge("a", sent, ["a", "b", "c"], 2)
+    verdict = compare_digests("a", sent, ["a", "b", "c"], 2)
     found = verdict.is_confirmed, verdict.is_outvoted, verdict.is_disputed
     assert found == (is_confirmed, is_outvoted, is_disputed)
