@@ -16,7 +16,9 @@ EXPENSIVE_IMPORT: Final = re.compile(
     r"|hooks\.handlers\.(host|runners|shell)|hooks\.execution\.runtime|tests\.hooks\.process_state)\b",
     re.MULTILINE,
 )
-HELPER_IMPORT: Final = re.compile(r"^from (tests\.[\w.]+) import", re.MULTILINE)
+HELPER_IMPORT: Final = re.compile(
+    r"^from ((?:benchmarks|proofs|tests)\.[\w.]+) import", re.MULTILINE
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

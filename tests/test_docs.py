@@ -35,7 +35,7 @@ RAFT_README = ROOT / "cluster" / "core" / "raft" / "README.md"
 DOCUMENTS = (
     *sorted(ROOT.glob("*.md")), *sorted((ROOT / "tests").rglob("README.md")),
     *PACKAGE_READMES, *sorted((ROOT / "docs").rglob("*.md")),
-    *sorted((ROOT / "examples").rglob("*.md")),
+    *sorted((ROOT / "examples").rglob("*.md")), *sorted((ROOT / "benchmarks").rglob("*.md")),
 )  # fmt: skip
 DECISIONS = sorted((ROOT / "docs" / "adr").glob("[0-9]*.md"))
 TOUR_S = 300.0  # Generous, because a busy machine is slow to start nodes and run commands.

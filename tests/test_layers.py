@@ -14,6 +14,7 @@ from tremula.requests import REQUESTS
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("simulation", "cluster", "hooks", "pubsub", "tremula")  # from top to bottom
+DEVELOPMENT = ("benchmarks", "proofs", "tests")
 INTERNAL = PACKAGES[:-1]
 # From top to bottom, as ARCHITECTURE.md draws them.
 LAYERS = {
@@ -251,7 +252,7 @@ def test_top_level_packages_export_only_modules() -> None:
 @pytest.mark.parametrize("package", PACKAGES)
 def test_imports_go_one_way(package: str) -> None:
     """A package imports only those after it in PACKAGES, and never the tests."""
-    above = (*PACKAGES[: PACKAGES.index(package)], "tests")
+    above = (*PACKAGES[: PACKAGES.index(package)], *DEVELOPMENT)
     wrong = [
         f"{_name(path)} imports {module}"
         for path in _sources(package)
@@ -457,7 +458,7 @@ def test_every_module_has_a_docstring() -> None:
     """This includes test modules. Only empty files have none."""
     undocumented = [
         _name(path)
-        for path in _sources(*PACKAGES, "tests")
+        for path in _sources(*PACKAGES, *DEVELOPMENT)
         if path.read_text().strip() and not ast.get_docstring(_tree(path))
     ]
     assert undocumented == []
@@ -477,7 +478,7 @@ def test_every_test_has_a_docstring() -> None:
 def test_files_and_functions_stay_small() -> None:
     """A file has at most 600 lines and a function body 70. CLI options make signatures long."""
     large: list[str] = []
-    for path in _sources(*PACKAGES, "examples", "tests"):
+    for path in _sources(*PACKAGES, "examples", *DEVELOPMENT):
         lines = len(path.read_text().splitlines())
         if lines > LINES_MAX:
             large.append(f"{_name(path)}: {lines} lines")
@@ -491,4 +492,4 @@ def test_files_and_functions_stay_small() -> None:
 def test_no_file_has_a_vague_name() -> None:
     """A file is named after its one job."""
     vague = {"utils", "util", "common", "helpers", "helper", "manager", "misc"}
-    assert [_name(p) for p in _sources(*PACKAGES, "tests") if p.stem in vague] == []
+    assert [_name(p) for p in _sources(*PACKAGES, *DEVELOPMENT) if p.stem in vague] == []

@@ -10,10 +10,10 @@ from pathlib import Path
 import httpx
 import trio
 
+from benchmarks.peers.etcd_cluster import EtcdCluster
 from tests.etcd_clients.processes import responds
 from tests.etcd_clients.programs import program
 from tests.gateway.etcd.ports import add_etcd_ports
-from tests.peers.etcd_cluster import EtcdCluster
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster
 from tests.waiting import until

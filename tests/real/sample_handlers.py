@@ -1,7 +1,7 @@
 """Handlers for tests on real nodes. Some record their runs, and some misbehave.
 
 Each run is a line `nanoseconds revision key` in a file per process, in the directory RUNS_FOLDER
-(see proof.verify.read_runs).
+(see proofs.real_data.verify.read_runs).
 """
 
 import os

@@ -52,8 +52,8 @@ def test_scripts_register_the_processes_that_they_start() -> None:
     ends_with_its_parent = {"packages.py", "celery_program.py"}  # by a pipe, by its process group
     forgotten = [
         str(path)
-        for folder in ("peers", "real")
-        for path in (ROOT / "tests" / folder).rglob("*.py")
+        for folder in ("benchmarks", "proofs", "tests/real")
+        for path in (ROOT / folder).rglob("*.py")
         if not path.name.startswith("test_") and path.name not in ends_with_its_parent
         if re.search(r"\b(Popen|open_process)\(", source := path.read_text())
         if "kill_at_exit(" not in source

@@ -1,4 +1,4 @@
-"""A short run of `./dev proof-groups`, and tests of its checks."""
+"""A short run of `./dev proof groups`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from tests.real.proof.bars import Bars
-from tests.real.proof.sample import sample_index
-from tests.real.proof_groups.consumer import HandledEvent
-from tests.real.proof_groups.lines import TOPIC, Chain, keyed_lines, write_lines
-from tests.real.proof_groups.run import Options, prove
-from tests.real.proof_groups.verify import (
+from proofs.groups.consumer import HandledEvent
+from proofs.groups.lines import TOPIC, Chain, keyed_lines, write_lines
+from proofs.groups.run import Options, prove
+from proofs.groups.verify import (
     GroupHistory,
     Log,
     build_history,
@@ -23,6 +21,8 @@ from tests.real.proof_groups.verify import (
     check_order,
     check_repeats,
 )
+from proofs.real_data.sample import sample_index
+from proofs.reporting.bars import Bars
 from tremula.events.event import Event
 
 EVENTS = 5_000

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from hooks.limits import DEFAULT_LIMITS
+from proofs.real_data.verify import Change, check_runs, read_runs
 from tests.real.processes import RealCluster
-from tests.real.proof.verify import Change, check_runs, read_runs
 from tests.waiting import until
 from tremula.client import Client
 

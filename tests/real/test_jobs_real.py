@@ -1,4 +1,4 @@
-"""A short run of `./dev proof-jobs`, and tests of its checks."""
+"""A short run of `./dev proof jobs`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from proofs.jobs import Committed, Options, check, prove
+from proofs.reporting.bars import Bars
 from tests.real.job_runner import BEGUN, REFUSED
 from tests.real.job_workers import WorkerRecord
-from tests.real.proof.bars import Bars
-from tests.real.proof_jobs import Committed, Options, check, prove
 
 DEAD, ALIVE = 1, 2
 

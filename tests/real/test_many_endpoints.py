@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from tests.real.bench_endpoints.__main__ import NONE, measure, report
-from tests.real.bench_endpoints.scenarios import SCENARIOS, Row
-from tests.real.bench_endpoints.site import Population
-from tests.real.proof.bars import Bars
-from tests.real.proof_webhooks import Event, Options, check, prove
+from benchmarks.endpoints.__main__ import NONE, measure, report
+from benchmarks.endpoints.scenarios import SCENARIOS, Row
+from benchmarks.endpoints.site import Population
+from proofs.reporting.bars import Bars
+from proofs.webhooks import Event, Options, check, prove
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A short run of `./dev proof`, and tests of its checks."""
+"""A short run of `./dev proof real-data`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from tests.real.proof.bars import Bars
-from tests.real.proof.packages import (
+from proofs.real_data.packages import (
     History,
     PackageIndexNotFound,
     digest,
@@ -18,9 +17,9 @@ from tests.real.proof.packages import (
     stanzas,
     write_records,
 )
-from tests.real.proof.run import Options, prove
-from tests.real.proof.sample import sample_index
-from tests.real.proof.verify import (
+from proofs.real_data.run import Options, prove
+from proofs.real_data.sample import sample_index
+from proofs.real_data.verify import (
     DELETE,
     WRITE,
     Change,
@@ -30,6 +29,7 @@ from tests.real.proof.verify import (
     check_runs,
     check_values,
 )
+from proofs.reporting.bars import Bars
 from tremula.events.event import Event
 
 RECORDS = 1_500

@@ -1,4 +1,4 @@
-"""A short run of `./dev proof-schedules`, and a test of its check."""
+"""A short run of `./dev proof schedules`, and a test of its check."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from proofs.reporting.bars import Bars
+from proofs.schedules import Options, check, prove
 from tests.real.processes import RealCluster
-from tests.real.proof.bars import Bars
-from tests.real.proof_schedules import Options, check, prove
 from tremula.effects import put
 from tremula.events.event import Event
 

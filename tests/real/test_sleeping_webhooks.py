@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.endpoints.site import children_of
 from hooks.execution.service import HOST_STARTED_FROM_SHARING, HOST_STARTED_FROM_WEBHOOKS
 from tests.hooks.receiver import running_receiver
-from tests.real.bench_endpoints.site import children_of
 from tests.real.endpoints import for_each
 from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster

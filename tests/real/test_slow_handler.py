@@ -1,4 +1,4 @@
-"""A slow handler on three real nodes. `proof_slow_handler.py` describes the scenario."""
+"""A slow handler on three real nodes. `proofs/slow_handler.py` describes the scenario."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.proof_slow_handler import prove
+from proofs.slow_handler import prove
 from tests.real.test_every_event import in_order
 
 SECONDS = 8.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.real.proof_soak.resources import Sample, compare
+from proofs.soak.resources import Sample, compare
 
 LEVEL = Sample(rss_mib=150, descriptors=40, threads=5, cpu_s=0, pid=1)
 

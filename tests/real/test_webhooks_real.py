@@ -10,10 +10,10 @@ from time import monotonic
 import pytest
 from rich.console import Console
 
+from proofs.reporting.bars import Bars
+from proofs.webhook_outage import Options, check, prove
 from tests.hooks.receiver import Receiver, Responder, responding, running_receiver
 from tests.real.processes import RealCluster
-from tests.real.proof.bars import Bars
-from tests.real.proof_webhook_outage import Options, check, prove
 from tests.waiting import until
 
 NODES = 3

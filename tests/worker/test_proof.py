@@ -1,12 +1,12 @@
-"""`./dev proof-worker` at a small size."""
+"""`./dev proof worker` at a small size."""
 
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
-from tests.real.proof.bars import Bars
-from tests.worker.proof import prove
+from proofs.reporting.bars import Bars
+from proofs.worker import prove
 
 
 @pytest.mark.slow

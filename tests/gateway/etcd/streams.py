@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from benchmarks.peers.grpc_wire import CallFailed, GrpcConnection
 from cluster.gateway.etcd import messages as pb
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S
-from tests.peers.grpc_wire import CallFailed, GrpcConnection
 
 
 class GrpcStream:

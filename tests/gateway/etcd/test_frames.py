@@ -12,12 +12,7 @@ import pytest
 from jh2.errors import ErrorCodes
 from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
-from cluster.features.etcd.supervisor import EtcdSupervisor
-from cluster.gateway.connections import REFUSED_MAX
-from cluster.gateway.etcd import messages as pb
-from tests.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
-from tests.peers.grpc_wire import (
+from benchmarks.peers.grpc_wire import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -30,6 +25,11 @@ from tests.peers.grpc_wire import (
     WINDOW_UPDATE,
     frame,
 )
+from cluster.features.etcd.supervisor import EtcdSupervisor
+from cluster.gateway.connections import REFUSED_MAX
+from cluster.gateway.etcd import messages as pb
+from tests.gateway.etcd.grpc_client import GrpcClient, framed
+from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
 
 PRIORITY, CONTINUATION, ALTSVC, PADDED = 2, 9, 10, 8
 GREETING = frame(SETTINGS, 0, 0, b"")

@@ -12,6 +12,7 @@ import pytest
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 from jh2.settings import SettingCodes
 
+from benchmarks.peers.grpc_wire import DATA, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.exchanges import MESSAGE_BYTES_MAX
 from cluster.gateway.etcd.http2_state import WINDOW_BYTES
@@ -20,7 +21,6 @@ from cluster.gateway.etcd.value_count import REQUEST_VALUES_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort
 from tests.gateway.etcd.test_access import watch
-from tests.peers.grpc_wire import DATA, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame
 
 GET = pb.RangeRequest(key=b"absent")
 PUT = framed(pb.PutRequest(key=b"incomplete", value=b"value"))

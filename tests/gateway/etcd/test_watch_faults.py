@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from benchmarks.peers.grpc_wire import CallFailed, GrpcConnection
 from cluster.features.etcd.watch_stream import ServedWatches
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch_backlog import WATCH_BACKLOG_BYTES_MAX
 from tests.gateway.etcd.ports import HOST, JsonClient, add_etcd_ports, live_port
 from tests.gateway.etcd.streams import WatchCall
-from tests.peers.grpc_wire import CallFailed, GrpcConnection
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
 from tremula import effects

@@ -1,0 +1,123 @@
+"""Compare the Python clients with the last release's, or with those of other systems."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import trio
+
+from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
+from benchmarks.peers.nats_cluster import NatsCluster, find_nats
+from benchmarks.peers.peer_cluster import HOST
+from benchmarks.peers.queues.servers import RedisServer
+from benchmarks.peers.rows import describe_fsync_cost
+from tests.cleanup import kill_at_exit, scratch_folder
+from tests.real.previous_release import previous_release
+from tests.real.processes import RealCluster
+
+# A workload is "CLIENT OPERATION CALLERS".
+SEQUENTIAL = [f"{kind} {name} 1" for name in ("put", "get") for kind in ("blocking", "asyncio")]
+CONCURRENT = ["blocking put 8", "blocking get 8", "asyncio put 64", "asyncio get 64"]
+WORKLOADS = {
+    "trio": SEQUENTIAL,
+    "release": [*SEQUENTIAL, *CONCURRENT, "trio put 1", "trio get 1", "django enqueue 1"],
+    "etcd": ["blocking put 1", "blocking get 1", "blocking put 8"],
+    "nats": ["asyncio publish 1", "asyncio publish 64"],
+    "celery": ["blocking submit 1", "blocking submit 8", "django enqueue 1"],
+}
+
+
+class Figure(NamedTuple):
+    rate: float
+    cpu_us: float  # of the client, per call
+
+
+class Program:
+    """program.py in its own process. `kind` replaces the client of each workload."""
+
+    def __init__(self, process: subprocess.Popen[str], address: str, kind: str = "") -> None:
+        self._process = process
+        self._address = address
+        self._kind = kind
+
+    def measure(self, workload: str) -> Figure:
+        kind, _, rest = workload.partition(" ")
+        print(self._kind or kind, rest, self._address, file=self._process.stdin, flush=True)
+        return Figure(*map(float, self._process.stdout.readline().split()))
+
+
+def start_servers(peer: str, folder: Path, stack: ExitStack) -> str:
+    """Start another system, and return the address of its leader."""
+    folder.mkdir()
+    if peer == "celery":
+        return stack.enter_context(RedisServer(folder)).address
+    if peer == "etcd":
+        servers = stack.enter_context(EtcdCluster(find_etcd(None), folder))
+    else:
+        servers = stack.enter_context(NatsCluster(find_nats(None), folder))
+    print(servers.title)
+    return f"{HOST}:{servers.client_ports[servers.leader()]}"
+
+
+def compare(peer: str, leader: str, folder: Path, options: argparse.Namespace) -> None:
+    def spawn(python: str = sys.executable, **variables: str) -> subprocess.Popen[str]:
+        command = [python, Path(__file__).with_name("program.py"), str(options.seconds)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        environment = os.environ | variables
+        process = subprocess.Popen(command, env=environment, start_new_session=True, **pipes)
+        kill_at_exit(process.pid)
+        return stack.enter_context(process)
+
+    with ExitStack() as stack:
+        ours = Program(spawn(), leader)
+        if peer == "trio":
+            theirs = Program(spawn(), leader, peer)
+        elif peer == "release":
+            theirs = Program(spawn(**previous_release(folder)), leader)
+        else:
+            theirs = Program(spawn(options.python), start_servers(peer, folder, stack), peer)
+        print(f"{'':20}{'calls/s':>9}{peer:>9}{'ratio':>7}{'CPU us':>9}{peer:>9}{'ratio':>7}")
+        for workload in WORKLOADS[peer]:
+            if options.only in workload:
+                print_row(workload, ours, theirs, options.rounds)
+
+
+def print_row(workload: str, ours: Program, theirs: Program, rounds: int) -> None:
+    figures: dict[Program, list[Figure]] = {ours: [], theirs: []}
+    for number in range(rounds):
+        for program in (ours, theirs) if number % 2 else (theirs, ours):
+            figures[program].append(program.measure(workload))
+    row = f"{workload:20}"
+    for field in Figure._fields:
+        left, right = ([getattr(each, field) for each in side] for side in figures.values())
+        ratio = median(a / b for a, b in zip(left, right, strict=True))
+        row += f"{median(left):9,.0f}{median(right):9,.0f}{ratio:7.2f}"
+    print(row, flush=True)
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser(prog="./dev bench clients", description=__doc__)
+    parser.add_argument("peers", nargs="+", choices=WORKLOADS)
+    parser.add_argument("--python", default=sys.executable, help="has the other systems' clients")
+    parser.add_argument("--only", default="", help="run the rows that contain this text")
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--seconds", type=float, default=0.5, help="per side and round")
+    options = parser.parse_args()
+    with scratch_folder("clients-") as folder:
+        print(describe_fsync_cost(folder))
+        async with RealCluster(folder / "tremula") as cluster:
+            await cluster.ready()
+            for peer in options.peers:
+                leader = str(cluster.endpoint(await cluster.leader()))
+                compare(peer, leader, folder / peer, options)
+
+
+if __name__ == "__main__":
+    trio.run(main)

@@ -1,0 +1,142 @@
+"""Compare an exact total for each key with Restate's virtual objects.
+
+    ./dev bench totals --server PATH --python /tmp/restate/bin/python
+
+Each rate is timed from the first event until all totals are complete, with 64 single events in
+flight. README.md says how to install Restate.
+"""
+
+import asyncio
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from uuid import uuid4
+
+import aiohttp
+import httpx
+import trio
+import typer
+
+from benchmarks.peers.peer_cluster import HOST, free_ports
+from benchmarks.workers import ON_NODES, compare, open_cluster
+from tests.cleanup import kill_at_exit, scratch_folder
+from tests.waiting import until, until_sync
+from tremula import TrioClient
+
+HOOK = """
+from tremula import hook
+@hook("deposits", start="earliest")
+def add(context, cents: int):
+    context.store.put(context.key, cents + (context.store.get(context.key, int) or 0))
+"""
+IN_FLIGHT = 64
+TARGETS = {1_000: 5, 1: 10}  # the least ratio, by the number of keys
+
+
+def new_keys(count: int, events: int) -> list[str]:
+    """Return the key of each event. No earlier round has used them."""
+    prefix = uuid4().hex[:8]
+    return [f"{prefix}-{number % count}" for number in range(events)]
+
+
+async def tremula_rate(client: TrioClient, count: int, events: int) -> float:
+    keys = new_keys(count, events)
+    unsent = iter(keys)
+
+    async def send() -> None:
+        for key in unsent:
+            await client.publish("deposits", b"1", key=key)
+
+    async def is_complete() -> bool:
+        entries = client.every_key(keys[0].partition("-")[0])
+        return sum([int(entry.value) async for entry in entries]) == events
+
+    began = time.monotonic()
+    async with trio.open_nursery() as nursery:
+        for _ in range(IN_FLIGHT):
+            nursery.start_soon(send)
+    last = await client.publish("deposits", b"0", key=keys[-1])
+    await client.hooks.wait("add", last, timeout="5m")
+    await until(is_complete)
+    return events / (time.monotonic() - began)
+
+
+async def restate_rate(ingress: str, count: int, events: int) -> float:
+    keys = new_keys(count, events)
+    connector = aiohttp.TCPConnector(limit=IN_FLIGHT)
+    async with aiohttp.ClientSession(ingress, connector=connector, raise_for_status=True) as http:
+
+        async def call(path: str, cents: int) -> int:
+            async with http.post(f"/totals/{path}", json=cents) as response:
+                return await response.json()
+
+        began = time.monotonic()
+        await asyncio.gather(*(call(f"{key}/add/send", 1) for key in keys))
+        # A call waits for the earlier ones of its key, and counts as an event.
+        totals = await asyncio.gather(*(call(f"{key}/add", 0) for key in keys[:count]))
+        assert sum(totals) == events
+        return (events + count) / (time.monotonic() - began)
+
+
+@contextmanager
+def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
+    """Run one server and the service, and yield the URL of the ingress."""
+    node, ingress, admin, service = (f"{HOST}:{port}" for port in free_ports(4))
+    environment = os.environ | {
+        "DO_NOT_TRACK": "1",
+        "RESTATE_DISABLE_TELEMETRY": "true",
+        "RESTATE_BIND_ADDRESS": node,
+        "RESTATE_ADVERTISED_ADDRESS": f"http://{node}",
+        "RESTATE_INGRESS__BIND_ADDRESS": ingress,
+        "RESTATE_ADMIN__BIND_ADDRESS": admin,
+        "RUST_LOG": "warn",
+    }
+    settings = folder / "hypercorn.toml"
+    settings.write_text("h2_max_concurrent_streams = 2000\nkeep_alive_max_requests = 1000000000\n")
+    application = f"{Path(__file__).parent / 'peers/restate_totals.py'}:app"
+    hypercorn = "-m", "hypercorn", "-c", str(settings), "-w", "0", "-k", "uvloop", "-b", service
+
+    def is_serving() -> bool:
+        with suppress(httpx.TransportError):
+            httpx.post(f"http://{admin}/deployments", json={"uri": f"http://{service}"})
+            return httpx.post(f"http://{ingress}/totals/first/add", json=0).is_success
+        return False
+
+    with ExitStack() as stack, (folder / "restate.log").open("w") as log:
+        for command in ([server, "--base-dir", folder], [python, *hypercorn, application]):
+            process = subprocess.Popen(
+                command, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
+            kill_at_exit(process.pid)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        until_sync(is_serving, "Restate serves")
+        yield f"http://{ingress}"
+
+
+async def measure(folder: Path, ingress: str, rounds: int) -> None:
+    async with open_cluster(folder, HOOK, settings=ON_NODES) as client:
+        await until(client.hooks.list)
+        await tremula_rate(client, 10, 1_000)
+        for count, target in TARGETS.items():
+            events = 4_000 if count > 1 else 1_000
+
+            async def theirs(count: int = count, events: int = events) -> float:
+                rate = restate_rate(ingress, count, events)
+                return await trio.to_thread.run_sync(asyncio.run, rate)
+
+            ours = partial(tremula_rate, client, count, events)
+            await compare(f"{count} keys: nodes, Restate (target {target})", ours, theirs, rounds)
+
+
+def main(server: str = "restate-server", python: str = "python", rounds: int = 3) -> None:
+    with scratch_folder("totals-") as folder, running_restate(server, python, folder) as ingress:
+        trio.run(measure, folder, ingress, rounds)
+
+
+if __name__ == "__main__":
+    typer.run(main)

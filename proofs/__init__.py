@@ -1,0 +1,1 @@
+"""`./dev proof` lists and runs each module here, and each folder that has a `__main__.py`."""
