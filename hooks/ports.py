@@ -14,7 +14,7 @@ from tremula.runtime.api.context import Log
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
-    from tremula.client.jobs.consumer import Jobs
+    from tremula.client.api.jobs.consumer import Jobs
 
 
 class OnCommand(Protocol):

@@ -29,8 +29,8 @@ from tests.real.job_workers import Relay, WorkerRecord, Workers, open_relay
 from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until
 from tremula.client import Client
+from tremula.client.api.jobs import JobHandle
 from tremula.client.effects import submit
-from tremula.client.jobs import JobHandle
 
 WORKERS: Final = 4
 LEASE: Final = "3s"

@@ -92,10 +92,10 @@ IO_FOLDERS = (
     "tremula/runtime/supervisor/", "tremula/worker/",
 )  # fmt: skip
 PURE_IN_IO_FOLDERS = (
-    "tremula/client/call.py",
-    "tremula/client/dispatcher.py",
-    "tremula/client/link.py",
-    "tremula/client/window.py",
+    "tremula/client/connection/call.py",
+    "tremula/client/connection/dispatcher.py",
+    "tremula/client/connection/link.py",
+    "tremula/client/connection/window.py",
     "cluster/cli/deployment/",
     "cluster/cli/import_export/",
 )
@@ -132,7 +132,7 @@ RAFT_DEPENDENCIES = (
 # The entry points, which read the environment and pass it on.
 READS_ENVIRONMENT = (
     "cluster/cli/",
-    "tremula/client/environment.py",
+    "tremula/client/connection/environment.py",
     "tremula/runtime/tasks/causes.py",  # for every client, whatever its endpoints
     "tremula/runtime/calls/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",

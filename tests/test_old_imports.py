@@ -23,3 +23,15 @@ def test_an_old_path_works_as_the_first_import(statement: str, check: str) -> No
     """A second copy of a class would defeat `except` and `isinstance`."""
     program = f"{statement}\nimport tremula\nassert {check}"
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)
+
+
+def test_the_client_modules_of_0_5_keep_their_paths() -> None:
+    """Programs import result types from them, and caches hold pickles that name them."""
+    program = """
+import pickle, tremula.client
+assert tremula.client.tuples.pack is tremula.pack
+assert pickle.loads(b"ctremula.client.results\\nEntry\\n.") is tremula.Entry
+import tremula.client.locks.facade as facade, tremula.client.locks.held_lock as held_lock
+assert (facade.BlockingHeldLock, held_lock.HeldLock) == (tremula.HeldLock, tremula.TrioHeldLock)
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)

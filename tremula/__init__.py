@@ -14,20 +14,20 @@ from tremula.shadowing import find
 if TYPE_CHECKING:
     from tremula import effects, errors
     from tremula.client import ClientOptions, Entry, Event, TrioClient, TrioLease, open_trio_client
+    from tremula.client.api.jobs import JobHandle as TrioJobHandle
+    from tremula.client.api.jobs.handle import Job as TrioJob
+    from tremula.client.api.locks.held_lock import HeldLock as TrioHeldLock
+    from tremula.client.api.records.indexes import Index, Record, UniqueViolation
+    from tremula.client.api.records.tuples import Subspace, pack, unpack
     from tremula.client.asyncio import AsyncioClient, AsyncioJob, AsyncioJobHandle
     from tremula.client.asyncio import open_client as open_asyncio_client
-    from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLease
     from tremula.client.blocking import BlockingClient as Client
     from tremula.client.blocking import BlockingJob as Job
     from tremula.client.blocking import BlockingJobHandle as JobHandle
     from tremula.client.blocking import BlockingLease as Lease
     from tremula.client.blocking import open_client
-    from tremula.client.indexes import Index, Record, UniqueViolation
-    from tremula.client.jobs import JobHandle as TrioJobHandle
-    from tremula.client.jobs.handle import Job as TrioJob
-    from tremula.client.locks.facade import BlockingHeldLock as HeldLock
-    from tremula.client.locks.held_lock import HeldLock as TrioHeldLock
-    from tremula.client.tuples import Subspace, pack, unpack
+    from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLease
+    from tremula.client.facades.locks import BlockingHeldLock as HeldLock
     from tremula.effects import (
         Effect,
         compare,
@@ -213,10 +213,10 @@ _NAMES_BY_MODULE = {
     "tremula.errors": " ".join(__all__),  # unless listed below
     "tremula.client": "ClientOptions Entry Event TrioClient TrioLease open_trio_client",
     "tremula.client.asyncio": "AsyncioClient AsyncioJob AsyncioJobHandle",
-    "tremula.client.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
+    "tremula.client.facades.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
     "tremula.client.blocking": "open_client",
-    "tremula.client.indexes": "Index Record UniqueViolation",
-    "tremula.client.tuples": "Subspace pack unpack",
+    "tremula.client.api.records.indexes": "Index Record UniqueViolation",
+    "tremula.client.api.records.tuples": "Subspace pack unpack",
     "tremula.effects": (
         "Effect compare delete increment publish publish_later put respond submit txn"
     ),
@@ -239,13 +239,13 @@ _NAMES_BY_MODULE = {
 }
 _ALIASES = {
     "Client": "tremula.client.blocking:BlockingClient",
-    "HeldLock": "tremula.client.locks.facade:BlockingHeldLock",
+    "HeldLock": "tremula.client.facades.locks:BlockingHeldLock",
     "Job": "tremula.client.blocking:BlockingJob",
     "JobHandle": "tremula.client.blocking:BlockingJobHandle",
     "Lease": "tremula.client.blocking:BlockingLease",
-    "TrioHeldLock": "tremula.client.locks.held_lock:HeldLock",
-    "TrioJob": "tremula.client.jobs.handle:Job",
-    "TrioJobHandle": "tremula.client.jobs:JobHandle",
+    "TrioHeldLock": "tremula.client.api.locks.held_lock:HeldLock",
+    "TrioJob": "tremula.client.api.jobs.handle:Job",
+    "TrioJobHandle": "tremula.client.api.jobs:JobHandle",
     "__version__": "tremula.version:VERSION",
     "effects": "tremula.effects:",
     "errors": "tremula.errors:",

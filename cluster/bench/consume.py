@@ -16,7 +16,7 @@ import trio
 from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import CONSUMED, Plan, Requests
 from tremula.client import Client
-from tremula.client.consumer import Consumer
+from tremula.client.api.groups.consumer import Consumer
 
 DELETE_TIMEOUT_S = 5.0
 IN_FLIGHT = 2_000

@@ -19,7 +19,7 @@ from cluster.bench.run import Result, Stopwatch
 from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, Plan
 from tremula import effects
 from tremula.client import Client
-from tremula.client.jobs import Details, Queue
+from tremula.client.api.jobs import Details, Queue
 
 JOBS_PER_REQUEST: Final = 500
 """The number of jobs submitted per request."""

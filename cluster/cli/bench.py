@@ -36,7 +36,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import Cli
 from cluster.cli.stop_signals import until_signal
 from tremula.client import Client
-from tremula.client.connector import Endpoint
+from tremula.client.connection.connector import Endpoint
 from tremula.errors import NoLeader, Rejected
 from tremula.net.address import parse_address
 

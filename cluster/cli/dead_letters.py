@@ -24,7 +24,7 @@ from cluster.core.machine.access.grants import Need
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from tremula.client import Client
-from tremula.client.results import event_from_wire
+from tremula.client.api.results import event_from_wire
 from tremula.errors import Forbidden, Rejected
 from tremula.events.event import Event
 from tremula.events.publisher import cloud_event

@@ -13,8 +13,8 @@ from cluster.cli.session import Cli, Yes
 from cluster.cli.times import show_time
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
-from tremula.client.call import is_permanent
-from tremula.client.erasure import POLL_INTERVAL_S, Erasure, is_advancing
+from tremula.client.api.admin.erasure import POLL_INTERVAL_S, Erasure, is_advancing
+from tremula.client.connection.call import is_permanent
 from tremula.errors import TremulaError
 
 GRACE_S: Final = 3.0  # a node that has just returned or been repaired needs a moment to report

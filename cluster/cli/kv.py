@@ -14,8 +14,8 @@ from cluster.cli.session import BreakGlass, Cli, Local
 from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from cluster.core.system.terminal import count_of
 from tremula.client import Client, Entry
+from tremula.client.api.results import entry_from_wire
 from tremula.client.effects import delete, increment, put
-from tremula.client.results import entry_from_wire
 from tremula.effects import Effect, compare, txn
 from tremula.errors import LockLost
 from tremula.protocol import LINEARIZABLE, LOCAL

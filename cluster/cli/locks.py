@@ -17,8 +17,8 @@ from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli
 from cluster.cli.stop_signals import until_signal
 from tremula.client import Client
-from tremula.client.locks import Contender, Lock
-from tremula.client.locks.held_lock import HeldLock
+from tremula.client.api.locks import Contender, Lock
+from tremula.client.api.locks.held_lock import HeldLock
 from tremula.errors import LockLost, TremulaError, UnknownRequest
 from tremula.limits.keys import LOCK_DELAY_MS
 from tremula.values.lease_ids import format_lease_id

@@ -12,8 +12,8 @@ import typer
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.session import Cli
+from tremula.client.api.jobs.stop_signals import on_stop_signal
 from tremula.client.blocking import BlockingClient, open_client
-from tremula.client.stop_signals import on_stop_signal
 from tremula.outbox import OutboxError, Relay, Table, schema
 
 Url = Annotated[

@@ -15,7 +15,7 @@ from cluster.cli.session import Cli, Wide
 from cluster.cli.times import parse_time
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
-from tremula.client.event_store import EventFilter
+from tremula.client.api.events.event_store import EventFilter
 from tremula.errors import Forbidden, HistoryChanged, UnknownRequest
 from tremula.events.topics import validate_pattern
 

@@ -12,7 +12,7 @@ from cluster.cli.publish import OrderingKey, content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli
 from cluster.cli.start_position import Count, Start, parse_start
-from tremula.client.results import Reply
+from tremula.client.api.results import Reply
 from tremula.errors import Timeout
 from tremula.events.topics import validate_topic
 

@@ -19,7 +19,8 @@ from cluster.cli.dev_file import dev_file_path, read_dev_file
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
-from tremula.client import Client, ClientOptions, Endpoint, environment, open_trio_client
+from tremula.client import Client, ClientOptions, Endpoint, open_trio_client
+from tremula.client.connection import environment
 from tremula.errors import unwrap_single
 from tremula.runtime.tasks import tracing
 from tremula.values.traceparent import normalized

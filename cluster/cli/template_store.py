@@ -19,8 +19,8 @@ from hooks.templates.store import (
     TooMuchData,
     View,
 )
-from tremula.client.client import Client
-from tremula.client.optimistic import request_all
+from tremula.client.api.client import Client
+from tremula.client.api.records.optimistic import request_all
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.protocol import LINEARIZABLE, prefix_range
 

@@ -17,7 +17,7 @@ from cluster.cli.quantities import duration_option, parse_size
 from cluster.cli.session import Cli, Wide
 from cluster.core.machine.access.grants import parse
 from tremula.client import Client
-from tremula.client.tokens import NEVER
+from tremula.client.api.admin.tokens import NEVER
 from tremula.errors import Malformed, UnknownRequest
 from tremula.values.units import format_size, parse_duration
 

@@ -22,7 +22,7 @@ from cluster.cli.session import Cli, Reason, Wide
 from cluster.cli.start_position import ResumeAt, parse_start
 from cluster.cli.times import parse_time, show_time
 from hooks.configuration.stored_webhook_settings import content_keys
-from tremula.client.webhook_changes import TABLES
+from tremula.client.api.admin.webhook_changes import TABLES
 from tremula.values.encoding import NotText, decode_secret
 
 COLUMNS: Final = (

@@ -28,7 +28,7 @@ from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
 from cluster.gateway.sockets import Socket
 from cluster.gateway.webhooks.incoming import Receiver
-from tremula.client.requesting import join_pages
+from tremula.client.api.requesting import join_pages
 from tremula.errors import TremulaError
 from tremula.events.topics import did_you_mean
 

@@ -19,7 +19,7 @@ from cluster.gateway.callers import Caller
 from cluster.gateway.headers import headers_of, parse_query
 from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
-from tremula.client.requesting import WAIT_ROUND_MS
+from tremula.client.api.requesting import WAIT_ROUND_MS
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.protocol import LINEARIZABLE

@@ -11,8 +11,8 @@ from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.problems import problem
 from cluster.gateway.schemas import SearchFilter
+from tremula.client.api.results import event_from_wire
 from tremula.client.asyncio import AsyncioSubscription
-from tremula.client.results import event_from_wire
 
 
 async def publish(call: Call) -> Response:

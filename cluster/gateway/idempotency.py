@@ -17,7 +17,7 @@ from cluster.gateway.call import Call
 from cluster.gateway.headers import header
 from cluster.gateway.problems import problem
 from cluster.gateway.routes import Route
-from tremula.client.call import RESULT_FORGOTTEN
+from tremula.client.connection.call import RESULT_FORGOTTEN
 from tremula.errors import Malformed, RetryRefused, UnknownRequest
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
 from tremula.protocol import IDEMPOTENT, encode

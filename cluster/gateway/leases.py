@@ -8,9 +8,9 @@ from typing import Any
 from starlette.responses import Response
 
 from cluster.gateway.call import PREFIX, Call, json_response
+from tremula.client.api.leases.lease import unknown_lease
+from tremula.client.api.leases.requests import ttl_of
 from tremula.client.effects import lease_id
-from tremula.client.leases.lease import unknown_lease
-from tremula.client.leases.requests import ttl_of
 from tremula.values.lease_ids import format_lease_id
 
 

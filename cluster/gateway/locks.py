@@ -15,9 +15,9 @@ from starlette.responses import Response
 from cluster.gateway.bodies import bytes_of, text_of
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.headers import ENDS_AT_EOF
-from tremula.client.asyncio_coordination import AsyncioHeldLock, AsyncioLock
+from tremula.client.api.locks import Contender, LockOptions
 from tremula.client.effects import lease_id
-from tremula.client.locks import Contender, LockOptions
+from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLock
 from tremula.errors import Malformed, Stopping
 from tremula.values.lease_ids import format_lease_id
 

@@ -29,8 +29,8 @@ from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
 from hooks.control.stage import merge
 from tremula.client import ClientOptions, Endpoint, open_trio_client
 from tremula.client.asyncio import AsyncioClient
-from tremula.client.lifetime import Lifetime
-from tremula.client.portal import Host, Portal
+from tremula.client.facades.lifetime import Lifetime
+from tremula.client.facades.portal import Host, Portal
 from tremula.errors import Rejected, TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.net.dialer import Dialer, Session

@@ -12,7 +12,7 @@ from typing import Final
 from starlette.responses import Response
 
 from cluster.gateway.call import Call, json_response
-from tremula.client.request_reply import REPLY_MARGIN_MS
+from tremula.client.api.events.request_reply import REPLY_MARGIN_MS
 from tremula.effects import REPLY_MS
 from tremula.errors import Malformed, Timeout, TremulaError
 

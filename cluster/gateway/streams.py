@@ -19,8 +19,8 @@ from cluster.gateway.arguments import number
 from cluster.gateway.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.call import Call, decode_body
 from cluster.gateway.service import Service
+from tremula.client.api.results import Event
 from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
-from tremula.client.results import Event
 from tremula.errors import (
     Compacted,
     Forbidden,

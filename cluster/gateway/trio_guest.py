@@ -16,11 +16,11 @@ from typing import Any
 import outcome
 import trio
 
+from tremula.client.api.requesting import in_ms
 from tremula.client.asyncio import AsyncioClient
-from tremula.client.dispatcher import Dispatcher
-from tremula.client.link import Link
-from tremula.client.portal import Host
-from tremula.client.requesting import in_ms
+from tremula.client.connection.dispatcher import Dispatcher
+from tremula.client.connection.link import Link
+from tremula.client.facades.portal import Host
 from tremula.errors import TremulaError
 from tremula.net.byte_session import TcpSession, TlsSession
 from tremula.net.dialer import Session

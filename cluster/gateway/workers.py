@@ -16,7 +16,7 @@ from starlette.responses import Response
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps_field, event_of, parsed_bytes
 from cluster.gateway.call import Call, decode_body, json_response
-from tremula.client.results import Event, event_from_wire
+from tremula.client.api.results import Event, event_from_wire
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.events.topics import validate_name
 from tremula.jobs.validation import QUEUE_PREFIX

@@ -24,8 +24,8 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.work.attempt import margin_s
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.attempt import margin_s
 from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded

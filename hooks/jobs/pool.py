@@ -15,9 +15,9 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.work.attempt import margin_s
+from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.attempt import margin_s
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes

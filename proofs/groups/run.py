@@ -35,8 +35,8 @@ from proofs.reporting.outcome import Check, Outcome
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client
-from tremula.client.consumer import MEMBER_TTL_MS
-from tremula.client.partitioned import UNCONFIRMED_MAX
+from tremula.client.api.groups.consumer import MEMBER_TTL_MS
+from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX
 from tremula.errors import TremulaError
 
 PARTITIONED: Final = "partitioned"

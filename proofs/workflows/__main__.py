@@ -35,7 +35,7 @@ from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until
 from tremula import start_workflow
 from tremula.client import Client
-from tremula.client.jobs import JobHandle
+from tremula.client.api.jobs import JobHandle
 
 WORKERS: Final = 3
 ROUND_ORDERS: Final = 1_000

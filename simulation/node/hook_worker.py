@@ -9,7 +9,7 @@ import msgpack
 import trio
 
 from tremula.client import Client
-from tremula.client.link import Link
+from tremula.client.connection.link import Link
 from tremula.errors import TremulaError, from_wire
 from tremula.groups import worker_session as messages
 from tremula.groups.worker_session import Refusal

@@ -14,11 +14,11 @@ from typing import Any
 import trio
 
 from simulation.testing.virtual_loop import VirtualLoop
+from tremula.client.api.client import Client
 from tremula.client.asyncio import AsyncioClient
-from tremula.client.client import Client
-from tremula.client.lifetime import Lifetime
-from tremula.client.link import Link
-from tremula.client.portal import Portal
+from tremula.client.connection.link import Link
+from tremula.client.facades.lifetime import Lifetime
+from tremula.client.facades.portal import Portal
 from tremula.runtime.api.context import Clients, Origin
 
 

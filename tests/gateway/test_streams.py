@@ -22,9 +22,9 @@ from tests.gateway.readers import KINDS, Reader
 from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
+from tremula.client.api.results import Event
 from tremula.client.asyncio import AsyncioSubscription
 from tremula.client.blocking import Client, open_client
-from tremula.client.results import Event
 from tremula.effects import publish
 
 BATCHES = 40

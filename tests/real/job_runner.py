@@ -9,7 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from tremula import Job, open_client, publish
-from tremula.client.jobs.work.worker import Stopped
+from tremula.client.api.jobs.work.worker import Stopped
 from tremula.errors import Fenced, TremulaError
 
 QUEUE = "proof"

@@ -15,7 +15,7 @@ import trio
 from tests.real.ports import HOST
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
-from tremula.client.results import Reply
+from tremula.client.api.results import Reply
 
 PAGE = ROOT / "docs/guides/request-reply.md"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)

@@ -13,9 +13,9 @@ from pubsub.publishing import delayed, message_ids
 from simulation.node.models.deduplication import SHORT_WINDOWS
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET, WEBHOOKS
-from tremula.client.competing import CompetingIntake
-from tremula.client.consumer import Consumer
-from tremula.client.partitioned import PartitionedIntake
+from tremula.client.api.groups.competing import CompetingIntake
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.groups.partitioned import PartitionedIntake
 
 PARTITIONED = {**QUIET, "safety_s": 4.0, "workloads": ("partitioned",)}
 COMPETING = {**QUIET, "workloads": ("competing",)}

@@ -9,7 +9,7 @@ from cluster.features.etcd.watch_stream import StreamedWatch, WatchStream
 from cluster.features.etcd.watches import Watch
 from tests.simulation.lease_mutants import CALM
 from tests.simulation.mutant import Mutant, edit
-from tremula.client import etcd_watch
+from tremula.client.api.events import etcd_watch
 
 ETCD = {**CALM, "workloads": ("etcd",), "think_s": 0.05}
 FAULTS = {**ETCD, "faults": {"crash": 1.0}, "fault_rate": 2.0}

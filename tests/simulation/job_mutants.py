@@ -23,8 +23,8 @@ from pubsub.jobs import changes, moving, removing, submitting
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
 from tests.simulation.webhook_mutants import QUIET
-from tremula.client.jobs import JobHandle
-from tremula.client.jobs.work.worker import Work
+from tremula.client.api.jobs import JobHandle
+from tremula.client.api.jobs.work.worker import Work
 from tremula.jobs import unique_keys
 from tremula.jobs.backoff import Backoff
 

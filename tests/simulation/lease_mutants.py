@@ -11,10 +11,10 @@ from cluster.core.raft.clock import ClusterClock
 from cluster.features.leases import operations, table
 from cluster.features.locks import queue
 from tests.simulation.mutant import Mutant, edit
-from tremula.client.leases.lease import Lease
-from tremula.client.leases.renewer import Renewer
-from tremula.client.locks import Election
-from tremula.client.locks.held_lock import HeldLock
+from tremula.client.api.leases.lease import Lease
+from tremula.client.api.locks import Election
+from tremula.client.api.locks.held_lock import HeldLock
+from tremula.client.connection.renewer import Renewer
 
 CALM = {
     "faults": {}, "membership_rate": 0.0, "clients": 1, "think_s": 0.4, "safety_s": 3.0,

@@ -7,7 +7,7 @@ from typing import Any
 from cluster.features.support.diagnosis import state_findings
 from simulation.testing import Cluster, SimulatedCluster
 from tests.simulation import counted_hooks
-from tremula.client.client import Client
+from tremula.client.api.client import Client
 
 COUNTS = ("lag", "completed", "dead_letters_held", "dead_letters_ever")
 

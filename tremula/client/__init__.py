@@ -2,27 +2,52 @@
 
 Applications import from `tremula`. Unlike there, `open_client`, `Client` and `Lease` are the trio
 forms here; prefer their names `open_trio_client`, `TrioClient` and `TrioLease`.
+
+Each part imports only those below it:
+
+    job_forms.py              the job and the client that a worker's function gets
+    blocking.py, asyncio.py   the two other clients
+    facades/                  what those share: proxies for the API's objects, and a trio thread
+    api/                      all methods, written once as coroutines
+    connection/               endpoints, sessions, retries, and the drivers that do their I/O
 """
 
-from tremula.client.client import Client, open_client, open_trio_client
-from tremula.client.connector import Endpoint
-from tremula.client.consumer import Consumer
-from tremula.client.delivery import Delivery
-from tremula.client.event_store import EventFilter
-from tremula.client.group import Group
-from tremula.client.hooks import Handled, Hooks
-from tremula.client.leases.lease import Lease
-from tremula.client.leases.requests import Leases
-from tremula.client.options import ClientOptions
-from tremula.client.results import DelayedEvent, Entry, Event, EventPage, Page
-from tremula.client.schedules import Schedules
-from tremula.client.subscription import Start, Subscription
-from tremula.client.tokens import Tokens
-from tremula.client.vetoes import Vetoes
-from tremula.client.webhooks import Webhooks
+import sys
+from typing import TYPE_CHECKING
+
+from tremula.client.api.admin.hooks import Handled, Hooks
+from tremula.client.api.admin.schedules import Schedules
+from tremula.client.api.admin.tokens import Tokens
+from tremula.client.api.admin.vetoes import Vetoes
+from tremula.client.api.admin.webhooks import Webhooks
+from tremula.client.api.client import Client, open_client, open_trio_client
+from tremula.client.api.events.event_store import EventFilter
+from tremula.client.api.events.subscription import Start, Subscription
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.groups.delivery import Delivery
+from tremula.client.api.groups.group import Group
+from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.requests import Leases
+from tremula.client.api.requesting import JobForms, Requesting
+from tremula.client.api.results import DelayedEvent, Entry, Event, EventPage, Page
+from tremula.client.connection.connector import Endpoint
+from tremula.client.connection.options import ClientOptions
+from tremula.client.former_paths import FormerPaths, load_submodule
 
 TrioClient = Client
 TrioLease = Lease
+
+
+def _load_job_forms() -> JobForms:
+    from tremula.client import job_forms  # it imports trio
+
+    return job_forms
+
+
+Requesting.load_job_forms = staticmethod(_load_job_forms)
+sys.meta_path.insert(0, FormerPaths())
+if not TYPE_CHECKING:
+    __getattr__ = load_submodule  # hidden from type checkers, which would accept any name
 
 __all__ = [
     "Client",

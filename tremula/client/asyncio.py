@@ -22,7 +22,21 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
-from tremula.client.admin_facades import (
+from tremula.client.api.client import Client
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.jobs import Input, JobHandle, Result_co, T
+from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
+from tremula.client.api.records.collection import Collection
+from tremula.client.api.records.indexes import Codec, Index, Layout
+from tremula.client.api.records.tuples import Key, Subspace
+from tremula.client.api.requesting import TimeoutOptions
+from tremula.client.api.results import Event
+from tremula.client.connection.drivers.asyncio import AsyncioDriver
+from tremula.client.connection.link import Link
+from tremula.client.facades.admin import (
     ErasuresFacade,
     HooksFacade,
     SchedulesFacade,
@@ -30,19 +44,14 @@ from tremula.client.admin_facades import (
     VetoesFacade,
     WebhooksFacade,
 )
-from tremula.client.asyncio_coordination import (
+from tremula.client.facades.asyncio_coordination import (
     AsyncioElection,
     AsyncioLease,
     AsyncioLeases,
     AsyncioLock,
 )
-from tremula.client.asyncio_methods import AsyncioForm, async_method
-from tremula.client.client import Client
-from tremula.client.collection import Collection
-from tremula.client.consumer import Consumer
-from tremula.client.deferred_facades import CollectionFacade, JobsFacade
-from tremula.client.drivers.asyncio import AsyncioDriver
-from tremula.client.facade import (
+from tremula.client.facades.asyncio_methods import AsyncioForm, async_method
+from tremula.client.facades.base import (
     ClientFacade,
     ClientPart,
     ConsumerFacade,
@@ -52,18 +61,9 @@ from tremula.client.facade import (
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.indexes import Codec, Index, Layout
-from tremula.client.jobs import Input, JobHandle, Result_co, T
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.facade import JobFacade
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.options import Functions, Working
-from tremula.client.link import Link
-from tremula.client.locks.facade import LockingFacade
-from tremula.client.requesting import TimeoutOptions
-from tremula.client.results import Event
-from tremula.client.stop_signals import SIGNAL_POLL_S
-from tremula.client.tuples import Key, Subspace
+from tremula.client.facades.deferred import CollectionFacade, JobsFacade
+from tremula.client.facades.jobs import JobFacade
+from tremula.client.facades.locks import LockingFacade
 from tremula.effects import Effect
 from tremula.errors import Closed
 from tremula.lazy_imports import trio
@@ -83,7 +83,7 @@ async def _wake_periodically() -> None:
 
 
 class AsyncioDelivery(DeliveryFacade, AsyncioForm):
-    """A delivered event; see `tremula.client.delivery.Delivery`."""
+    """A delivered event; see `tremula.client.api.groups.delivery.Delivery`."""
 
 
 class _AsyncClosing:
@@ -129,7 +129,7 @@ class AsyncioSubscription(SubscriptionFacade, _AsyncClosing):
 
 
 class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing, AsyncioForm):
-    """An iterator of deliveries; see `tremula.client.consumer.Consumer`."""
+    """An iterator of deliveries; see `tremula.client.api.groups.consumer.Consumer`."""
 
     _delivery = AsyncioDelivery
 
@@ -151,37 +151,37 @@ class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _AsyncClosing, AsyncioFor
 
 
 class AsyncioGroup(GroupFacade[AsyncioConsumer], AsyncioForm):
-    """One consumer group; see `tremula.client.group.Group`."""
+    """One consumer group; see `tremula.client.api.groups.group.Group`."""
 
     _consumer = AsyncioConsumer
 
 
 class AsyncioCollection(CollectionFacade, AsyncioForm):
-    """Records with secondary indexes; see `tremula.client.collection.Collection`."""
+    """Records with secondary indexes; see `tremula.client.api.records.collection.Collection`."""
 
 
 class AsyncioHooks(HooksFacade, AsyncioForm):
-    """The handlers of the cluster; see `tremula.client.hooks.Hooks`."""
+    """The handlers of the cluster; see `tremula.client.api.admin.hooks.Hooks`."""
 
 
 class AsyncioSchedules(SchedulesFacade, AsyncioForm):
-    """The cluster's schedules; see `tremula.client.schedules.Schedules`."""
+    """The cluster's schedules; see `tremula.client.api.admin.schedules.Schedules`."""
 
 
 class AsyncioWebhooks(WebhooksFacade, AsyncioForm):
-    """The cluster's webhooks; see `tremula.client.webhooks.Webhooks`."""
+    """The cluster's webhooks; see `tremula.client.api.admin.webhooks.Webhooks`."""
 
 
 class AsyncioVetoes(VetoesFacade, AsyncioForm):
-    """The cluster's veto rules; see `tremula.client.vetoes.Vetoes`."""
+    """The cluster's veto rules; see `tremula.client.api.admin.vetoes.Vetoes`."""
 
 
 class AsyncioTokens(TokensFacade, AsyncioForm):
-    """Tokens and roles; see `tremula.client.tokens.Tokens`."""
+    """Tokens and roles; see `tremula.client.api.admin.tokens.Tokens`."""
 
 
 class AsyncioJob(JobFacade, AsyncioForm):
-    """A job leased to this worker; see `tremula.client.jobs.handle.Job`."""
+    """A job leased to this worker; see `tremula.client.api.jobs.handle.Job`."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -196,7 +196,7 @@ class AsyncioJob(JobFacade, AsyncioForm):
 
 
 class AsyncioJobs(JobsFacade[AsyncioJob]):
-    """An iterator of jobs; see `tremula.client.jobs.consumer.Jobs`."""
+    """An iterator of jobs; see `tremula.client.api.jobs.consumer.Jobs`."""
 
     _job = AsyncioJob
 
@@ -223,7 +223,7 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
 
 
 class AsyncioJobHandle(JobHandleFacade, AsyncioForm, Generic[Result_co]):
-    """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
+    """A job that was submitted; see `tremula.client.api.jobs.JobHandle`."""
 
     if TYPE_CHECKING:
 
@@ -231,7 +231,7 @@ class AsyncioJobHandle(JobHandleFacade, AsyncioForm, Generic[Result_co]):
 
 
 class AsyncioQueue(QueueFacade, AsyncioForm):
-    """A queue; see `tremula.client.jobs.Queue`."""
+    """A queue; see `tremula.client.api.jobs.Queue`."""
 
 
 def _submit_method(
@@ -248,7 +248,7 @@ def _submit_method(
 
 
 class AsyncioErasures(ErasuresFacade, AsyncioForm):
-    """The cluster's erasures; see `tremula.client.erasure.Erasures`."""
+    """The cluster's erasures; see `tremula.client.api.admin.erasure.Erasures`."""
 
 
 class AsyncioClient(
@@ -360,8 +360,8 @@ class AsyncioClient(
 
         Async functions run in this event loop, and others in threads.
         """
-        from tremula.client.jobs.work import worker as job_worker
-        from tremula.client.jobs.work.threads import AsyncioAccess
+        from tremula.client.api.jobs.work import worker as job_worker
+        from tremula.client.api.jobs.work.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()

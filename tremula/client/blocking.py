@@ -23,7 +23,15 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
-from tremula.client.admin_facades import (
+from tremula.client.api.client import Client
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.jobs import Input, JobHandle, Result_co, T
+from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.leases.lease import Lease
+from tremula.client.api.leases.requests import LeaseOrId
+from tremula.client.api.requesting import TimeoutOptions
+from tremula.client.api.results import Event
+from tremula.client.facades.admin import (
     ErasuresFacade,
     HooksFacade,
     LeasesFacade,
@@ -32,9 +40,7 @@ from tremula.client.admin_facades import (
     VetoesFacade,
     WebhooksFacade,
 )
-from tremula.client.client import Client
-from tremula.client.consumer import Consumer
-from tremula.client.facade import (
+from tremula.client.facades.base import (
     ClientFacade,
     ClientPart,
     ConsumerFacade,
@@ -45,25 +51,19 @@ from tremula.client.facade import (
     QueueFacade,
     SubscriptionFacade,
 )
-from tremula.client.jobs import Input, JobHandle, Result_co, T
-from tremula.client.jobs.options import Functions, Working
-from tremula.client.leases.lease import Lease
-from tremula.client.leases.requests import LeaseOrId
-from tremula.client.locks.facade import BlockingLock, ElectionFacade, LockingFacade
-from tremula.client.proxy import BlockingForm, blocking, wait_for_result
-from tremula.client.requesting import TimeoutOptions
-from tremula.client.results import Event
+from tremula.client.facades.locks import BlockingLock, ElectionFacade, LockingFacade
+from tremula.client.facades.proxy import BlockingForm, blocking, wait_for_result
 from tremula.effects import Effect
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
-    from tremula.client.deferred_facades import BlockingCollection as BlockingCollection
-    from tremula.client.deferred_facades import BlockingJob as BlockingJob
-    from tremula.client.deferred_facades import BlockingJobs as BlockingJobs
-    from tremula.client.indexes import Codec, Index
-    from tremula.client.jobs.handle import Job
-    from tremula.client.tuples import Key, Subspace
+    from tremula.client.api.jobs.handle import Job
+    from tremula.client.api.records.indexes import Codec, Index
+    from tremula.client.api.records.tuples import Key, Subspace
+    from tremula.client.facades.deferred import BlockingCollection as BlockingCollection
+    from tremula.client.facades.deferred import BlockingJob as BlockingJob
+    from tremula.client.facades.deferred import BlockingJobs as BlockingJobs
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
     from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
@@ -74,7 +74,7 @@ P = ParamSpec("P")
 def _load(name: str) -> Any:
     if name not in ("BlockingCollection", "BlockingJob", "BlockingJobs"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("tremula.client.deferred_facades"), name)
+    return getattr(import_module("tremula.client.facades.deferred"), name)
 
 
 if not TYPE_CHECKING:
@@ -82,7 +82,7 @@ if not TYPE_CHECKING:
 
 
 class BlockingDelivery(DeliveryFacade, BlockingForm):
-    """A delivered event; see `tremula.client.delivery.Delivery`."""
+    """A delivered event; see `tremula.client.api.groups.delivery.Delivery`."""
 
 
 class _Closing:
@@ -116,7 +116,7 @@ class BlockingSubscription(SubscriptionFacade, _Closing):
 
 
 class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing, BlockingForm):
-    """An iterator of deliveries; see `tremula.client.consumer.Consumer`."""
+    """An iterator of deliveries; see `tremula.client.api.groups.consumer.Consumer`."""
 
     _delivery = BlockingDelivery
 
@@ -138,29 +138,29 @@ class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Closing, BlockingForm)
 
 
 class BlockingGroup(GroupFacade[BlockingConsumer], BlockingForm):
-    """One consumer group; see `tremula.client.group.Group`."""
+    """One consumer group; see `tremula.client.api.groups.group.Group`."""
 
     _consumer = BlockingConsumer
 
 
 class BlockingHooks(HooksFacade, BlockingForm):
-    """The handlers of the cluster; see `tremula.client.hooks.Hooks`."""
+    """The handlers of the cluster; see `tremula.client.api.admin.hooks.Hooks`."""
 
 
 class BlockingSchedules(SchedulesFacade, BlockingForm):
-    """The cluster's schedules; see `tremula.client.schedules.Schedules`."""
+    """The cluster's schedules; see `tremula.client.api.admin.schedules.Schedules`."""
 
 
 class BlockingWebhooks(WebhooksFacade, BlockingForm):
-    """The cluster's webhooks; see `tremula.client.webhooks.Webhooks`."""
+    """The cluster's webhooks; see `tremula.client.api.admin.webhooks.Webhooks`."""
 
 
 class BlockingVetoes(VetoesFacade, BlockingForm):
-    """The cluster's veto rules; see `tremula.client.vetoes.Vetoes`."""
+    """The cluster's veto rules; see `tremula.client.api.admin.vetoes.Vetoes`."""
 
 
 class BlockingLease(LeaseFacade, BlockingForm):
-    """A lease that is renewed during `with`; see `tremula.client.leases.lease.Lease`."""
+    """A lease that is renewed during `with`; see `tremula.client.api.leases.lease.Lease`."""
 
     def __enter__(self) -> Self:
         entering, is_new = None, self._target._term is None
@@ -184,7 +184,7 @@ class BlockingLease(LeaseFacade, BlockingForm):
 
 
 class BlockingLeases(LeasesFacade, BlockingForm):
-    """The cluster's leases; see `tremula.client.leases.requests.Leases`."""
+    """The cluster's leases; see `tremula.client.api.leases.requests.Leases`."""
 
     def keep_alive(self, lease: LeaseOrId) -> BlockingLease:
         """Return an existing lease that `with` renews, but does not revoke."""
@@ -193,17 +193,17 @@ class BlockingLeases(LeasesFacade, BlockingForm):
 
 
 class BlockingElection(ElectionFacade[BlockingLock], BlockingForm):
-    """An election; see `tremula.client.locks.Election`."""
+    """An election; see `tremula.client.api.locks.Election`."""
 
     _lock = BlockingLock
 
 
 class BlockingTokens(TokensFacade, BlockingForm):
-    """Tokens and roles; see `tremula.client.tokens.Tokens`."""
+    """Tokens and roles; see `tremula.client.api.admin.tokens.Tokens`."""
 
 
 class BlockingJobHandle(JobHandleFacade, BlockingForm, Generic[Result_co]):
-    """A job that was submitted; see `tremula.client.jobs.JobHandle`."""
+    """A job that was submitted; see `tremula.client.api.jobs.JobHandle`."""
 
     if TYPE_CHECKING:
 
@@ -211,7 +211,7 @@ class BlockingJobHandle(JobHandleFacade, BlockingForm, Generic[Result_co]):
 
 
 class BlockingQueue(QueueFacade, BlockingForm):
-    """A queue; see `tremula.client.jobs.Queue`."""
+    """A queue; see `tremula.client.api.jobs.Queue`."""
 
 
 def _submit_method(
@@ -228,7 +228,7 @@ def _submit_method(
 
 
 class BlockingErasures(ErasuresFacade, BlockingForm):
-    """The cluster's erasures; see `tremula.client.erasure.Erasures`."""
+    """The cluster's erasures; see `tremula.client.api.admin.erasure.Erasures`."""
 
 
 class BlockingClient(
@@ -329,9 +329,9 @@ class BlockingClient(
         self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
     ) -> BlockingCollection:
         """Return a handle for the records in a subspace, with their secondary indexes."""
-        from tremula.client.collection import Collection
-        from tremula.client.deferred_facades import BlockingCollection
-        from tremula.client.indexes import Layout
+        from tremula.client.api.records.collection import Collection
+        from tremula.client.api.records.indexes import Layout
+        from tremula.client.facades.deferred import BlockingCollection
 
         make = partial(Collection, layout=Layout(space, indexes, codec))
         return BlockingCollection(self._lifetime, lambda client: make(self._find(client)))
@@ -346,9 +346,9 @@ class BlockingClient(
 
         Async functions run under asyncio or trio, whichever their code uses, and others in threads.
         """
-        from tremula.client.jobs.work import worker as job_worker
-        from tremula.client.jobs.work.threads import AsyncioAccess
-        from tremula.client.stop_signals import SIGNAL_POLL_S
+        from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
+        from tremula.client.api.jobs.work import worker as job_worker
+        from tremula.client.api.jobs.work.threads import AsyncioAccess
 
         portal, client = self._resolve()
         stop = trio.Event()

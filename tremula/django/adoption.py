@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from tremula.client.jobs.handle import log
+from tremula.client.api.jobs.handle import log
 from tremula.django.backend import TremulaBackend
 from tremula.django.loading import load_task
 from tremula.django.results import decode_payload

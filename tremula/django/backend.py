@@ -21,8 +21,8 @@ from django.db import connections
 
 from tremula import outbox
 from tremula.client.blocking import BlockingClient, open_client
-from tremula.client.environment import ConnectionSettings, resolve_settings
-from tremula.client.options import ClientOptions
+from tremula.client.connection.environment import ConnectionSettings, resolve_settings
+from tremula.client.connection.options import ClientOptions
 from tremula.django import results
 from tremula.django.framework import TASK_TYPES, BaseTaskBackend, exceptions, signals, task_backends
 from tremula.django.loading import load_task, missing_task

@@ -20,9 +20,9 @@ from django.core.cache import caches
 from django.utils import timezone
 
 from tremula.client import open_trio_client
-from tremula.client.jobs.options import Working
-from tremula.client.jobs.work.attempt import WorkerChannel
-from tremula.client.jobs.work.worker import (
+from tremula.client.api.jobs.options import Working
+from tremula.client.api.jobs.work.attempt import WorkerChannel
+from tremula.client.api.jobs.work.worker import (
     POLL_INTERVAL_S,
     UNKNOWN_NAME_DELAY_MS,
     on_stop_signal,

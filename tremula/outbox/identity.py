@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from tremula.client.blocking import BlockingClient
-from tremula.client.locks.facade import BlockingHeldLock
+from tremula.client.facades.locks import BlockingHeldLock
 from tremula.effects import Effect, put
 from tremula.errors import LockTimeout
 from tremula.outbox.errors import OutboxError

@@ -7,8 +7,8 @@ import time
 from contextlib import ExitStack
 from typing import Final, Literal, Self
 
+from tremula.client.api.jobs.stop_signals import on_stop_signal
 from tremula.client.blocking import BlockingClient
-from tremula.client.stop_signals import on_stop_signal
 from tremula.errors import Closed, Forbidden, LockLost, TremulaError, Unauthorized
 from tremula.outbox.errors import OutboxError
 from tremula.outbox.identity import ADOPT_HINT, TTL_MS, Identity, key_prefix

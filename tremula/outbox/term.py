@@ -20,9 +20,9 @@ from typing import Any, Final
 import msgpack
 
 from tremula import errors
+from tremula.client.api.client import Client
 from tremula.client.blocking import BlockingClient
-from tremula.client.client import Client
-from tremula.client.locks.facade import BlockingHeldLock
+from tremula.client.facades.locks import BlockingHeldLock
 from tremula.jobs.validation import upgrade_advice
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
 from tremula.outbox.errors import Locked, OutboxError

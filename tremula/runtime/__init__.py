@@ -1,6 +1,6 @@
 """Load, supervise and call all user code: on nodes, in workers and in `client.work`.
 
-It needs no connection: `tremula.worker`, `tremula.client.jobs.work` and a node's handler host give
+It needs no connection: `tremula.worker`, `client.work` and a node's handler host give
 it the attempts. Each part imports only those below it (docs/adr/0074):
 
     supervisor   starts, watches and replaces processes

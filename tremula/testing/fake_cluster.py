@@ -10,8 +10,8 @@ from typing import Any, Self
 
 import trio
 
+from tremula.client.api.results import Event
 from tremula.client.blocking import BlockingClient, open_client
-from tremula.client.results import Event
 from tremula.effects import Effect
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Outcome

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 from uuid import uuid4
 
-from tremula.client.results import Entry, Event
+from tremula.client.api.results import Entry, Event
 from tremula.effects import Effect
 from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.events.topics import is_reserved

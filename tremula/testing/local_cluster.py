@@ -20,9 +20,9 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import Any, Final, Self
 
+from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
-from tremula.client.drivers.engine import now
-from tremula.client.jobs.work.starters import starters_of
+from tremula.client.connection.drivers.engine import now
 from tremula.errors import Closed
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.loading.references import OWN_PACKAGES

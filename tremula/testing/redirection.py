@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from tremula.client import environment
-from tremula.client.connector import Connector
+from tremula.client.connection import environment
+from tremula.client.connection.connector import Connector
 
 HOST: Final = "127.0.0.1"
 _VARIABLES: Final = (

@@ -9,7 +9,11 @@ from argparse import ArgumentParser
 from functools import cache, partial
 from math import inf
 
-from tremula.client.environment import ConnectionSettings, load_endpoints, resolve_settings
+from tremula.client.connection.environment import (
+    ConnectionSettings,
+    load_endpoints,
+    resolve_settings,
+)
 from tremula.errors import TremulaError
 from tremula.net.identity import CertificateError
 from tremula.runtime.calls.logs import worker_log_handler

@@ -7,8 +7,8 @@ from functools import partial
 
 import trio
 
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.work.attempt import LOST, TIMEOUT, Attempt
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, Attempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery

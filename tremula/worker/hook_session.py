@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import trio
 
-from tremula.client.dispatcher import Dispatcher
-from tremula.client.link import Link
+from tremula.client.connection.dispatcher import Dispatcher
+from tremula.client.connection.link import Link
 from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
 from tremula.groups import worker_session
 from tremula.groups.worker_session import Refusal

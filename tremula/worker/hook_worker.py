@@ -13,8 +13,8 @@ from typing import Final
 import trio
 
 from tremula.client import open_trio_client
-from tremula.client.dispatcher import Dispatcher
-from tremula.client.environment import ConnectionSettings
+from tremula.client.connection.dispatcher import Dispatcher
+from tremula.client.connection.environment import ConnectionSettings
 from tremula.errors import (
     ConnectionLost,
     Forbidden,

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from tremula.client.environment import ConnectionSettings
+from tremula.client.connection.environment import ConnectionSettings
 from tremula.runtime.loading.program import Handler
 
 

@@ -16,8 +16,8 @@ from typing import Final
 import trio
 
 from tremula.client import open_trio_client
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.work.worker import Work
+from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from cluster.core.system.blocking import in_thread
 from cluster.features.backup.archive import Progress, Writer, manifest_from
-from tremula.client.requesting import Requesting
+from tremula.client.api.requesting import Requesting
 
 
 async def download_backup(

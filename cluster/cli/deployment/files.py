@@ -23,7 +23,7 @@ from cluster.core.machine.initial_settings import format_token_hash
 from cluster.core.members.peering import own_address
 from cluster.core.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.core.system.private_files import make_private_directory, write_private
-from tremula.client import environment
+from tremula.client.connection import environment
 from tremula.net.identity import Kind
 
 CONFIGURATION: Final = "node.toml"

@@ -24,8 +24,8 @@ from cluster.cli.times import parse_time_option, show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
-from tremula.client.call import is_permanent
-from tremula.client.jobs import Filters, JobHandle
+from tremula.client.api.jobs import Filters, JobHandle
+from tremula.client.connection.call import is_permanent
 from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
 from tremula.jobs.validation import CANCEL, QUEUE_PREFIX, REFUSE, REPLACE, RESCHEDULE, RETURN

@@ -2,7 +2,7 @@
 
 import json
 
-from tremula.client.jobs import JobHandle
+from tremula.client.api.jobs import JobHandle
 from tremula.events import publisher
 from tremula.events.event import Event
 from tremula.values import exact_json

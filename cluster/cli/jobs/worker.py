@@ -21,8 +21,8 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.work.attempt import MARGIN_S
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.attempt import MARGIN_S
 from tremula.errors import Rejected
 from tremula.limits.events import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import Snooze

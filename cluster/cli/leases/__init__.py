@@ -12,9 +12,9 @@ from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
-from tremula.client.call import is_permanent
-from tremula.client.leases.lease import UNKNOWN_LEASE, unknown_lease
-from tremula.client.leases.requests import TTL_MS_DEFAULT, ttl_of
+from tremula.client.api.leases.lease import UNKNOWN_LEASE, unknown_lease
+from tremula.client.api.leases.requests import TTL_MS_DEFAULT, ttl_of
+from tremula.client.connection.call import is_permanent
 from tremula.errors import LeaseLost, TremulaError
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
 from tremula.values.units import format_duration, parse_duration

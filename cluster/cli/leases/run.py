@@ -16,9 +16,9 @@ from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
 from cluster.cli.session import Cli
 from tremula.client import Client
-from tremula.client.call import is_permanent
-from tremula.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
-from tremula.client.leases.requests import ttl_of
+from tremula.client.api.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
+from tremula.client.api.leases.requests import ttl_of
+from tremula.client.connection.call import is_permanent
 from tremula.errors import TremulaError
 from tremula.runtime.processes.process_tree import GRACE_S
 from tremula.values.lease_ids import format_lease_id

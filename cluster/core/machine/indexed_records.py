@@ -1,4 +1,4 @@
-"""Report writes that bypass the indexes of a collection (tremula/client/indexes.py).
+"""Report writes that bypass the indexes of a collection (tremula/client/api/records/indexes.py).
 
 Only clients have the index functions, and a lookup cannot notice a record without an entry. But a
 collection writes in transactions that compare its schema key, so a node can tell any other write.

@@ -24,8 +24,8 @@ from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, I
 from cluster.features.forwarding.target import Target, retry_target_errors
 from hooks.configuration.definition import group_name
 from tremula.client import Client, ClientOptions
-from tremula.client.client import make_client
-from tremula.client.connector import parse_endpoints
+from tremula.client.api.client import make_client
+from tremula.client.connection.connector import parse_endpoints
 from tremula.errors import Compacted, Rejected, TremulaError
 from tremula.events.addressing import ADDRESSED
 from tremula.events.ancestry import ancestors_of, origin_of

@@ -17,7 +17,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from hooks.capture import NONE
-from tremula.client.results import Entry
+from tremula.client.api.results import Entry
 from tremula.effects import Effect, delete, publish, put
 from tremula.events import publisher
 from tremula.events.ancestry import all_ids, event_id

@@ -9,7 +9,7 @@ from typing import Any
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.plan import ForwardPosition, Item, Step
 from tremula.client import Client
-from tremula.client.results import Decided
+from tremula.client.api.results import Decided
 from tremula.effects import Effect, compare, put, txn
 from tremula.errors import LimitExceeded, Malformed, TremulaError
 from tremula.runtime.api.context import Log

@@ -20,7 +20,7 @@ from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
 from pubsub.job_statistics import BOUNDS_MS, Durations, Series
 from pubsub.jobs import changes, queues
-from tremula.client.jobs.consumer import Jobs
+from tremula.client.api.jobs.consumer import Jobs
 
 _METRICS: Final = {
     "tremula_queue_jobs": Sampled(

@@ -19,7 +19,7 @@ from cluster.core.server.fetching import Fetches
 from hooks.ports import Unavailable
 from pubsub.group_state import job_definitions
 from pubsub.group_state.effect_unit import TRACED_SINCE
-from tremula.client.requesting import Requesting
+from tremula.client.api.requesting import Requesting
 from tremula.errors import Rejected, Timeout, TremulaError
 from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection

@@ -42,7 +42,7 @@ from pubsub import history
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.group_tables import load_group
-from tremula.client.webhook_changes import merge_tables
+from tremula.client.api.admin.webhook_changes import merge_tables
 from tremula.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from tremula.events.topics import validate_owner
 from tremula.runtime.api.delivery import Delivery

@@ -19,7 +19,7 @@ from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, Etcd
 from cluster.gateway.etcd.kv import key_value
 from cluster.gateway.etcd.watch_backlog import Backlog
 from cluster.gateway.trio_guest import SameThreadClient
-from tremula.client.etcd_watch import Watch, WatchStream
+from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError
 from tremula.protocol import LOCAL
 

@@ -19,7 +19,7 @@ from simulation.node.hosts import client_host
 from simulation.node.workloads import Workload
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.subscription import Subscription
+from tremula.client.api.events.subscription import Subscription
 from tremula.errors import Compacted, DefiniteError, TremulaError
 from tremula.events.event import Event
 

@@ -17,8 +17,8 @@ from simulation.node.workloads.consumers import LEASE_MS, TTL_MS, Consumers, Mem
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.consumer import Consumer
-from tremula.client.delivery import Delivery
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.groups.delivery import Delivery
 from tremula.events.event import Event
 
 SLOW: Final = b"slow"

@@ -23,8 +23,8 @@ from simulation.node.workloads.clients import LoopingClient, RestartingClient
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, log_of
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.consumer import Consumer
-from tremula.client.delivery import Delivery
+from tremula.client.api.groups.consumer import Consumer
+from tremula.client.api.groups.delivery import Delivery
 from tremula.client.effects import publish
 from tremula.errors import TremulaError
 from tremula.events.event import Event

@@ -21,7 +21,7 @@ from simulation.node.models.key_history import Change, HistoryModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.etcd_watch import Watch, WatchStream
+from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, TremulaError
 from tremula.events.event import Event
 

@@ -24,8 +24,8 @@ from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.jobs.handle import Job
-from tremula.client.jobs.work import worker as job_worker
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work import worker as job_worker
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import job

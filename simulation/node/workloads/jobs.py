@@ -21,8 +21,8 @@ from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, Re
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats, is_drained
 from simulation.violation import Violation
 from tremula.client import Client
+from tremula.client.api.jobs.handle import Job
 from tremula.client.effects import publish, submit
-from tremula.client.jobs.handle import Job
 from tremula.errors import JobFailed, Rejected, TremulaError
 from tremula.events.event import Event
 

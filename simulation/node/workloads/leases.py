@@ -20,7 +20,7 @@ from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.leases.lease import Lease
+from tremula.client.api.leases.lease import Lease
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 

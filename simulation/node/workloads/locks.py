@@ -25,8 +25,8 @@ from simulation.node.workloads.leases import has_leases
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.locks import Lock
-from tremula.client.locks.held_lock import HeldLock
+from tremula.client.api.locks import Lock
+from tremula.client.api.locks.held_lock import HeldLock
 from tremula.errors import LockLost, LockTimeout, TremulaError
 from tremula.events.event import Event
 

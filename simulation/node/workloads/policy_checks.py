@@ -15,7 +15,7 @@ from typing import Any, Final
 from simulation.node.archive import Archive
 from simulation.node.workloads.handler_checks import check_key_order, check_no_repeats
 from simulation.violation import Violation
-from tremula.client.hooks import Handled
+from tremula.client.api.admin.hooks import Handled
 from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.context import HookContext

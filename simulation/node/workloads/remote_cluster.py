@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import trio
 
 from tremula.client import Entry
-from tremula.client.results import Decided, Page
+from tremula.client.api.results import Decided, Page
 from tremula.effects import Effect
 from tremula.errors import Rejected
 

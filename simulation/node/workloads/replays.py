@@ -23,7 +23,7 @@ from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.consumers import Consumers
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.delivery import Delivery
+from tremula.client.api.groups.delivery import Delivery
 from tremula.events.event import Event
 
 TOPIC = "work.again"

@@ -38,8 +38,8 @@ from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.client.results import Reply
-from tremula.client.subscription import Subscription
+from tremula.client.api.events.subscription import Subscription
+from tremula.client.api.results import Reply
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext

@@ -24,7 +24,7 @@ from simulation.node.workloads.handler_checks import floor_of, log_of
 from simulation.node.workloads.retention_cap import check_cap
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.subscription import Subscription
+from tremula.client.api.events.subscription import Subscription
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 

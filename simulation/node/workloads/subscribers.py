@@ -15,7 +15,7 @@ from simulation.node.workloads.clients import FollowingClient
 from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.subscription import Subscription
+from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event
 
 COUNT = 2

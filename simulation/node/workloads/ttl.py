@@ -18,7 +18,7 @@ from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
 from tremula.client import Client
-from tremula.client.subscription import Subscription
+from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event
 
 CLIENTS = 3

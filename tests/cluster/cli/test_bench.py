@@ -36,7 +36,7 @@ from hooks.handlers.inprocess import InlineRunner
 from hooks.registry import Registry
 from tests.hooks.workbench import ListLog, attempt, definition
 from tremula.client import Client
-from tremula.client.call import Done
+from tremula.client.connection.call import Done
 from tremula.errors import Timeout
 from tremula.events.event import Event
 from tremula.runtime.calls.outcomes import Succeeded

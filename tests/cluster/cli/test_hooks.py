@@ -18,7 +18,7 @@ from cluster.features.support.diagnosis import handler_findings
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
 from tremula.client import blocking
-from tremula.client.connector import Endpoint
+from tremula.client.connection.connector import Endpoint
 from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
 from tremula.requests import REQUESTS, Kind
 

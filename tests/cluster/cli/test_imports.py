@@ -7,7 +7,7 @@ import pytest
 
 from tests.real.ports import free_ports
 
-MODULES_MAX = 410  # a bare Python has about 70
+MODULES_MAX = 417  # a bare Python has about 70
 """Modules that only servers, handlers or rare commands need."""
 SLOW = (
     "pydantic", "cryptography", "rich", "apsw", "importlib.metadata", "cel_expr_python",
@@ -32,7 +32,7 @@ def test_a_short_command_imports_no_server(command: tuple[str, ...]) -> None:
     """Even the error for an unreachable node needs no large library."""
     nobody = f"127.0.0.1:{free_ports().client}"
     imported = _imported(*command, "--endpoints", nobody, "--timeout", "0.1")
-    assert "tremula.client.client" in imported
+    assert "tremula.client.api.client" in imported
     assert [name for name in SLOW if name in imported] == []
     assert len(imported) < MODULES_MAX
 

@@ -16,8 +16,8 @@ import trio
 
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.waiting import until_sync
+from tremula.client.api.jobs import JobHandle
 from tremula.client.blocking import open_client
-from tremula.client.jobs import JobHandle
 
 ROOT = Path(__file__).parents[3]
 

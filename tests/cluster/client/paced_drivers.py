@@ -20,12 +20,12 @@ import trio
 
 from tests.waiting import until, until_sync
 from tremula.client import Client, ClientOptions, Endpoint, open_client
-from tremula.client.connector import Affinity
-from tremula.client.drivers.asyncio import AsyncioDriver
-from tremula.client.drivers.blocking import BlockingDriver, complete
-from tremula.client.drivers.engine import Engine
-from tremula.client.drivers.exchange import Request
-from tremula.client.environment import ConnectionSettings
+from tremula.client.connection.connector import Affinity
+from tremula.client.connection.drivers.asyncio import AsyncioDriver
+from tremula.client.connection.drivers.blocking import BlockingDriver, complete
+from tremula.client.connection.drivers.engine import Engine
+from tremula.client.connection.drivers.exchange import Request
+from tremula.client.connection.environment import ConnectionSettings
 
 DRIVERS = ("trio", "blocking", "asyncio")
 TICK_S = 0.001
@@ -115,7 +115,7 @@ async def open_driven_client(
     with pytest.MonkeyPatch.context() as patch:
         now = trio.lowlevel.current_clock().current_time
         for module in ("asyncio", "engine", "poller"):
-            patch.setattr(f"tremula.client.drivers.{module}.now", now)
+            patch.setattr(f"tremula.client.connection.drivers.{module}.now", now)
         kind = PacedBlocking if driver == "blocking" else PacedAsyncio
         with closing(kind(make_engine)) as paced:
             bridge = _Bridge(paced)

@@ -14,8 +14,8 @@ from tests.cluster.client_cluster import (
 )
 from tests.waiting import until
 from tremula.client import ClientOptions, Entry, open_client
-from tremula.client.call import Call
-from tremula.client.window import SequenceWindow
+from tremula.client.connection.call import Call
+from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
     Closed,
     ConnectionLost,

@@ -14,10 +14,11 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tremula.client import Client, backfill, collection, optimistic
-from tremula.client.collection import Collection
-from tremula.client.indexes import Index, UniqueViolation, Violation
-from tremula.client.tuples import pack
+from tremula.client import Client
+from tremula.client.api.records import backfill, collection, optimistic
+from tremula.client.api.records.collection import Collection
+from tremula.client.api.records.indexes import Index, UniqueViolation, Violation
+from tremula.client.api.records.tuples import pack
 from tremula.errors import Malformed, Rejected
 
 pytestmark = pytest.mark.idle_clock

@@ -13,7 +13,7 @@ from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.served_node import parked_fetches
 from tests.waiting import until
 from tremula.client import Client
-from tremula.client.consumer import Consumer
+from tremula.client.api.groups.consumer import Consumer
 from tremula.client.effects import publish, put
 from tremula.errors import Fenced, Malformed, Rejected
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
@@ -408,7 +408,7 @@ async def test_events_that_retention_deletes_are_reported(
     mode: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some are deleted before the consumer starts, and some while it runs."""
-    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("tremula.client.api.groups.consumer_warnings.CHECK_INTERVAL_S", 0.01)
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         group = client.group("g")
         await group.create("t.>", mode=mode, protected=False)
@@ -467,7 +467,7 @@ async def test_a_stall_at_the_prefetch_limit_is_reported(
     mode: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The program asks for a fifth event without having acknowledged any."""
-    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("tremula.client.api.groups.consumer_warnings.CHECK_INTERVAL_S", 0.01)
     async with (
         cluster_with_group(mode, 9) as (_, client),
         client.group("g").consume(prefetch=4, auto_ack=False) as consumer,
@@ -485,7 +485,7 @@ async def test_waiting_acknowledgements_are_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group has no space for another dead letter."""
-    monkeypatch.setattr("tremula.client.consumer_warnings.CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("tremula.client.api.groups.consumer_warnings.CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr("pubsub.consumer_groups.checkpoint.DEAD_LETTERS_MAX", 0)
     async with (
         cluster_with_group("partitioned", 1) as (_, client),

@@ -14,10 +14,10 @@ import tremula
 from cluster.core.access.operator_token import read_token
 from tests.cluster.cli_node import run, running_node
 from tremula import Client, ClientOptions, Unauthorized, open_client
-from tremula.client import connector, environment
-from tremula.client.connector import LOCAL_ENDPOINTS, parse_endpoints
-from tremula.client.environment import DEFAULT_ENDPOINTS, resolve_settings
-from tremula.client.token_source import TokenSource
+from tremula.client.connection import connector, environment
+from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints
+from tremula.client.connection.environment import DEFAULT_ENDPOINTS, resolve_settings
+from tremula.client.connection.token_source import TokenSource
 
 
 @pytest.fixture(scope="module")

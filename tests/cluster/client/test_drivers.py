@@ -23,8 +23,8 @@ from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S, until_sync
 from tremula import Client, ClientOptions, Closed, Unreachable, open_asyncio_client, open_client
 from tremula.client.blocking import BlockingLease
-from tremula.client.drivers.blocking import BlockingDriver
-from tremula.client.locks.facade import BlockingLock
+from tremula.client.connection.drivers.blocking import BlockingDriver
+from tremula.client.facades.locks import BlockingLock
 
 PATIENT = ClientOptions(timeout=f"{TIMEOUT_S:.0f}s", backoff_s=0.001)
 LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

@@ -20,23 +20,23 @@ from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
 from tremula.client import Client, blocking
 from tremula.client import asyncio as in_asyncio
-from tremula.client.collection import Collection
-from tremula.client.connector import Endpoint
-from tremula.client.delivery import Delivery
+from tremula.client.api.admin.erasure import Erasures
+from tremula.client.api.admin.hooks import Hooks
+from tremula.client.api.admin.schedules import Schedules
+from tremula.client.api.admin.tokens import Tokens
+from tremula.client.api.admin.vetoes import Vetoes
+from tremula.client.api.groups.delivery import Delivery
+from tremula.client.api.groups.group import Group
+from tremula.client.api.jobs import JobHandle, Queue
+from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.leases.requests import Leases
+from tremula.client.api.locks import Election, Lock
+from tremula.client.api.records.collection import Collection
+from tremula.client.connection.connector import Endpoint
+from tremula.client.connection.options import ClientOptions
 from tremula.client.effects import put
-from tremula.client.erasure import Erasures
-from tremula.client.group import Group
-from tremula.client.hooks import Hooks
-from tremula.client.jobs import JobHandle, Queue
-from tremula.client.jobs.consumer import Jobs
-from tremula.client.jobs.handle import Job
-from tremula.client.leases.requests import Leases
-from tremula.client.locks import Election, Lock
-from tremula.client.locks.facade import BlockingLock
-from tremula.client.options import ClientOptions
-from tremula.client.schedules import Schedules
-from tremula.client.tokens import Tokens
-from tremula.client.vetoes import Vetoes
+from tremula.client.facades.locks import BlockingLock
 from tremula.errors import REGISTRY, Closed, Fenced, Rejected, Unreachable
 
 NOT_OFFERED = {
@@ -382,9 +382,10 @@ def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
     )
     imported = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     unused = {
-        "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.client.collection",
-        "tremula.client.competing", "tremula.client.partitioned", "tremula.runtime.api",
+        "asyncio", "pydantic", "uuid", "cluster", "hooks", "pubsub", "tremula.runtime.api",
+        "tremula.client.api.records.collection",
+        "tremula.client.api.groups.competing", "tremula.client.api.groups.partitioned",
         "tremula.jobs.options", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
-    assert sum(name.startswith("tremula") for name in imported) <= 105
+    assert sum(name.startswith("tremula") for name in imported) <= 112

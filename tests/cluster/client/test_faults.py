@@ -27,9 +27,16 @@ from tests.cluster.client_cluster import (
 from tests.cluster.fake_node import FakeNode
 from tests.real.job_workers import open_relay
 from tests.waiting import TIMEOUT_S, until
-from tremula.client import Client, ClientOptions, dispatcher
-from tremula.client.call import REQUEST_TOO_OLD, RESULT_FORGOTTEN, Call, NextStep, after_error
-from tremula.client.connector import parse_endpoints
+from tremula.client import Client, ClientOptions
+from tremula.client.connection import dispatcher
+from tremula.client.connection.call import (
+    REQUEST_TOO_OLD,
+    RESULT_FORGOTTEN,
+    Call,
+    NextStep,
+    after_error,
+)
+from tremula.client.connection.connector import parse_endpoints
 from tremula.errors import (
     ConnectionLost,
     DefiniteError,

@@ -8,11 +8,11 @@ import pytest
 import trio
 import trio.testing
 
-from tremula.client.competing import CompetingIntake, leased_events
-from tremula.client.delivery import Delivery
-from tremula.client.dispatcher import Dispatcher
-from tremula.client.partitioned import UNCONFIRMED_MAX, PartitionedIntake
-from tremula.client.requesting import Requesting
+from tremula.client.api.groups.competing import CompetingIntake, leased_events
+from tremula.client.api.groups.delivery import Delivery
+from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX, PartitionedIntake
+from tremula.client.api.requesting import Requesting
+from tremula.client.connection.dispatcher import Dispatcher
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.groups.assignment import ASSIGNED
 

@@ -22,7 +22,7 @@ from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
 from tremula.client.blocking import BlockingClient, BlockingJob
-from tremula.client.connector import Endpoint
+from tremula.client.connection.connector import Endpoint
 from tremula.client.effects import put, submit
 from tremula.errors import Closed, JobFailed
 from tremula.runtime.api.decorators import hook

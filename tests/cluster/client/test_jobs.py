@@ -15,7 +15,7 @@ from tests.waiting import until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
 from tremula.client import open_client as open_trio_client
-from tremula.client.connector import Endpoint
+from tremula.client.connection.connector import Endpoint
 from tremula.client.effects import put, submit
 from tremula.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 

@@ -12,7 +12,7 @@ import trio
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
 from tremula.client import Client, open_client
-from tremula.client.connector import Endpoint
+from tremula.client.connection.connector import Endpoint
 
 
 @pytest.fixture(scope="module")

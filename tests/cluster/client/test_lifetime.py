@@ -17,10 +17,10 @@ from cluster.core.config.models import ListenSection
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
 from tremula.client import asyncio as in_asyncio
-from tremula.client import forks
 from tremula.client import open_client as open_trio_client
 from tremula.client.blocking import open_client
-from tremula.client.connector import LOCAL_ENDPOINTS, parse_endpoints
+from tremula.client.connection import forks
+from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints
 from tremula.errors import Closed
 
 FORK_WITH_THREADS = "ignore:This process:DeprecationWarning"  # from Python 3.12

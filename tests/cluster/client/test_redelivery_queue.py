@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tremula.client.delivery import Delivery, DeliveryOwner
-from tremula.client.redelivery_queue import RedeliveryQueue
+from tremula.client.api.groups.delivery import Delivery, DeliveryOwner
+from tremula.client.api.groups.redelivery_queue import RedeliveryQueue
 from tremula.events.event import Event
 
 KEYS = ("a", "b")

@@ -8,9 +8,9 @@ import trio
 from tests.cluster.client_cluster import QUICK, Cluster, client_of, cluster_of
 from tests.waiting import until
 from tremula.client import open_client
-from tremula.client.client import Client
+from tremula.client.api.client import Client
+from tremula.client.api.results import Reply
 from tremula.client.effects import publish
-from tremula.client.results import Reply
 from tremula.errors import Malformed, Rejected, Timeout
 
 pytestmark = pytest.mark.idle_clock

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.server.series import Series
-from tremula.client.call import Call
-from tremula.client.link import Link, Sink
+from tremula.client.connection.call import Call
+from tremula.client.connection.link import Link, Sink
 from tremula.errors import LimitExceeded, Malformed
 from tremula.limits.keys import SERIES_BYTES_MAX, SERIES_CALLS_MAX
 from tremula.protocol import OK, SERIES, SERIES_NAMES, decode_meta

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine.access.grants import Grant, Need
-from tremula.client.tuples import Element, Subspace, pack, unpack
+from tremula.client.api.records.tuples import Element, Subspace, pack, unpack
 from tremula.errors import Malformed
 
 PINNED: list[tuple[tuple[Element, ...], str]] = [

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.cli_node import running_node
 from tests.real.processes import ROOT
 from tests.waiting import TIMEOUT_S
-from tremula.client.stop_signals import on_stop_signal
+from tremula.client.api.jobs.stop_signals import on_stop_signal
 
 FORKING_WORKER = """
 import asyncio, os, signal, sys, trio, tremula

@@ -17,7 +17,7 @@ from cluster.features.etcd.watch_stream import ServedWatches
 from tests.cluster.served_node import ERROR, Port, served
 from tests.waiting import until
 from tremula.client import Client, ClientOptions, open_client
-from tremula.client.etcd_watch import WINDOW_BYTES, Watch, WatchStream
+from tremula.client.api.events.etcd_watch import WINDOW_BYTES, Watch, WatchStream
 from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError, Unauthorized
 
 TOKEN = secrets.generate_token(bytes)

@@ -14,7 +14,7 @@ import pytest
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
 from tests.hooks.workbench import write_event
-from tremula.client.results import Entry
+from tremula.client.api.results import Entry
 from tremula.effects import Effect
 from tremula.events.ancestry import ClusterId
 from tremula.events.event import Event

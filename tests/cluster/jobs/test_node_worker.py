@@ -17,7 +17,7 @@ from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
 from tests.waiting import until
 from tremula.client import open_client
-from tremula.client.jobs import JobHandle
+from tremula.client.api.jobs import JobHandle
 
 MODULE = """
 import time

@@ -16,7 +16,7 @@ from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.pubsub.floors import floor_min
 from tests.waiting import until
 from tremula.client import Client
-from tremula.client.consumer import Consumer
+from tremula.client.api.groups.consumer import Consumer
 
 pytestmark = pytest.mark.idle_clock
 both_modes = pytest.mark.parametrize("mode", ["partitioned", "competing"])

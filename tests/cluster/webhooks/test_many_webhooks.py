@@ -13,7 +13,7 @@ from cluster.core.node.metrics import groups as group_metrics
 from cluster.core.server import caller as server_caller
 from cluster.features.webhooks import node_plugin
 from tests.cluster.access.tenants import SECRET, Tenants, two_tenants
-from tremula.client import requesting
+from tremula.client.api import requesting
 from tremula.errors import Malformed
 from tremula.requests import REQUESTS
 

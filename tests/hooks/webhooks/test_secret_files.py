@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hooks.webhooks import secret_files
-from tremula.client.token_source import read_token
+from tremula.client.connection.token_source import read_token
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])

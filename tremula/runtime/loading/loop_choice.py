@@ -111,7 +111,7 @@ def _classify(module: str) -> str:
         return "portable"
     if package == "django":
         return "django"
-    if "trio" in words or module == "tremula.client.client":
+    if "trio" in words or module == "tremula.client.api.client":
         return "trio"
     if "asyncio" in words:
         return "asyncio"

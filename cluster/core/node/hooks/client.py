@@ -20,14 +20,14 @@ import trio
 
 from cluster.core.net.network import Network, TcpNetwork
 from hooks.ports import ClientFactory
+from tremula.client.api.client import Client, make_client
+from tremula.client.api.events.publishing import Meta
 from tremula.client.blocking import BlockingClient
-from tremula.client.client import Client, make_client
-from tremula.client.connector import Endpoint
-from tremula.client.environment import ConnectionSettings
-from tremula.client.lifetime import Lifetime
-from tremula.client.options import ClientOptions
-from tremula.client.portal import Portal
-from tremula.client.publishing import Meta
+from tremula.client.connection.connector import Endpoint
+from tremula.client.connection.environment import ConnectionSettings
+from tremula.client.connection.options import ClientOptions
+from tremula.client.facades.lifetime import Lifetime
+from tremula.client.facades.portal import Portal
 from tremula.net.dialer import Dialer, Session
 from tremula.net.reloading import ReloadingContext
 from tremula.runtime.api.context import ClientUnavailable, Origin

@@ -33,7 +33,7 @@ from hooks.replicated import deploys
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
-from tremula.client.jobs.consumer import Jobs
+from tremula.client.api.jobs.consumer import Jobs
 from tremula.events.event import Event
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins

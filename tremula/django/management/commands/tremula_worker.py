@@ -11,8 +11,8 @@ from django import db
 from django.core.management.base import CommandError
 from django.utils.autoreload import get_child_arguments
 
-from tremula.client.jobs.options import Working
-from tremula.client.requesting import in_ms
+from tremula.client.api.jobs.options import Working
+from tremula.client.api.requesting import in_ms
 from tremula.django.backend import tremula_backends
 from tremula.django.loading import import_task_modules
 from tremula.django.management.service import ServiceCommand, find_backend

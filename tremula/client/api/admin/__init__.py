@@ -1,0 +1,1 @@
+"""Methods that manage handlers, schedules, webhooks, veto rules, tokens and erasures."""

@@ -1,0 +1,190 @@
+"""Client methods for the handlers of a cluster.
+
+    await client.hooks.enable("audit")
+    revision = await client.put("greeting", b"hello")
+    done = await client.hooks.wait("audit", revision)
+
+Data that only the connected node has, such as attempts and events in flight, is marked with that
+node's name. `cluster hook explain` queries every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple, Unpack
+
+from tremula.client.api.events.subscription import Start
+from tremula.client.api.requesting import Requesting, TimeoutOptions, join_pages, wait_for
+
+PENDING: Final = "pending"
+
+Details = dict[str, Any]
+Rows = list[Details]
+
+
+class Handled(NamedTuple):
+    """The outcome of an event for one handler."""
+
+    handler: str  # the handler's name
+    revision: int  # the event's revision
+    state: str  # "done", "dead_letter", "skipped" or "no_match"
+    because: str | None  # the reason, unless the state is "done"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the handler processed the event successfully."""
+        return self.state == "done"
+
+
+class Hooks:
+    """Inspect and control handlers."""
+
+    def __init__(self, requesting: Requesting) -> None:
+        self._requesting = requesting
+
+    async def list(
+        self,
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Rows:
+        """Return the handlers in name order, each with its state and problems.
+
+        `after` and `limit` select a page, and `search` is text in the name.
+        """
+        request = partial(self._requesting.request, **wait)
+        return await join_pages(request, "hooks.list", after, limit, search=search)
+
+    async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the details of a handler. Raises Rejected("unknown_handler")."""
+        return dict(await self._requesting.request("hooks.info", [name], **wait))
+
+    async def metrics(self, name: str | None = None, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return handler counters: those of the cluster, and those of the connected node."""
+        args = [name]
+        return list(await self._requesting.request("hooks.metrics", args, **wait))
+
+    async def trigger(
+        self,
+        topic: str,
+        payload: Any = None,
+        *,
+        key: str | None = None,
+        content_type: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Details:
+        """Run the handlers that match `topic` on a synthetic event.
+
+        `payload` is bytes, a string, or a value to encode as JSON. For a system topic it is always
+        JSON. The result has the `revision` and the names of the `handlers`.
+        """
+        args = [topic, payload, key, content_type]
+        return dict(await self._requesting.request("hooks.trigger", args, **wait))
+
+    async def enable(
+        self, name: str, start: Start | None = None, **wait: Unpack[TimeoutOptions]
+    ) -> bool:
+        """Enable a handler at its current position or at `start`.
+
+        Return False if it was enabled.
+        """
+        args = [name, start]
+        return bool(await self._requesting.request("hook.enable", args, **wait))
+
+    async def disable(
+        self, name: str, reason: str | None = None, **wait: Unpack[TimeoutOptions]
+    ) -> bool:
+        """Disable a handler on every node; its events wait. Return False if it was disabled."""
+        args = [name, reason]
+        return bool(await self._requesting.request("hook.disable", args, **wait))
+
+    async def forget(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete the position and dead letters of a handler that no node or worker has."""
+        await self._requesting.request("hook.forget", [name], **wait)
+
+    async def release(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Let another token, or the nodes, continue a worker's handler at its position.
+
+        Return False if it was released already.
+        """
+        return bool(await self._requesting.request("hook.release", [name], **wait))
+
+    async def resync(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Send a hook on keys all of its keys again. `info` shows the progress."""
+        await self._requesting.request("hook.resync", [name], **wait)
+
+    async def settings(self, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the cluster-wide hook settings."""
+        return dict(await self._requesting.request("hooks.settings", **wait))
+
+    async def set_publish_topics(
+        self, patterns: Iterable[str], **wait: Unpack[TimeoutOptions]
+    ) -> None:
+        """Set which system events reach handlers. An empty list means all."""
+        values = {"publish_topics": [*patterns]}
+        await self._requesting.request("hook.settings", [values], **wait)
+
+    async def events(self, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return the catalogue of system event types, each with its JSON Schema."""
+        return dict(await self._requesting.request("hooks.events", **wait))
+
+    async def explain(
+        self,
+        revision: int | None = None,
+        *,
+        topic: str | None = None,
+        payload: Any = None,
+        key: str | None = None,
+        handler: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Details:
+        """Explain how each handler treats the event at `revision`, or a hypothetical one on
+        `topic`."""
+        given = {
+            "revision": revision, "topic": topic, "payload": payload, "key": key,
+            "handler": handler,
+        }  # fmt: skip
+        args = [{name: value for name, value in given.items() if value is not None}]
+        return dict(await self._requesting.request("hooks.explain", args, **wait))
+
+    async def test(
+        self,
+        name: str,
+        first: int,
+        last: int | None = None,
+        *,
+        run: bool = False,
+        policy: Mapping[str, Any] | None = None,
+        limit: int | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Details:
+        """Test a handler on a range of the log.
+
+        One call covers a bounded part, so continue from `next_revision` until it is None. With
+        `run`, the connected node calls the handler. Its effects are returned and not applied.
+        """
+        given = {"run": run or None, "policy": policy, "limit": limit}
+        options = {name: value for name, value in given.items() if value is not None}
+        args = [name, first, last, options]
+        return dict(await self._requesting.request("hooks.test", args, **wait))
+
+    async def history(
+        self, name: str, limit: int | None = None, **wait: Unpack[TimeoutOptions]
+    ) -> Details:
+        """Return the recent attempts of the connected node, newest first."""
+        args = [name, limit]
+        return dict(await self._requesting.request("hooks.history", args, **wait))
+
+    async def wait(self, name: str, revision: int, **wait: Unpack[TimeoutOptions]) -> Handled:
+        """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
+        response = await wait_for(
+            self._requesting,
+            "hooks.wait",
+            [name, revision],
+            lambda found: found["state"] != PENDING,
+            wait,
+        )
+        return Handled(name, revision, response["state"], response["because"])

@@ -1,0 +1,1 @@
+"""Publish events, subscribe to them, and query the event log."""

@@ -1,0 +1,73 @@
+"""Results that only some clusters take: an older entry version or a node may have a lower limit.
+
+A node refuses a whole batch of outcomes for one such result, and all of its jobs would run again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tremula.client.api.groups.delivery import Waiter
+from tremula.client.api.groups.intake import Host
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.requesting import Requesting
+from tremula.errors import LimitExceeded, TremulaError
+from tremula.groups.cursor import Verdict
+from tremula.groups.lease import QueuedVerdict
+from tremula.limits.events import OLDER_RESULT_BYTES_MAX
+from tremula.runtime.calls.outcomes import Failed
+
+_ENVELOPE_BYTES: Final = 1024  # of a request, besides its result and effects
+
+
+class LargeResults:
+    """Checks the large results of one worker before they are sent."""
+
+    def __init__(self, requesting: Requesting, worker: Host) -> None:
+        self.unchecked: dict[tuple[int, int], Job] = {}  # by id and token
+        self._requesting = requesting
+        self._worker = worker
+        self._are_accepted = False
+
+    async def check(self, result: str | bytes, verdict: Verdict) -> None:
+        """Raise LimitExceeded unless the cluster takes this result and its effects."""
+        size = len(result.encode() if isinstance(result, str) else result)
+        if size <= OLDER_RESULT_BYTES_MAX:
+            return
+        if not await self._accepts_large_results():
+            raise LimitExceeded("result_bytes_max", size, OLDER_RESULT_BYTES_MAX)
+        link = self._requesting.dispatcher.link
+        request_bytes = verdict.size_bytes + _ENVELOPE_BYTES
+        if link is not None and request_bytes > link.request_bytes_max:
+            raise LimitExceeded("request_bytes_max", request_bytes, link.request_bytes_max)
+
+    async def fit(self, queued: QueuedVerdict[Waiter]) -> QueuedVerdict[Waiter]:
+        """Return an outcome that is about to be sent, without a result that would be refused."""
+        (job_id, token, _, result), verdict, waiter = queued
+        if verdict is None or (job_id, token) not in self.unchecked:
+            return queued
+        job = self.unchecked.pop((job_id, token))
+        try:
+            await self.check(result, verdict)
+        except LimitExceeded as error:
+            outcome = job._without_result(error)
+        else:
+            return queued
+        if isinstance(outcome, Failed):
+            return [job_id, token, "dead", outcome.error], None, waiter
+        if report := job.output.take_all():
+            note = [job.queue, self._worker.member, job_id, token, *report]
+            await self._worker.submit("job.note", note)
+        return [job_id, token, "ack", None], verdict, waiter
+
+    async def _accepts_large_results(self) -> bool:
+        """Offer one for a job that cannot exist. A worker has no grant to read the version."""
+        if self._are_accepted:
+            return True
+        item = [0, 0, "ack", bytes(OLDER_RESULT_BYTES_MAX + 1)]
+        arguments = [self._worker.group, self._worker.member, [item], []]
+        response, _ = await self._worker.submit("group.settle", arguments)
+        if isinstance(response, TremulaError):
+            return response.code != "malformed"
+        self._are_accepted = True
+        return True

@@ -1,0 +1,80 @@
+"""Run the start-up and shut-down callbacks around `client.work`."""
+
+import inspect
+import threading
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
+
+import trio
+
+from tremula.client.api.jobs.work.threads import AsyncioAccess
+from tremula.runtime.api.decorators import CALLBACKS, CALLED_DIRECTLY
+from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.callbacks import CallBack, Callback, Callbacks
+from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.tasks.callables import resolve
+
+SHUT_DOWN_S_MAX: Final = 30.0
+
+
+class _Workers:
+    """The first worker of a process starts it up, and the last one shuts it down."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._callbacks = Callbacks()
+        self._count = 0
+
+    def add(self, call: CallBack, functions: Sequence[object]) -> None:
+        with self._lock:
+            self._count += 1
+            self._callbacks.start_up(call)
+            CALLED_DIRECTLY.clear()  # one callback may call another
+            for error in filter(None, map(self._callbacks.error_for, functions)):
+                raise error.__cause__ or error
+            for error in self._callbacks.errors.values():
+                log.error("a start-up callback failed", exc_info=error.__cause__)
+
+    def remove(self, call: CallBack) -> None:
+        with self._lock:
+            self._count -= 1
+            for error in () if self._count else self._callbacks.shut_down(call):
+                log.error("a shut-down callback failed", exc_info=error.__cause__)
+
+
+_WORKERS: Final = _Workers()
+
+
+@asynccontextmanager
+async def started_up(
+    functions: Sequence[object], access: AsyncioAccess | None
+) -> AsyncIterator[None]:
+    """Raise the error of a start-up callback that shares a module with one of the functions."""
+    if not CALLBACKS or CALLED_DIRECTLY:  # then the program takes care of them
+        yield
+        return
+    call = partial(_call_back, access, trio.lowlevel.current_trio_token())
+    await trio.lowlevel.checkpoint()
+    try:
+        await trio.to_thread.run_sync(_WORKERS.add, call, functions, abandon_on_cancel=True)
+        yield
+    finally:
+        with trio.move_on_after(SHUT_DOWN_S_MAX, shield=True):
+            await trio.to_thread.run_sync(_WORKERS.remove, call, abandon_on_cancel=True)
+
+
+def _call_back(
+    access: AsyncioAccess | None, token: trio.lowlevel.TrioToken, function: Callback
+) -> None:
+    """Call it in this thread, and await it on the loop that a job like it would get."""
+    returned = function()
+    if not inspect.isawaitable(returned):
+        return
+    if access is None or (access.loop is None and choose_loop(function) == "trio"):
+        trio.from_thread.run(resolve, returned, trio_token=token)
+    else:
+        from tremula.runtime.tasks.asyncio_thread import AsyncioTask  # slow to import
+
+        AsyncioTask(lambda: returned, access.loop).result()

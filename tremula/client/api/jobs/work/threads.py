@@ -1,0 +1,267 @@
+"""The executor of `client.work`: sync functions run in threads, async ones on an event loop.
+
+Stopping cancels an async function, and raises `Stopped` in a thread. Neither interrupts a call
+outside Python, so such an attempt is stuck until the call returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import copy_context
+from dataclasses import replace
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import trio
+
+from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.options import Function, Functions
+from tremula.client.api.jobs.work.attempt import TIMEOUT, Attempt
+from tremula.client.api.jobs.work.job_thread import JobThread
+from tremula.client.api.requesting import Requesting
+from tremula.errors import Malformed
+from tremula.events.topics import did_you_mean, validate_pattern
+from tremula.jobs.definition import Policy, definition_of
+from tremula.jobs.routes import Routes
+from tremula.runtime.api.decorators import Loop
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.attempt import call_async, call_sync, log_failure
+from tremula.runtime.calls.context import JobContext, attach
+from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.outcomes import Failed, Outcome
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.loading.loop_choice import choose_loop, project_loop
+from tremula.runtime.loading.routes import policy_of, stacked_jobs
+from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
+
+if TYPE_CHECKING:  # slow to import
+    from asyncio import AbstractEventLoop
+
+FINAL_WAIT_S: Final = 0.75
+"""Time for a function to exit after it was stopped. After that, it counts as stuck."""
+_THREAD_POLL_S: Final = 0.02
+_LOOP_ADVICE: Final = "Use open_asyncio_client for asyncio functions, or open_trio_client for trio."
+_OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
+
+
+class AsyncioAccess(NamedTuple):
+    """The means for a blocking or asyncio client to run async functions."""
+
+    loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
+    wrap: Callable[[Job], object]  # returns an `AsyncioJob`
+
+
+class _Route(NamedTuple):
+    function: Function
+    is_async: bool
+    policy: Policy
+    loop: Callable[[], Loop]
+
+
+class ThreadExecutor:
+    """Implements `Executor`."""
+
+    def __init__(
+        self, client: Requesting, functions: Functions, asyncio_access: AsyncioAccess | None
+    ) -> None:
+        self.functions: list[Function] = []
+        try:
+            self._routes = self._route_all(functions)
+        except (TypeError, ValueError) as error:
+            raise Malformed(f"work: {error}") from None
+        project_loop()  # an invalid value must fail the worker, not its jobs
+        self._forms = client.load_job_forms()
+        self._clients = self._forms.WorkerClients(client.settings, lambda: client)
+        self._asyncio = asyncio_access
+        self._scopes: dict[Attempt, trio.CancelScope] = {}
+        self._idle: list[JobThread] = []
+
+    @property
+    def policies(self) -> dict[str | None, Policy]:
+        """The policies of the functions with `@job`, by the names that they get."""
+        found: dict[str | None, Policy] = {}
+        for name, route in self._routes.by_name.items():
+            if definition := definition_of(route.function):
+                found[name or definition.name] = route.policy
+        return found
+
+    def _route_all(self, functions: Functions) -> Routes[_Route]:
+        named: list[tuple[str | None, object]] = [(None, functions)]
+        if isinstance(functions, Mapping) and functions:
+            named = [(name, each) for name, each in functions.items() if not validate_pattern(name)]
+            named.append((None, partial(_fail_unknown, list(functions))))
+        elif isinstance(functions, list | tuple) and functions:
+            named = [each for function in functions for each in stacked_jobs(function).items()]
+        return Routes((name, self._route(each)) for name, each in named)
+
+    def _route(self, function: Any) -> _Route:
+        if not callable(function):
+            raise TypeError(
+                "expected a function, a list of functions with @job, or a mapping from job names"
+                " to functions"
+            )
+        if problem := validate_callable(function):
+            raise TypeError(f"{function!r} {problem}")
+        self.functions.append(function)
+        loop = cache(partial(choose_loop, function))
+        return _Route(function, is_async(function), policy_of(function), loop)
+
+    def policy_of(self, job: Job) -> Policy | None:
+        route = self._routes.find(job.name)
+        return None if route is None else route.policy
+
+    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        attempt.begin()
+        self._scopes[attempt] = trio.CancelScope()
+        nursery.start_soon(self._run_traced if attempt.job.traceparent else self._run, attempt)
+
+    def stop(self, attempt: Attempt) -> None:
+        self._scopes[attempt].cancel()
+
+    def close(self) -> None:
+        for thread in self._idle:
+            thread.end()
+        self._clients.close()
+
+    async def _run_traced(self, attempt: Attempt) -> None:
+        span = attempt.job.start_span()
+        assert span is not None, "the job has a traceparent"
+        try:
+            with span.as_current():
+                await self._run(attempt)
+        finally:
+            outcome = _OUTCOMES.get(attempt.job.verdict_name or "", "stopped")
+            span.end("error" if outcome == "failed" else None, {"tremula.outcome": outcome})
+
+    async def _run(self, attempt: Attempt) -> None:
+        route = self._routes.find(attempt.job.name)
+        assert route is not None, "it has a policy"
+        context = self._context(attempt)
+        call = _Call()
+        outcome = None
+        try:
+            with self._scopes[attempt] as scope:
+                ended = await self._call(route, attempt, context, scope, call)
+                await _wait_for_steps(attempt)
+                outcome = ended
+        except BaseException as error:  # it would end every worker that takes this job
+            if any(isinstance(each, trio.Cancelled) for each in errors_in(error)):
+                raise
+            outcome = Failed(error_text(error), cause=error)
+        finally:
+            del self._scopes[attempt]
+            if outcome is None:
+                with trio.move_on_after(FINAL_WAIT_S, shield=True) as final_wait:
+                    await _wait_for_code(attempt, call)
+                attempt.is_stuck = final_wait.cancelled_caught
+        if attempt.is_stuck:
+            await _wait_for_code(attempt, call)
+        if isinstance(outcome, Failed):
+            if outcome.cause is not None and not outcome.is_logged and is_wrong_loop(outcome.cause):
+                outcome.cause.add_note(_LOOP_ADVICE)
+                outcome = replace(outcome, error=error_text(outcome.cause))
+            log_failure(context, outcome)
+        attempt.end(outcome)
+
+    async def _call(
+        self,
+        route: _Route,
+        attempt: Attempt,
+        context: JobContext,
+        scope: trio.CancelScope,
+        call: _Call,
+    ) -> Outcome | None:
+        """Return None if the attempt must end as timed out, although its function has returned."""
+
+        def is_overdue() -> bool:
+            return attempt.stop_reason == TIMEOUT
+
+        job = attempt.job
+        function = route.function
+        begun: Awaitable[Outcome] | None = None
+        if not route.is_async:
+            attach(context, leased=self._forms.JobInThread(job))
+            thread = self._idle.pop() if self._idle else JobThread()
+            call.wait = thread.wait
+            returned = await thread.run(
+                partial(copy_context().run, call_sync, function, context, is_overdue)
+            )
+            call.wait = None
+            self._idle.append(thread)
+            if isinstance(returned, Outcome):
+                return returned
+            begun = returned
+        access = self._asyncio
+        if access is not None and access.loop is None and route.loop() == "trio":
+            access = None
+        async_job = job if access is None else access.wrap(job)
+        if begun is not None:
+            context.leased.become(async_job)
+        attach(context, leased=async_job, scope=None if access else scope)
+        if access is None:
+            return await (begun or call_async(function, context, is_overdue))
+        outcome = await _await_on_asyncio(
+            lambda: begun or call_async(function, context, is_overdue), access.loop, call
+        )
+        return None if is_overdue() else outcome
+
+    def _context(self, attempt: Attempt) -> JobContext:
+        job = attempt.job
+        event = job.delivery.event
+        return JobContext(
+            deliveries=(Delivery(event, event.topic, False, is_job=True),),
+            handler=event.topic,
+            attempt=job.attempt,
+            fencing_token=job.fencing_token,
+            cluster_id=job.cluster_id,
+            log=WorkerLog(event.revision, attempt),
+            traceparent=job.traceparent,
+            clients=self._clients,
+            job=attempt,
+            queue=job.queue,
+        )
+
+
+class _Call:
+    """The part of an attempt that runs in another thread, and so may outlast a cancellation."""
+
+    wait: Callable[[], Awaitable[object]] | None = None
+
+
+async def _wait_for_code(attempt: Attempt, call: _Call) -> None:
+    """Wait for a stopped function, and then for the steps that it has left in threads."""
+    if call.wait is not None:
+        await call.wait()
+    await _wait_for_steps(attempt)
+
+
+async def _wait_for_steps(attempt: Attempt) -> None:
+    while attempt.has_left_threads():  # noqa: ASYNC110 - they end in other threads
+        await trio.sleep(_THREAD_POLL_S)
+
+
+async def _await_on_asyncio(
+    function: Callable[[], Awaitable[Outcome]], loop: AbstractEventLoop | None, call: _Call
+) -> Outcome:
+    from tremula.runtime.tasks.asyncio_thread import AsyncioTask  # slow to import
+
+    async def run() -> Outcome:
+        try:
+            return await function()
+        except KeyboardInterrupt as error:  # it would stop the program's loop
+            return Failed(error_text(error), cause=error)
+
+    task = AsyncioTask(run, loop)
+    call.wait = task.wait
+    try:
+        await task.wait()
+    except trio.Cancelled:
+        task.cancel()
+        raise
+    outcome: Outcome = task.result()
+    return outcome
+
+
+def _fail_unknown(names: list[str], job: Any) -> None:
+    hint = did_you_mean(job.name, names)
+    raise LookupError(f'this worker has no function for "{job.name}"{hint}')

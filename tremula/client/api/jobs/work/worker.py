@@ -1,0 +1,289 @@
+"""The loop of every worker program: claim the jobs of a queue, watch their limits, settle them.
+
+An executor runs the functions, in this process (threads.py) or in others (`tremula.worker`). An
+attempt is stopped when it times out, when the worker may have lost the lease, or when the grace
+period of a cancellation or a shutdown ends. Its job stays leased, and so keeps its key, until the
+executor reports that its code has ended.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import closing, nullcontext
+from contextvars import copy_context
+from functools import lru_cache, partial
+from math import inf
+from typing import Final
+
+import trio
+
+from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.handle import Job, log
+from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.stop_signals import on_stop_signal
+from tremula.client.api.jobs.work.attempt import (
+    CANCELLED,
+    LOST,
+    STOPPED,
+    TIMEOUT,
+    Attempt,
+    Executor,
+)
+from tremula.client.api.jobs.work.callbacks import started_up
+from tremula.client.api.jobs.work.starters import start_runs, starters_of
+from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
+from tremula.client.api.requesting import Requesting, in_ms
+from tremula.errors import TremulaError, unwrap_single
+from tremula.jobs.definition import Policy
+from tremula.jobs.states import STUCK_NOTE
+from tremula.runtime.api.exceptions import Stopped
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
+from tremula.runtime.calls.tracebacks import error_text
+from tremula.values.units import format_duration
+
+__all__ = ["Stopped", "Work", "on_stop_signal", "work"]
+
+POLL_INTERVAL_S: Final = 0.05
+GRACE: Final = "5s"
+UNKNOWN_NAME_DELAY_MS: Final = 5_000
+BUSY_KEY_DELAY_MS: Final = 1_000
+STUCK_SLOTS_MAX: Final = 64
+"""The limit on stuck threads that a worker replaces. Each may leak memory and connections."""
+
+
+class Work:
+    """A worker for one queue."""
+
+    def __init__(self, jobs: Jobs, executor: Executor, *, grace_s: float, drain_s: float) -> None:
+        self.drain_s = drain_s  # for running jobs after a shutdown; it may be shortened at any time
+        self._grace_s = grace_s  # after a cancellation
+        self._jobs = jobs
+        self._executor = executor
+        self._concurrency = jobs.concurrency
+        self._attempts: dict[Attempt, None] = {}
+        self._stuck: dict[Attempt, None] = {}
+        self._waiting: dict[Attempt, trio.CancelScope] = {}  # claimed, but not started yet
+        self._by_key: dict[str | int, Attempt] = {}
+        self._running: Counter[int] = Counter()  # by `Attempt.function_id`
+        self._stopped_at = inf
+        self._changed = trio.Event()
+        self._variables = copy_context()  # for attempts that the task of another one starts
+        self._nursery: trio.Nursery | None = None
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the worker is a member of its queue and is not shutting down."""
+        return self._jobs.is_connected and self._stopped_at == inf
+
+    def define(self, policies: Mapping[str | None, Policy]) -> None:
+        """See `Jobs`."""
+        self._jobs.define(policies)
+
+    async def run(
+        self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]] = ()
+    ) -> None:
+        """Work, and run `tasks`, until `stop` is set and the last job is settled or released."""
+        try:
+            async with self._jobs, trio.open_nursery() as self._nursery:
+                for task in (self._watch, *tasks):
+                    self._nursery.start_soon(task)
+                try:
+                    async with trio.open_nursery() as claiming:
+                        claiming.start_soon(self._claim)
+                        await stop.wait()
+                        claiming.cancel_scope.cancel()
+                finally:
+                    self._stopped_at = trio.current_time()
+                self._jobs.rest()
+                await self._wait_until(lambda: len(self._attempts) == len(self._stuck))
+                for attempt in list(self._stuck):  # their threads end with the program
+                    attempt.end(None)
+                self._nursery.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            raise unwrap_single(group) from None
+        finally:
+            self._attempts.clear()
+
+    # --- starting ---
+
+    async def _claim(self) -> None:
+        while True:
+            await self._wait_until(self._has_slot)
+            self._admit(await self._jobs.take())
+
+    def _has_slot(self) -> bool:
+        return len(self._attempts) < self._jobs.concurrency
+
+    def _admit(self, job: Job) -> bool:
+        """Begin an attempt, or postpone the job and return False. Hot path."""
+        assert self._nursery is not None, "it is running"
+        policy = self._executor.policy_of(job)
+        if policy is None:
+            _warn_of_unknown_name(job.queue, job.name)
+            job.output.add(f'a worker has no function for "{job.name}"\n')
+            job.settle_nowait(Postponed(UNKNOWN_NAME_DELAY_MS))
+            return False
+        earlier = self._by_key.get(job.key or job.id)
+        if earlier is not None and not earlier.job.is_settled:  # the cluster has abandoned it
+            job.settle_nowait(Postponed(BUSY_KEY_DELAY_MS))
+            return False
+        attempt = Attempt(job, policy, self._on_end)
+        self._attempts[attempt] = None
+        self._by_key[job.key or job.id] = attempt
+        if self._must_run_alone(job) or policy.concurrency is not None:
+            self._waiting[attempt] = trio.CancelScope()
+            self._nursery.start_soon(self._start_in_turn, attempt, self._nursery)
+        else:
+            self._running[attempt.function_id] += 1
+            self._executor.start(attempt, self._nursery)
+        return True
+
+    def _must_run_alone(self, job: Job) -> bool:
+        return self._jobs.isolates_suspects and job.is_suspect
+
+    async def _start_in_turn(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        """Wait for the function's `concurrency`. A suspect also waits until it is alone."""
+        limit = attempt.policy.concurrency or inf
+        with self._waiting[attempt]:
+            if self._must_run_alone(attempt.job):
+                await self._wait_until(lambda: len(self._attempts) == 1 + len(self._stuck))
+                await self._jobs.flush()
+            await self._wait_until(lambda: self._running[attempt.function_id] < limit)
+        del self._waiting[attempt]
+        self._running[attempt.function_id] += 1
+        if attempt.stop_reason is None:
+            self._executor.start(attempt, nursery)
+        else:
+            attempt.end(None)
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            if self._changed.is_set():
+                self._changed = trio.Event()
+            await self._changed.wait()
+
+    # --- ending ---
+
+    def _on_end(self, attempt: Attempt, outcome: Outcome | None) -> None:
+        """Settle a job, and pass its slot on without waking another task. Hot path."""
+        if attempt not in self._attempts:
+            return  # The worker has left the queue.
+        job = attempt.job
+        del self._attempts[attempt]
+        self._running[attempt.function_id] -= 1
+        if self._by_key.get(job.key or job.id) is attempt:
+            del self._by_key[job.key or job.id]
+        if not job.is_settled:
+            self._settle(attempt, outcome or _outcome_of_stop(attempt))
+        else:
+            job.report_nowait(job.output.take_all())
+        if attempt in self._stuck:
+            del self._stuck[attempt]
+            self._resize()
+        elif self._stopped_at == inf and not self._waiting:
+            following = self._jobs.take_nowait()
+            if following is not None and self._variables.run(self._admit, following):
+                return
+        self._changed.set()
+
+    def _settle(self, attempt: Attempt, outcome: Outcome) -> None:
+        job = attempt.job
+        if isinstance(outcome, Failed):
+            outcome = outcome.under(attempt.policy, job.delivery.event, job.attempt)
+        try:
+            job.settle_nowait(outcome)
+        except TremulaError as error:
+            assert isinstance(outcome, Succeeded), "only effects can be unfit to send"
+            log.error("%r: %s", job, error, extra={"job_id": job.id})
+            self._settle(attempt, Failed(error_text(error), final=True))
+
+    # --- limits ---
+
+    async def _watch(self) -> None:
+        """Send the logs of the attempts, and stop those that have run out of time."""
+        while True:
+            await trio.sleep(POLL_INTERVAL_S)
+            now = trio.current_time()
+            for attempt in list(self._attempts):
+                attempt.job.report_nowait(attempt.job.output.take_if_due(now))
+                if attempt.is_stuck and attempt not in self._stuck:
+                    self._replace_stuck(attempt)
+                elif attempt.stop_reason is None and attempt in self._attempts:
+                    attempt.stop_reason = self._stop_reason(attempt, now)
+                    if attempt.stop_reason is not None:
+                        self._stop(attempt)
+
+    def _stop_reason(self, attempt: Attempt, now: float) -> str | None:
+        job = attempt.job
+        if now >= attempt.deadline:
+            return TIMEOUT
+        if not job.is_settled and now >= job.until - attempt.margin_s:
+            return LOST
+        if job.cancelling.is_set():
+            attempt.cancelled_at = min(attempt.cancelled_at, now)
+        if now >= attempt.cancelled_at + (self._grace_s if attempt.has_begun else 0):
+            return CANCELLED
+        if now >= self._stopped_at + (self.drain_s if attempt.has_begun else 0):
+            return STOPPED
+        return None
+
+    def _stop(self, attempt: Attempt) -> None:
+        job = attempt.job
+        log.warning("%r was stopped: %s", job, attempt.stop_reason, extra={"job_id": job.id})
+        if attempt in self._waiting:
+            self._waiting[attempt].cancel()
+        else:
+            self._executor.stop(attempt)
+
+    def _replace_stuck(self, attempt: Attempt) -> None:
+        log.error("%r is %s", attempt.job, STUCK_NOTE, extra={"job_id": attempt.job.id})
+        attempt.report(f"{attempt.stop_reason}: {STUCK_NOTE}\n", None)
+        self._stuck[attempt] = None
+        self._resize()
+        self._changed.set()
+
+    def _resize(self) -> None:
+        self._jobs.resize(self._concurrency + min(len(self._stuck), STUCK_SLOTS_MAX))
+
+
+@lru_cache  # so that each name is logged once
+def _warn_of_unknown_name(queue: str, name: str) -> None:
+    log.warning('jobs named "%s" in %s wait for a worker that has their function', name, queue)
+
+
+def _outcome_of_stop(attempt: Attempt) -> Outcome:
+    if attempt.stop_reason == TIMEOUT:
+        return Failed(f"TimeoutError: no end after {format_duration(attempt.timeout_ms or 0)}")
+    if attempt.stop_reason == CANCELLED:
+        return Failed("InterruptedError: it was cancelled")
+    if attempt.stop_reason is None:
+        return Failed("the function has cancelled its own cancel scope")
+    return Postponed()  # The cluster ignores this for a lost job, but it frees the slot.
+
+
+async def work(
+    client: Requesting,
+    queue: str,
+    functions: Functions,
+    stop: trio.Event,
+    how: Working,
+    asyncio_access: AsyncioAccess | None = None,
+    policies: Mapping[str | None, Policy] | None = None,
+) -> None:
+    """See `tremula.client.Client.work`. A function that runs others has their `policies`."""
+    grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
+    concurrency = how.get("concurrency", 1)
+    with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:
+        jobs = Jobs(
+            client, queue, how.get("worker"), concurrency=concurrency, isolates_suspects=True
+        )
+        jobs.define(policies or executor.policies)
+        tasks = [
+            partial(start_runs, client, queue, each) for each in starters_of(executor.functions)
+        ]
+        is_simulated = client.settings is None
+        runs_callbacks = how.get("callbacks", True) and not is_simulated
+        callbacks = started_up(executor.functions, asyncio_access)
+        async with callbacks if runs_callbacks else nullcontext():
+            await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)

@@ -1,0 +1,1 @@
+"""Leases: the plain requests, and the lease that renews itself."""

@@ -1,0 +1,1 @@
+"""Scans, tuple keys and indexed collections, built on ranges and transactions."""

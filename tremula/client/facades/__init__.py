@@ -1,0 +1,1 @@
+"""The parts from which blocking.py and asyncio.py build their forms of the API."""

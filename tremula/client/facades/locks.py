@@ -1,0 +1,176 @@
+"""Locks for the blocking and the asyncio client; see `tremula.client.api.locks`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Generic, Self, TypeVar, Unpack
+
+from tremula.client.api.client import Client
+from tremula.client.api.locks import Election, Lock, LockOptions, OpenBlocks
+from tremula.client.api.locks.held_lock import HeldLock
+from tremula.client.facades.base import Facade, ProcessBoundFacade
+from tremula.client.facades.lifetime import Lifetime
+from tremula.client.facades.proxy import (
+    BlockingForm,
+    SharedAttribute,
+    SharedMethod,
+    SharedStream,
+    wait_for_result,
+)
+from tremula.errors import LockTimeout
+
+
+class HeldLockFacade(ProcessBoundFacade[HeldLock]):
+    """An acquired lock; see `tremula.client.api.locks.held_lock.HeldLock`."""
+
+    wait_lost = SharedMethod(HeldLock.wait_lost)
+    proclaim = SharedMethod(HeldLock.proclaim)
+    release = resign = SharedMethod(HeldLock.release)
+    detach = SharedMethod(HeldLock.detach)
+    name = SharedAttribute[str]()
+    key = SharedAttribute[str]()
+    token = SharedAttribute[int]()
+    """The fencing token, which is greater for each later holder."""
+    lease = SharedAttribute[int]()
+    """The id of its lease. Keys that are attached to it are deleted after the release."""
+    fence = SharedAttribute[list[Any]]()
+    """A condition for `txn` that is true only while this is a holder."""
+    lost = SharedAttribute[bool]()
+    """Whether the holder must stop, because another one may acquire the lock."""
+
+    def check(self) -> None:
+        """Raise LockLost if the lock was lost or released. This sends no request."""
+        self._target.check()
+
+    def _exit(self, is_failed: bool) -> Future[None]:
+        """Start to leave a block. A forked child leaves the lock to its parent."""
+        if self._portal.is_open:
+            return self._begin(HeldLock.finish, is_failed)
+        if self.lost and not (is_failed or self._portal.is_inherited):
+            self.check()
+        finished: Future[None] = Future()
+        finished.set_result(None)
+        return finished
+
+
+H = TypeVar("H", bound=HeldLockFacade)
+
+
+class LockFacade(Facade[Lock], Generic[H]):
+    """A lock, a semaphore or a campaign; see `tremula.client.api.locks.Lock`."""
+
+    _held: type[H]
+
+    def __init__(self, lifetime: Lifetime, find: Callable[[Client], Lock]) -> None:
+        super().__init__(lifetime, find)
+        self.name = self._peek().name
+        self._blocks: OpenBlocks[H] = OpenBlocks()
+
+    def _prepare(self, is_try: bool) -> H:
+        """Create the acquisition here, so that an interrupted caller can always abandon it."""
+        portal, lock = self._resolve()
+        return self._held(self._lifetime, portal, lock._prepare(is_try))
+
+
+L = TypeVar("L", bound=LockFacade[Any])
+
+
+class ElectionFacade(Facade[Election], Generic[L]):
+    """An election; see `tremula.client.api.locks.Election`."""
+
+    _lock: type[L]
+
+    leader = SharedMethod(Election.leader)
+    observe = SharedStream(Election.observe)
+
+    def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+        """Return a lock whose holder is the leader. Observers see its `value`."""
+        return self._lock(self._lifetime, lambda c: self._find(c).campaign(value, **options))
+
+
+E = TypeVar("E", bound=ElectionFacade[Any])
+
+
+class LockingFacade(Facade[Client], Generic[L, E]):
+    """The client's methods that create locks; see `tremula.client.api.locks.Locking`."""
+
+    _lock: type[L]
+    _election: type[E]
+
+    def lock(self, name: str, *, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+        """Return a lock. Waiters get it in the order of their arrival."""
+        return self._lock(
+            self._lifetime, lambda c: self._find(c).lock(name, value=value, **options)
+        )
+
+    def semaphore(
+        self, name: str, limit: int, *, value: bytes | str = b"", **options: Unpack[LockOptions]
+    ) -> L:
+        """Return a lock for up to `limit` holders. All contenders must give the same limit."""
+        return self._lock(
+            self._lifetime, lambda c: self._find(c).semaphore(name, limit, value=value, **options)
+        )
+
+    def election(self, name: str) -> E:
+        """Return an election."""
+        return self._election(self._lifetime, lambda client: self._find(client).election(name))
+
+
+class BlockingHeldLock(HeldLockFacade, BlockingForm):
+    """An acquired lock. `with` releases it, and raises `LockLost` on exit if it was lost."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            wait_for_result(self._exit(error is not None))
+        except BaseException:
+            self._exit(is_failed=True)  # an interrupt may have come before the release
+            raise
+
+
+class BlockingLock(LockFacade[BlockingHeldLock]):
+    """A lock that threads may share. `with` acquires it, and yields the held lock."""
+
+    _held = BlockingHeldLock
+
+    def acquire(self) -> BlockingHeldLock:
+        """Wait for the lock. Raises LockTimeout."""
+        return self._acquire(is_try=False)
+
+    def try_acquire(self) -> BlockingHeldLock | None:
+        """Take the lock if it is free, and otherwise return None."""
+        try:
+            return self._acquire(is_try=True)
+        except LockTimeout:
+            return None
+
+    def __enter__(self) -> BlockingHeldLock:
+        return self._acquire(is_try=False, is_block=True)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        held = None
+        try:
+            held = self._blocks.innermost(threading.get_ident())
+            self._blocks.discard(held)
+            wait_for_result(held._exit(error is not None))
+        except BaseException:  # an interrupt may have come before any of these steps
+            held = held or self._blocks.innermost(threading.get_ident())
+            self._blocks.discard(held)
+            held._exit(is_failed=True)
+            raise
+
+    def _acquire(self, is_try: bool, is_block: bool = False) -> BlockingHeldLock:
+        held = self._prepare(is_try)
+        try:
+            wait_for_result(held._begin(HeldLock.acquire))
+            if is_block:
+                self._blocks.push(threading.get_ident(), held)
+        except BaseException:
+            self._blocks.discard(held)
+            wait_for_result(held._exit(is_failed=True))
+            raise
+        return held
