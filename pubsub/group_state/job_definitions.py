@@ -119,6 +119,12 @@ def add_worker(
     digest = blake2b(functions, digest_size=16).digest()
     packed_limits = msgpack.packb(limits) if any(limits.values()) else None
     apply.connection.execute(
+        "UPDATE job_workers SET limits = ? WHERE group_id = ? AND member = ? AND digest = ?",
+        (packed_limits, group_id, member, digest),
+    )
+    if apply.connection.changes():
+        return  # New limits do not make its definitions the newest.
+    apply.connection.execute(
         "INSERT OR REPLACE INTO job_workers VALUES(NULL, ?, ?, ?, ?, ?, ?)",
         (group_id, member, owner, digest, packed_limits, functions),
     )

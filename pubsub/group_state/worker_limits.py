@@ -1,4 +1,4 @@
-"""Lease a worker no more jobs of a function than its `concurrency` lets it run.
+"""Lease a worker no more jobs of a function than the limit that it has registered.
 
 A claim holds the further ones, so that the jobs behind them get the worker's other slots. The next
 claim of any worker with capacity for that function wakes them. The running jobs are counted from

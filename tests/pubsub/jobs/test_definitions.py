@@ -97,6 +97,15 @@ def test_the_newest_running_worker_decides() -> None:
     assert (queue.driver.do("queue.prune", "mail"), key()) == (1, None)
 
 
+def test_a_new_limit_does_not_make_a_worker_the_newest() -> None:
+    queue = Queue()
+    define(queue, "old", key="1")
+    define(queue, "new", key="2")
+    function = {"name": "send", "options": {"key": "1"}, "concurrency": 9}
+    assert queue.driver.do("job.define", "mail", "old", [function]) == {}
+    assert queue.show(queue.submit())["order_key"] == "2"
+
+
 def test_jobs_from_before_the_first_worker_get_its_options() -> None:
     """None starts until all have them. Their own options stay, even those that look unset."""
     queue = Queue()

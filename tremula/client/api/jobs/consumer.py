@@ -22,6 +22,7 @@ from tremula.client.api.groups.competing import FETCH_BYTES_MAX, CompetingIntake
 from tremula.client.api.groups.consumer import MEMBER_TTL_MS, Consumer
 from tremula.client.api.groups.delivery import Delivery, Waiter
 from tremula.client.api.groups.intake import Intake
+from tremula.client.api.jobs.function_limits import WAIT_S_MAX
 from tremula.client.api.jobs.handle import Job, log
 from tremula.client.api.jobs.large_results import LargeResults
 from tremula.client.api.jobs.lease_keeper import JobLeaseKeeper
@@ -57,8 +58,6 @@ CANCELLED: Final = "cancelled"
 CREDITS: Final = 64
 CONCURRENCY_MAX: Final = 1_000
 LEAVE_S: Final = 1.0
-IDLE_S: Final = 0.5
-"""A prefetched job that waits this long is released to other workers."""
 
 
 class _JobIntake(CompetingIntake):
@@ -68,6 +67,7 @@ class _JobIntake(CompetingIntake):
         super().__init__(requesting, worker, leased)
         self._worker = worker
         self._jobs = leased
+        self._limits = worker.registration.limits
         self._last_activity_at = 0.0  # when a job last arrived or was requested
         self._last_settled_at = -inf
         self._last_token = 0  # of the last fetch whose response was read
@@ -75,12 +75,15 @@ class _JobIntake(CompetingIntake):
 
     def next_nowait(self) -> Delivery | None:
         """See `Intake`."""
-        self._last_activity_at = trio.current_time()
+        now = self._last_activity_at = trio.current_time()
         if self._jobs.is_idle:
             self._jobs.is_idle = False
             self._has_capacity.set()
-        while (delivery := super().next_nowait()) is not None and not self.is_valid(delivery):
-            self._release(delivery)  # Its lease ran out while the event loop was blocked.
+        while (delivery := self._limits.take_startable() or super().next_nowait()) is not None:
+            if not self.is_valid(delivery):
+                self._release(delivery)  # Its lease ran out while the event loop was blocked.
+            elif not self._worker.registration.is_accepted or self._limits.admit(delivery, now):
+                break
         return delivery
 
     @property
@@ -97,7 +100,7 @@ class _JobIntake(CompetingIntake):
         """See `Intake`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
-            nursery.start_soon(self._release_idle)
+            nursery.start_soon(self._adapt_prefetch)
             nursery.start_soon(self.reruns.run, self._send_alone, self._host.tell_news)
             nursery.start_soon(self._watch_cancellations)
             if (connect := self._requesting.open_another) is not None:
@@ -197,8 +200,15 @@ class _JobIntake(CompetingIntake):
     def release(self) -> None:
         """Release the jobs that were not started, and stop fetching until the next request."""
         self._jobs.set_idle()
+        self._recall_waiting()
         while self._ready:
             self._release(self._ready.pop())
+
+    def _recall_waiting(self) -> None:
+        """Put the jobs that wait for their function back in front of the other prefetched ones."""
+        if waiting := self._limits.take_waiting():
+            self._ready.extendleft(reversed(waiting))
+            self._host.tell_news()
 
     def record_duration(self, started_at: float) -> None:
         """Record how long a job took that ends now."""
@@ -231,19 +241,26 @@ class _JobIntake(CompetingIntake):
     def invalidate(self) -> None:
         """See `Intake`."""
         self._jobs.suspect = None
+        self._recall_waiting()
         super().invalidate()
 
     def resize(self, concurrency: int) -> None:
         self._jobs.concurrency = concurrency
         self._has_capacity.set()
 
-    async def _release_idle(self) -> None:
-        """Release prefetched jobs while this worker is busy, since another may be free."""
+    async def _adapt_prefetch(self) -> None:
+        """Release prefetched jobs that do not start, since another worker may be free."""
+        registration = self._worker.registration
         while True:
-            await trio.sleep(IDLE_S / 2)
-            if not self._ready or trio.current_time() < self._last_activity_at + IDLE_S:
-                continue
-            self.release()
+            await trio.sleep(WAIT_S_MAX / 2)
+            now = trio.current_time()
+            overdue = self._limits.adapt(now)
+            if registration.update():  # first, or a pending fetch would lease the jobs again
+                await registration.send_if_due()
+            for delivery in overdue:
+                self._release(delivery)
+            if self._ready and now >= self._last_activity_at + WAIT_S_MAX:
+                self.release()
 
     async def _watch_cancellations(self) -> None:
         """Subscribe to cancellations. Otherwise they are noticed only at a lease extension."""
@@ -265,6 +282,8 @@ class _JobIntake(CompetingIntake):
     def _cancel(self, job_id: int) -> None:
         """Signal a running job to stop, or release a prefetched one, which ends it."""
         self._worker.cancel(job_id)
+        if self._limits.is_waiting(job_id):
+            self._recall_waiting()
         for delivery in [each for each in self._ready if each.revision == job_id]:
             self._ready.remove(delivery)
             self._release(delivery)
@@ -315,6 +334,9 @@ class _Worker(Consumer):
             self._cut_short.pop(job.delivery, None)
             self.settled.set()
             self.settled = trio.Event()
+        is_awaited = self.registration.limits.finish(job.delivery)
+        if self.registration.limits.has_waiting:
+            self.tell_news()
         intake = job.delivery.holder
         assert isinstance(intake, _JobIntake), "a worker has only a job intake"
         intake.record_duration(job.started_at)
@@ -323,7 +345,7 @@ class _Worker(Consumer):
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
         if job.delivery.revision in intake.reruns.jobs:
             intake.settle_ahead()
-        if self.registration.has_limits:  # the function's next job may be held until the commit
+        if is_awaited:
             intake.expedite()
         job.verdict_name = verdict_name
         if argument and verdict and verdict.size_bytes > OLDER_RESULT_BYTES_MAX:

@@ -12,6 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from tremula.client.api.groups.competing import BACKOFF_S
+from tremula.client.api.jobs.function_limits import FunctionLimits
 from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
@@ -30,10 +31,12 @@ class Registration:
     """The functions of one member of a queue."""
 
     def __init__(self, requesting: Requesting, queue: str, member: str) -> None:
-        self.has_limits = False
+        self.limits = FunctionLimits()
+        self.is_accepted = False  # so the cluster enforces the limits
         self._requesting = requesting
         self._queue = queue
         self._member = member
+        self._options: dict[str, Any] = {}  # by name
         self._functions: list[dict[str, Any]] = []
         self._due_at = inf
         self._reported: str | None = None
@@ -44,21 +47,29 @@ class Registration:
         return self._due_at <= trio.current_time() or self._sending.locked()
 
     def set_functions(self, policies: Mapping[str | None, Policy], slots: int) -> None:
+        self.limits.set_functions(policies, slots)
+        self._options = {
+            name: json.loads(each.defaults) for name, each in policies.items() if name is not None
+        }
+        self.update()
+
+    def update(self) -> bool:
+        """Return whether a function or its limit has changed, which makes the registration due."""
         functions = []
-        for name, policy in policies.items():
-            if name is not None:
-                function = {"name": name, "options": json.loads(policy.defaults)}
-                # A limit costs prefetching, so set one only if it leaves slots to other functions.
-                if len(policies) > 1 and (policy.concurrency or slots) < slots:
-                    function["concurrency"] = policy.concurrency
-                functions.append(function)
-        if functions != self._functions:
-            self._functions = functions
-            self._due_at = -inf
-            self.has_limits = any("concurrency" in each for each in functions)
+        for name, options in self._options.items():
+            function = {"name": name, "options": options}
+            if leases_max := self.limits.leases_max(name):
+                function["concurrency"] = leases_max
+            functions.append(function)
+        if functions == self._functions:
+            return False
+        self._functions = functions
+        self._due_at = -inf
+        return True
 
     def on_joined(self) -> None:
         """A registration ends with the member's session."""
+        self.is_accepted = False
         if self._functions:
             self._due_at = -inf
 
@@ -83,6 +94,7 @@ class Registration:
             elif error.code not in ("unknown_member", "unknown_queue", "closed"):  # a fetch notices
                 self._report(str(error))
             return RETRY_S
+        self.is_accepted = True
         if not refused:
             self._reported = None
             return inf

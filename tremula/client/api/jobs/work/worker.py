@@ -131,13 +131,19 @@ class Work:
         attempt = Attempt(job, policy, self._on_end)
         self._attempts[attempt] = None
         self._by_key[job.key or job.id] = attempt
-        if self._must_run_alone(job) or policy.concurrency is not None:
+        if self._must_run_alone(job) or self._must_wait(attempt):
             self._waiting[attempt] = trio.CancelScope()
             self._nursery.start_soon(self._start_in_turn, attempt, self._nursery)
         else:
             self._running[attempt.function_id] += 1
             self._executor.start(attempt, self._nursery)
         return True
+
+    def _must_wait(self, attempt: Attempt) -> bool:
+        limit = attempt.policy.concurrency
+        if limit is None:
+            return False
+        return bool(self._waiting) or self._running[attempt.function_id] >= limit
 
     def _must_run_alone(self, job: Job) -> bool:
         return self._jobs.isolates_suspects and job.is_suspect
