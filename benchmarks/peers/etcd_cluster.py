@@ -6,7 +6,7 @@ import shutil
 
 from benchmarks.peers import etcd_messages
 from benchmarks.peers.grpc_wire import CallFailed, GrpcConnection
-from benchmarks.peers.peer_cluster import HOST, PeerCluster, PeerNotInstalled
+from benchmarks.peers.peer_cluster import PeerCluster, PeerNotInstalled
 
 
 class EtcdNotFound(PeerNotInstalled):
@@ -33,8 +33,9 @@ class EtcdCluster(PeerCluster):
     name = "etcd"
 
     def arguments(self, member: int) -> list[str]:
-        urls = [f"http://{HOST}:{port}" for port in self._peer_ports]
-        client = f"http://{HOST}:{self.client_ports[member]}"
+        peers = zip(self.hosts, self._peer_ports, strict=True)
+        urls = [f"http://{host}:{port}" for host, port in peers]
+        client = f"http://{self.hosts[member]}:{self.client_ports[member]}"
         known = self._folder / f"m{member}" / "member"
         settings = {
             "name": f"m{member}",
@@ -60,11 +61,13 @@ class EtcdCluster(PeerCluster):
         return None
 
     def connect(self, member: int) -> GrpcConnection:
-        return GrpcConnection(HOST, self.client_ports[member])
+        return GrpcConnection(self.hosts[member], self.client_ports[member])
 
     def _status(self, member: int) -> bytes:
         try:
-            connection = GrpcConnection(HOST, self.client_ports[member], timeout_s=1.0)
+            connection = GrpcConnection(
+                self.hosts[member], self.client_ports[member], timeout_s=1.0
+            )
         except OSError:
             return b""
         try:

@@ -25,9 +25,8 @@ def put(key: bytes, value: bytes, lease: int = 0) -> bytes:
     return _bytes(1, key) + _bytes(2, value) + (_number(3, lease) if lease else b"")
 
 
-def get(key: bytes) -> bytes:
-    """Encode a linearizable read (`serializable` is left false)."""
-    return _bytes(1, key)
+def get(key: bytes, *, serializable: bool = False) -> bytes:
+    return _bytes(1, key) + (_number(7, 1) if serializable else b"")
 
 
 def delete(key: bytes) -> bytes:
@@ -79,6 +78,11 @@ def newest_key(prefix: bytes, create_revision_max: int) -> bytes:
 def revision(response: bytes) -> int:
     """Return the revision in the header of any response."""
     return _integer(_repeated(response, 1)[0], 3)
+
+
+def term(response: bytes) -> int:
+    """Return the Raft term in the header of any response."""
+    return _integer(_repeated(response, 1)[0], 4)
 
 
 def lease_and_ttl(response: bytes) -> tuple[int, int]:

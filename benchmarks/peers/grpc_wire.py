@@ -15,6 +15,7 @@ from collections import deque
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 ACK, END_STREAM, END_HEADERS = 1, 1, 4
 SETTING_TABLE_SIZE, SETTING_INITIAL_WINDOW = 1, 4
+CANCEL = 8
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_MAX = (1 << 31) - 1
 """The flow-control window, granted once. A run receives less than 2 GiB on one connection."""
@@ -69,6 +70,14 @@ class GrpcConnection:
     def send(self, stream: int, message: bytes) -> None:
         """Add a message to a streaming call. Keep less than 48 KiB of them unanswered."""
         self._write(b"", stream, message, 0)
+
+    def cancel(self, stream: int) -> None:
+        """Tell the server that the caller has given up."""
+        reset = frame(RESET, 0, stream, struct.pack(">I", CANCEL))
+        if self._blocked:
+            self._blocked.append((reset, 0))
+        else:
+            self._out += reset
 
     def flush(self) -> None:
         """Send the buffered data, blocking if the socket is full."""

@@ -34,6 +34,8 @@ class PeerCluster(ABC):
         self.client_ports = ports[:size]
         self._peer_ports = ports[size:]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * size
+        self.hosts = [HOST] * size
+        self.wrappers: list[tuple[str, ...]] = [()] * size  # commands that run the servers
         self.version = ""
 
     @property
@@ -72,7 +74,7 @@ class PeerCluster(ABC):
         self.leader()
 
     def command(self, member: int) -> list[str]:
-        return [self._binary, *self.arguments(member)]
+        return [*self.wrappers[member], self._binary, *self.arguments(member)]
 
     def start(self, member: int) -> None:
         with (self._folder / f"m{member}.log").open("ab") as log:

@@ -61,9 +61,15 @@ class RealNode:
     settings: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
     program: tuple[str, ...] = PROGRAM
+    wrapper: tuple[str, ...] = ()  # a command that replaces itself with the node's
+    hosts: Mapping[str, str] = field(default_factory=dict)  # of nodes off loopback, by name
     process: trio.Process | ForkedNode | None = None
     paused: bool = False
     may_exit: bool = False  # the test has stopped it, or expects it to exit
+
+    @property
+    def host(self) -> str:
+        return self.hosts.get(self.name, HOST)
 
     @property
     def file(self) -> Path:
@@ -98,7 +104,7 @@ class RealNode:
         self.paused = self.may_exit = False
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TREMULA_")}
         environment |= {"PYTHONPATH": str(ROOT), **self.environment}
-        if self.program == PROGRAM and can_fork(environment):
+        if self.program == PROGRAM and not self.wrapper and can_fork(environment):
             # The first call waits for the imports, and the test's other tasks must keep running.
             arguments = self.name, self.file, self.log_file, environment
             self.process = await trio.to_thread.run_sync(ForkedNode, *arguments)
@@ -107,9 +113,10 @@ class RealNode:
         kill_at_exit(self.process.pid)
 
     async def _spawn(self, environment: Mapping[str, str]) -> trio.Process:
+        program = [*self.wrapper, sys.executable, "-m", *self.program]
         with self.log_file.open("ab") as log:
             return await trio.lowlevel.open_process(
-                [sys.executable, "-m", *self.program, "node", "start", "--config", str(self.file)],
+                [*program, "node", "start", "--config", str(self.file)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -134,14 +141,15 @@ class RealNode:
     def config_text(self) -> str:
         """Return the contents of the configuration file."""
         peers = ", ".join(
-            f'{{ name = "{name}", address = "{HOST}:{port}" }}' for name, port in self.peers.items()
+            f'{{ name = "{name}", address = "{self.hosts.get(name, HOST)}:{port}" }}'
+            for name, port in self.peers.items()
         )
         join = ", ".join(f'"{HOST}:{port}"' for port in self.join)
         text = f'[node]\nname = "{self.name}"\ndata_dir = "{self.data_dir}"\n\n[cluster]\n'
         text += f"join = [{join}]\n" if self.join else f"peers = [{peers}]\n"
         text += "\n[listen]\n"
         for key, port in self.ports._asdict().items():
-            text += f'{key} = "{HOST}:{port}"\n'
+            text += f'{key} = "{self.host}:{port}"\n'
         if self.certificates is not None:
             at = self.certificates
             text += f'\n[tls]\nca = "{at / "ca.crt"}"\n'
@@ -250,7 +258,7 @@ class RealCluster:
 
             async def check(node: RealNode = node) -> bool:
                 assert node.running, f"{node.label} exited before it was ready\n{node.tail()}"
-                return await is_ready(Address(HOST, node.ports.http))
+                return await is_ready(Address(node.host, node.ports.http))
 
             await until(check, f"{label} is ready", timeout_s=timeout_s)
 
@@ -287,7 +295,7 @@ class RealCluster:
         return client_context(at / "ca.crt", at / f"{CLIENT}.crt", at / f"{CLIENT}.key")
 
     def endpoint(self, label: str) -> Address:
-        return Address(HOST, self.nodes[label].ports.client)
+        return Address(self.nodes[label].host, self.nodes[label].ports.client)
 
     def client(self, *labels: str, timeout_ms: int = 20_000) -> AbstractAsyncContextManager[Client]:
         """Open a client for these nodes in this order, or for all nodes."""
