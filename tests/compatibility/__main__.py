@@ -37,12 +37,11 @@ def main() -> int:
         root = Path(folder)
         extract(root, options.release)
         if options.release == EXCEPTIONS["release"]:
-            apply_exceptions(root)
+            apply_edits(root)
         prune_tests(root)
-        if options.skip_unchanged:
-            empty = remove_unchanged(root, ROOT, SCOPE["harness"])
-            command += [f"--ignore={file}" for file in empty]
         install_current_code(root)
+        if options.skip_unchanged:
+            command += [f"--ignore={file}" for file in remove_unchanged(root, ROOT)]
         environment = {**os.environ, "PYTHONPATH": folder}
         return subprocess.run([*command, *arguments], cwd=root, env=environment).returncode
 
@@ -55,13 +54,13 @@ def extract(root: Path, commit: str) -> None:
     (root / ".git").symlink_to(ROOT / ".git")  # its tests run still older releases
 
 
-def apply_exceptions(root: Path) -> None:
-    for exception in EXCEPTIONS["exception"]:
-        for name, old, new in exception["edits"]:
-            source = (root / name).read_text()
-            if source.count(old) != 1:
-                sys.exit(f"exceptions.toml: expected {old!r} exactly once in {name}")
-            (root / name).write_text(source.replace(old, new))
+def apply_edits(root: Path) -> None:
+    exceptions = [edit for exception in EXCEPTIONS["exception"] for edit in exception["edits"]]
+    for name, old, new in exceptions + SCOPE["races"]:
+        source = (root / name).read_text()
+        if source.count(old) != 1:
+            sys.exit(f"cannot edit the released {name}: expected {old!r} exactly once")
+        (root / name).write_text(source.replace(old, new))
 
 
 def prune_tests(root: Path) -> None:

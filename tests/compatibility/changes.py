@@ -2,82 +2,77 @@
 
 from __future__ import annotations
 
-import ast
 import re
-from collections.abc import Collection
+from collections import Counter
+from functools import cache
 from pathlib import Path
 from typing import Final
 
-EXAMPLES: Final = re.compile(r'/ "(README\.md|clients|configs|docs|examples)["/]')
-"""A module with such a path may run examples, which can have changed."""
-TEST_FUNCTION: Final = re.compile(r"test_\w+")
-APPLIES_TO_ALL: Final = re.compile("pytestmark|autouse")
-TEST_MODULE: Final = re.compile(r"\btests(?:\.\w+)+")
+from tests.compatibility.uses import Statement, find_uses, statements
+
+CODE_BLOCK: Final = re.compile(r"```.*?```", re.DOTALL)
+HELPER_FOLDERS: Final = ("benchmarks", "proofs", "tests")
 
 
-def remove_unchanged(root: Path, current: Path, harness: Collection[str]) -> list[Path]:
+def remove_unchanged(root: Path, current: Path) -> list[Path]:
     """Disable the tests in `root` that `current` has too. Return the modules to skip entirely."""
-    names = {str(file.relative_to(root)) for file in root.glob("tests/**/*") if file.is_file()}
-    edits = {name: _edited_names(root / name, current / name) for name in names - {*harness}}
-    changed = [name for name in edits if not all(map(TEST_FUNCTION.fullmatch, edits[name]))]
     empty = []
-    for file in find_unchanged(root, changed):
-        if edited := edits[str(file.relative_to(root))]:
-            tests = set(filter(TEST_FUNCTION.fullmatch, _statements(file).values()))
-            with file.open("a") as module:
-                module.writelines(f"\n{test}.__test__ = False" for test in sorted(tests - edited))
-        else:
+    causes: Counter[str] = Counter()
+    for file in sorted(root.glob("tests/**/test_*.py")):
+        tests = [each for each in statements(file) if each.is_test]
+        unchanged = []
+        for test in tests:
+            changes = [used for used in find_uses(root, test) if _has_changed(root, current, used)]
+            causes.update({_describe(root, change) for change in changes})
+            if not changes:
+                unchanged += test.names
+        if len(unchanged) == len(tests):
             empty.append(file)
+        else:
+            with file.open("a") as module:
+                module.writelines(f"\n{name}.__test__ = False" for name in unchanged)
+    for cause, count in causes.most_common(5):
+        print(f"{count} test functions run because {cause} has changed", flush=True)
     return empty
 
 
-def _edited_names(released: Path, current: Path) -> set[str]:
-    """Return the names of the definitions that have changed, with "" for any other change."""
+@cache
+def _has_changed(root: Path, current: Path, used: Statement | Path) -> bool:
+    if isinstance(used, Path):
+        return _path_has_changed(used, current / used.relative_to(root))
+    if used.is_import:
+        return False  # the surface test checks the imported names
+    module = statements(current / used.file.relative_to(root))
+    released = {each.source for each in statements(used.file)}
+    if any(each.applies_to_all for each in module if each.source not in released):
+        return True
+    if any(each.source == used.source for each in module):
+        return False
+    is_redefined = any(each.names & used.names for each in module if not each.is_import)
+    return used.is_test or is_redefined or used.source not in _moved_helpers(root, current)
+
+
+def _path_has_changed(released: Path, current: Path) -> bool:
+    """Ignore new files, and the prose of a page."""
+    if released.name == "__pycache__":
+        return False
     if not current.exists():
-        return {""}
-    if released.read_bytes() == current.read_bytes():
-        return set()
-    if released.suffix != ".py":
-        return {""}
-    old, new = _statements(released), _statements(current)
-    if any(APPLIES_TO_ALL.search(added) for added in new.keys() - old.keys()):
-        return {""}
-    return {old[statement] for statement in old.keys() - new.keys()}
+        return True
+    if released.is_dir():
+        return any(_path_has_changed(path, current / path.name) for path in released.iterdir())
+    if released.suffix == ".md":
+        return CODE_BLOCK.findall(released.read_text()) != CODE_BLOCK.findall(current.read_text())
+    return released.read_bytes() != current.read_bytes()
 
 
-def _statements(module: Path) -> dict[str, str]:
-    """Map each statement to its name. Imports are left to the surface test."""
-    return {
-        ast.dump(statement): getattr(statement, "name", "")
-        for statement in ast.parse(module.read_text()).body
-        if not isinstance(statement, ast.Import | ast.ImportFrom)
-    }
+@cache
+def _moved_helpers(root: Path, current: Path) -> set[str]:
+    """Return the source of each statement in the modules that are new since the release."""
+    files = (file for folder in HELPER_FOLDERS for file in (current / folder).rglob("*.py"))
+    new_files = (file for file in files if not (root / file.relative_to(current)).exists())
+    return {each.source for file in new_files for each in statements(file)}
 
 
-def find_unchanged(root: Path, changed: Collection[str]) -> list[Path]:
-    """Return the test modules in `root` that no file in `changed` can affect.
-
-    A module is affected through the modules that it imports, and through the files and folders
-    beside it that it mentions.
-    """
-    sources = {file: file.read_text() for file in root.glob("tests/**/*.py")}
-    affected = {root / name for name in changed}
-    for path in list(affected):
-        while not any(path.parent.glob("test_*.py")):  # it is a part of a sample project
-            path = path.parent
-        affected.update(file for file in path.parent.glob("*.py") if path.stem in sources[file])
-    affected.update(file for file, source in sources.items() if EXAMPLES.search(source))
-    uses = {file: _used_modules(root, file, source) for file, source in sources.items()}
-    while more := {file for file in uses.keys() - affected if uses[file] & affected}:
-        affected |= more
-    return sorted(file for file in sources.keys() - affected if file.name.startswith("test_"))
-
-
-def _used_modules(root: Path, file: Path, source: str) -> set[Path]:
-    used = {folder / "conftest.py" for folder in file.parents}
-    used.update(file.with_name(name) for name in re.findall(r"\w+\.py\b", source))
-    for module in TEST_MODULE.findall(source):
-        path = root.joinpath(*module.split("."))
-        used.add(path.with_suffix(".py"))
-        used.update(each for each in path.glob("*.py") if each.stem in source)  # of a package
-    return used
+def _describe(root: Path, used: Statement | Path) -> str:
+    file = used if isinstance(used, Path) else used.file
+    return str(file.relative_to(root))

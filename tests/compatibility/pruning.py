@@ -49,12 +49,12 @@ class Pruner:
                 _replace(lines, statement, "; ".join(filter(None, imports.values())))
             else:
                 statements.append(statement)
-        own_names = {name for statement in statements for name in _defined_names(statement)}
+        own_names = {name for statement in statements for name in defined_names(statement)}
         fixtures = self._removed_fixtures(file) - own_names
         while internal := [s for s in statements if self._is_internal(s, removed, fixtures)]:
             for statement in internal:
                 statements.remove(statement)
-                removed.update(_defined_names(statement))
+                removed.update(defined_names(statement))
                 _replace(lines, statement, "")
         file.write_text("\n".join(lines))
         return removed
@@ -144,7 +144,7 @@ def _parse(source: str) -> ast.Module:
     return module
 
 
-def _defined_names(statement: ast.stmt) -> set[str]:
+def defined_names(statement: ast.stmt) -> set[str]:
     if isinstance(statement, (*FUNCTIONS, ast.ClassDef)):
         return {statement.name}
     names = (node for node in ast.walk(statement) if isinstance(node, ast.Name))

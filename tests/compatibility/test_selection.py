@@ -6,16 +6,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.changes import find_unchanged, remove_unchanged
+from tests.compatibility.changes import remove_unchanged
 from tests.compatibility.pruning import Pruner
 
 RELEASE = {
     "tremula/__init__.py": 'from tremula.inner import Blocking as Client\n__all__ = ["Client"]',
     "tests/conftest.py": "from cluster.core import Machine\ndef machine(): return Machine()",
     "tests/a/helper.py": "from pubsub import log\ndef peek(): log\ndef wait(): pass",
-    "tests/a/test_alone.py": 'FOLDER = "project"',
-    "tests/b/test_example.py": 'PATH = ROOT / "examples/shop"',
-    "tests/b/test_other.py": "",
+    "tests/a/program.py": '"""Its purpose."""\nLIMIT = 1',
+    "tests/a/project/settings.toml": "debug = true",
+    "docs/first.md": "Prose\n```\ncode\n```",
+    "docs/second.md": "```\ncode\n```",
+    "tests/a/test_files.py": """
+DOCS = ROOT / "docs"
+def test_project(): run("project")
+def test_program(): run("-m", "tests.a.program")
+def test_page(): follow(DOCS, "first")
+def test_manual(): build(DOCS)
+""",
     "tests/b/test_mixed.py": """
 from tests.a.helper import peek, wait
 from tremula.inner import Blocking, Engine
@@ -44,34 +52,44 @@ def test_only_public_tests_remain(root: Path) -> None:
     assert "from tremula import Client as Blocking\n" in module.read_text()
 
 
-@pytest.mark.parametrize(
-    ("changed", "unchanged"),
-    [
-        ("tests/b/test_other.py", ["test_alone", "test_mixed"]),
-        ("tests/a/helper.py", ["test_alone", "test_other"]),
-        ("tests/a/project/settings.toml", ["test_mixed", "test_other"]),
-    ],
-)
-def test_a_change_brings_back_the_released_tests(
-    root: Path, changed: str, unchanged: list[str]
-) -> None:
-    """Tests of examples always run."""
-    assert [file.stem for file in find_unchanged(root, [changed])] == unchanged
+@pytest.fixture
+def current(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return shutil.copytree(root, tmp_path_factory.mktemp("checkout") / "current")
+
+
+def selected(root: Path, current: Path) -> set[str]:
+    modules = set(root.rglob("test_*.py")) - set(remove_unchanged(root, current))
+    source = "\n".join(module.read_text() for module in modules)
+    disabled = re.findall(r"test_(\w+)\.__test__", source)
+    return set(re.findall(r"def test_(\w+)", source)) - set(disabled)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "disabled"),
+    ("name", "old", "new", "tests"),
     [
-        ("wait(Blocking())", "pass", ["attribute", "fixture", "helper", "import"]),
-        ("def test_public", "pytestmark = skip\ndef test_public", []),
+        ("tests/b/test_mixed.py", "wait(Blocking())", "pass", "public"),
+        ("tests/conftest.py", "Machine()", "None", "fixture"),
+        ("tests/a/helper.py", "peek(): log", "peek(): pass", "helper public"),  # one import
+        ("tests/a/program.py", "1", "2", "program"),
+        ("tests/a/program.py", "purpose", "job", ""),
+        ("tests/a/project/settings.toml", "true", "false", "project"),
+        ("tests/a/test_files.py", '"docs"', '"pages"', "page manual"),
+        ("tests/a/test_files.py", "\nD", "pytestmark = skip\nD", "project program page manual"),
+        ("docs/first.md", "code", "other", "page manual"),
+        ("docs/second.md", "code", "other", "manual"),
+        ("docs/first.md", "Prose", "Text", ""),
     ],
 )
-def test_an_edited_test_runs_as_it_was_released(
-    root: Path, tmp_path_factory: pytest.TempPathFactory, old: str, new: str, disabled: list[str]
+def test_a_change_brings_back_the_tests_that_it_can_affect(
+    root: Path, current: Path, name: str, old: str, new: str, tests: str
 ) -> None:
-    """The other tests of its module run only if the edit can affect them."""
-    name = "tests/b/test_mixed.py"
-    current = shutil.copytree(root, tmp_path_factory.mktemp("checkout") / "current")
+    """The current suite runs the others as they were released."""
     (current / name).write_text(RELEASE[name].replace(old, new))
-    assert root / name not in remove_unchanged(root, current, harness=[])
-    assert re.findall(r"test_(\w+)\.__test__", (root / name).read_text()) == disabled
+    assert selected(root, current) == set(tests.split())
+
+
+def test_a_helper_may_move(root: Path, current: Path) -> None:
+    """A test that has moved runs again, because it may have other fixtures now."""
+    (current / "tests/a/helper.py").rename(current / "tests/b/helper.py")
+    (current / "tests/a/test_files.py").rename(current / "tests/b/test_files.py")
+    assert selected(root, current) == {"project", "program", "page", "manual"}

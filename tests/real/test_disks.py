@@ -17,7 +17,7 @@ from tests.real.processes import NAMES, RealCluster
 from tests.real.small_disk import DISK_BYTES, small_disk
 from tests.waiting import until
 from tremula.client import Client
-from tremula.errors import DiskFull, NoLeader, Overloaded, Timeout
+from tremula.errors import DiskFull, NoLeader, Overloaded, Timeout, Unreachable
 
 NEEDLE = b"N" * 300
 RECOVERY = ("remove the node", "add it again")
@@ -335,7 +335,7 @@ async def nothing_else_is_added(client: Client) -> None:
     for _ in range(100):
         try:
             await client.request("txn", [[["k", "value", "=", value]], []], timeout_ms=20)
-        except (Overloaded, Timeout):
+        except (NoLeader, Overloaded, Timeout, Unreachable):  # it may still be reconnecting
             pass
 
 
