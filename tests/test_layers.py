@@ -1,5 +1,5 @@
-"""Check the structure that ARCHITECTURE.md describes: the direction of imports, the absence of
-cycles, and the separation of pure code from I/O. The checks parse the source code."""
+"""Check the rules of ARCHITECTURE.md that `.importlinter` cannot express, such as the separation
+of pure code from I/O. The checks parse the source code."""
 
 import ast
 import re
@@ -16,13 +16,6 @@ ROOT = Path(__file__).parents[1]
 PACKAGES = ("simulation", "cluster", "hooks", "pubsub", "tremula")  # from top to bottom
 DEVELOPMENT = ("benchmarks", "proofs", "tests")
 INTERNAL = PACKAGES[:-1]
-# From top to bottom, as ARCHITECTURE.md draws them.
-LAYERS = {
-    "cluster": "cli bench gateway features core",
-    "cluster.core": "node server access members storage machine raft security config api"
-    " metrics net system",
-    "tremula.runtime": "supervisor runner loading calls api tasks processes",
-}
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 
@@ -116,19 +109,6 @@ NOT_USED_BY_APPLY = {
     ("hooks.attempts.job_submission", "tremula.effects"),
 }
 
-# All that the Raft package may import from the rest: no state machine, server or node.
-RAFT_DEPENDENCIES = (
-    "tremula.errors",
-    "cluster.core.net",
-    "tremula.net.dialer",
-    "tremula.net.byte_session",
-    "tremula.net.channel",
-    "tremula.net.plaintext",
-    "tremula.net.tls",
-    "tremula.net.keepalive",
-    "cluster.core.system.private_files",
-)
-
 # The entry points, which read the environment and pass it on.
 READS_ENVIRONMENT = (
     "cluster/cli/",
@@ -147,10 +127,6 @@ READS_ENVIRONMENT = (
     "tremula/django/apps.py",  # the same
     "tremula/runtime/runner/exit_functions.py",  # looks for the names of shared paths
 )
-
-
-# The public name of the simulator, which `tremula-client` leaves out.
-UPWARD_IMPORTS = ("tremula/testing/__init__.py",)
 
 
 def _sources(*packages: str) -> list[Path]:
@@ -249,42 +225,6 @@ def test_top_level_packages_export_only_modules() -> None:
     assert wrong == []
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_imports_go_one_way(package: str) -> None:
-    """A package imports only those after it in PACKAGES, and never the tests."""
-    above = (*PACKAGES[: PACKAGES.index(package)], *DEVELOPMENT)
-    wrong = [
-        f"{_name(path)} imports {module}"
-        for path in _sources(package)
-        for module in _imports(path)
-        if module.partition(".")[0] in above and _name(path) not in UPWARD_IMPORTS
-    ]
-    assert wrong == []
-
-
-def test_examples_import_only_the_public_api() -> None:
-    """A user who copies an example needs to know only `tremula`."""
-    wrong = [
-        f"{_name(path)} imports {module}"
-        for path in _sources("examples")
-        for module in _imports(path)
-        if module.partition(".")[0] in INTERNAL
-    ]
-    assert wrong == []
-
-
-def test_raft_does_not_import_the_state_machine() -> None:
-    """cluster/core/raft declares what it needs from the state, and the node connects the two."""
-    wrong = [
-        f"{_name(path)} imports {module}"
-        for path in _sources("cluster/core/raft")
-        for module in _imports(path)
-        if module.partition(".")[0] in PACKAGES
-        and not module.startswith(("cluster.core.raft", *RAFT_DEPENDENCIES))
-    ]
-    assert wrong == []
-
-
 def test_there_are_no_import_cycles() -> None:
     """Imports under TYPE_CHECKING and inside functions count too. The error shows one cycle."""
     TopologicalSorter({module: _dependencies(module) for module in _modules()}).prepare()
@@ -314,25 +254,10 @@ def test_there_are_no_cycles_between_folders() -> None:
         TopologicalSorter(graph).prepare()
 
 
-@pytest.mark.parametrize("package", LAYERS)
-def test_layers_import_only_lower_layers(package: str) -> None:
-    """In particular, the core imports no feature, and no feature imports an interface."""
-    layers, graph = LAYERS[package].split(), _imports_within(package)
-    assert graph.keys() - {"client", "errors"} == set(layers)  # those two are former names
-    upward = {name: graph[name] - set(layers[at:]) for at, name in enumerate(layers)}
-    assert {name: found for name, found in upward.items() if found} == {}
-
-
 def test_the_core_names_no_feature() -> None:
-    """Not in a string either. Only the configuration uses the features' folders of `hooks`."""
-    of_features = ("hooks.jobs", "hooks.schedules", "hooks.vetoes", "hooks.webhooks")
-    wrong = [
-        _name(path)
-        for path in _sources("cluster/core")
-        if "cluster.features" in path.read_text()
-        or (path.parent.name != "config" and any(m.startswith(of_features) for m in _imports(path)))
-    ]
-    assert wrong == []
+    """A module that is loaded by its name would escape import-linter."""
+    core = _sources("cluster/core")
+    assert [_name(path) for path in core if "cluster.features" in path.read_text()] == []
 
 
 def test_modules_are_pure_unless_listed() -> None:
