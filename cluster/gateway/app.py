@@ -17,7 +17,7 @@ from starlette.websockets import WebSocket
 
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
-from cluster.gateway.call import PREFIX, STREAM_PATH, Call, decode_body, json_response
+from cluster.gateway.call import PREFIX, STREAM_PATH, Call, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
 from cluster.gateway.idempotency import respond_once
@@ -145,7 +145,7 @@ async def _handle(route: Route, call: Call) -> Response:
     if route.request.paged_by:
         given = dict(zip(route.request.argument_names, arguments, strict=False))
         rows = await join_pages(call.client.request, route.handler, **given)
-        return await decode_body(call.service, len(rows) * _ROW_BYTES, json_response, rows)
+        return await call.convert(len(rows) * _ROW_BYTES, json_response, rows)
     result = await call.client.request(route.handler, arguments, timeout_ms=route.timeout_ms)
     if route.row_type is route.request.result:
         result = dict(zip(route.row_type._fields, result, strict=False))

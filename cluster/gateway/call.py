@@ -78,11 +78,18 @@ class Call(IncomingRequest):
 
     async def decode(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function whose cost grows with this request's body."""
-        return await decode_body(self.service, len(self.body), function, *arguments)
+        return await self.convert(len(self.body), function, *arguments)
+
+    async def convert(self, size: int, function: Callable[..., T], *arguments: Any) -> T:
+        """Like `decode_body`, but queue only one call of each caller for the thread."""
+        if size <= INLINE_BODY_BYTES_MAX:
+            return function(*arguments)
+        async with self.caller.decoder_turn:
+            return await decode_body(self.service, size, function, *arguments)
 
     async def respond_with_events(self, value: object, events: Iterable[Event]) -> Response:
         """Return a JSON response for a value that contains these events."""
-        return await decode_body(self.service, parsed_bytes(events), json_response, value)
+        return await self.convert(parsed_bytes(events), json_response, value)
 
     async def send_request(self, name: str, *arguments: Any) -> Any:
         """Send a request to the cluster as the caller."""

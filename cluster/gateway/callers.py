@@ -41,6 +41,7 @@ SUBPROTOCOL: Final = "tremula"
 _BEARER: Final = "bearer."
 """Browsers cannot set WebSocket headers, so they send the subprotocols `["tremula",
 "bearer.TOKEN"]`."""
+CALLER_NODE_QUERIES_MAX: Final = 8  # of `NODE_QUERIES_MAX`, for one token
 VERIFY_TIMEOUT_MS: Final = 5_000
 VERIFICATIONS_MAX: Final = 32
 """Tokens that are being verified at one time. JWTs are counted separately, because they may wait
@@ -64,6 +65,8 @@ class Caller:
         self.is_ticket = token.startswith(TICKET_PREFIX)
         self.client = client
         self.fetch_sessions = FetchSessions(client)
+        self.decoder_turn = asyncio.Lock()  # callers take turns in the decoder's thread
+        self.node_queries = asyncio.Semaphore(CALLER_NODE_QUERIES_MAX)
         self.users = 0  # running requests and streams
         self.is_evicted = False  # evicted: it is closed when its last user is done
         self.is_new = True  # the request that it was opened for has not started yet

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
@@ -37,6 +38,7 @@ from tremula.net.dialer import Dialer, Session
 from tremula.requests import REQUESTS
 
 NODE_TIMEOUT_MS: Final = 2_000
+NODE_QUERIES_MAX: Final = 16  # a gateway's threads for the routes that query every node
 ATTEMPTS_MAX: Final = 100
 REFUSALS: Final = ("unauthorized", "forbidden")
 """Errors that every node would return."""
@@ -84,6 +86,8 @@ class Nodes:
         # Called when the list of nodes changes.
         self.on_changed: Callable[[], object] = lambda: None
         self._tls = tls
+        # Not the default executor: admitting a new caller needs a thread of that one.
+        self._threads = ThreadPoolExecutor(NODE_QUERIES_MAX, "node queries")
         self.host: Host | None = None  # until the event loop runs and can host the clients
 
     def update(self, names: Names) -> None:
@@ -127,7 +131,9 @@ class Nodes:
         queried = {each: name if has_names else None for each, name in queried.items()} or {
             **self.names
         }
-        return await asyncio.to_thread(trio.run, self._query_all, queried, options, requests)
+        query_all = partial(trio.run, self._query_all, queried, options, requests)
+        async with call.caller.node_queries:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, query_all)
 
     async def _query_all(
         self,

@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps_field, event_of, parsed_bytes
-from cluster.gateway.call import Call, decode_body, json_response
+from cluster.gateway.call import Call, json_response
 from tremula.client.api.results import Event, event_from_wire
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.events.topics import validate_name
@@ -54,7 +54,7 @@ async def fetch(call: Call) -> Response:
     events = [_event(*item[1:]) for item in items]
     size = parsed_bytes(filter(None, events))
     lost = await _lost_events(call, group)
-    return await decode_body(call.service, size, _fetch_response, lease, items, events, lost)
+    return await call.convert(size, _fetch_response, lease, items, events, lost)
 
 
 async def settle(call: Call) -> Response:

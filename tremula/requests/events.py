@@ -141,7 +141,7 @@ def credit(request_id: Count, credits: Count) -> None:
 
 @Request("cancel", ONE_WAY, "cluster.core.server.streams:cancel", "")
 def cancel(request_id: Count) -> None:
-    """End a stream."""
+    """End a stream, or a read whose result is no longer needed."""
 
 
 @Request("events.read", PAGE, "cluster.core.server.event_store:read", "read()", redact="page")

@@ -126,7 +126,15 @@ def doctor_node() -> list[t.Finding]:
     """Run the health checks of this node."""
 
 
-@Request("doctor.scan", ACTION, "cluster.core.node.doctor:scan", "admin", BOUNDED, is_local=True)
+@Request(
+    "doctor.scan",
+    ACTION,
+    "cluster.core.node.doctor:scan",
+    "admin",
+    BOUNDED,
+    is_local=True,
+    only_reads=True,
+)
 def doctor_scan() -> t.ScanResult:
     """Compare this node's rows with its peers', and verify its checksums and indexes."""
 
@@ -157,6 +165,7 @@ def backup_resume() -> bool:
     "admin",
     BOUNDED,
     is_local=True,
+    only_reads=True,
 )
 def support_report() -> t.SupportReport:
     """Return the configuration, findings and metrics of this node, without secrets."""

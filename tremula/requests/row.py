@@ -106,6 +106,7 @@ class _Columns(NamedTuple):
     # how its result, or [each row], is redacted (cluster/core/access/redaction.py)
     redact: str = ""
     is_local: bool = False  # a task on this node alone, which needs no leader
+    only_reads: bool = False  # an action that is too costly to retry, but may end at any point
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
     gets_caller: bool = False  # a query or search that gets its connection's Caller
     # module:function that splits it if too costly (cluster/core/server/splitting.py)
@@ -194,6 +195,11 @@ class Request(_Columns):
     def changes_state(self) -> bool:
         """Whether it may have taken effect when it fails midway."""
         return self.is_operation or self.kind is Kind.ACTION
+
+    @property
+    def is_cancellable(self) -> bool:
+        """Whether a node stops working on it when its caller has left or has timed out."""
+        return self.has_level or self.kind is Kind.QUERY or self.only_reads
 
     @property
     def is_operation(self) -> bool:

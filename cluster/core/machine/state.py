@@ -355,14 +355,14 @@ def _copy_pages(
         verified_wal.verify_frames(connection)  # the copy has given them new checksums
 
 
-def verify(connection: apsw.Connection) -> int:
+def verify(connection: apsw.Connection, on_page: Callable[[], None] = lambda: None) -> int:
     """Read everything: each page of the file against its checksum, each table against its indexes.
 
     Returns the number of pages; raises CorruptState. It takes seconds per gigabyte: use it in a
     thread with its own connection, or offline.
     """
     path = connection.filename
-    pages = verify_pages(connection) if path else 0
+    pages = verify_pages(connection, on_page) if path else 0
     verify_structure(connection)
     return pages
 
@@ -379,7 +379,7 @@ def verify_structure(connection: apsw.Connection, *, with_indexes: bool = True) 
         raise CorruptState(connection.filename, " ".join(str(problem).split()))
 
 
-def verify_pages(connection: apsw.Connection) -> int:
+def verify_pages(connection: apsw.Connection, on_page: Callable[[], None] = lambda: None) -> int:
     """Verify the checksum of each page in the file, and return the number of pages.
 
     This bypasses the cache and includes free pages, which no query reads. It takes about a second
@@ -394,6 +394,7 @@ def verify_pages(connection: apsw.Connection) -> int:
         page_bytes = int(connection.pragma("page_size"))
         number = 0
         while number * page_bytes < Path(path).stat().st_size:
+            on_page()
             if not any(_is_page_intact(connection, number, page_bytes) for _ in range(3)):
                 raise CorruptState(path, f"the checksum of page {number + 1} does not match")
             number += 1

@@ -26,7 +26,7 @@ from cluster.core.system.blocking import cancellation_check
 from cluster.core.system.file_permissions import permission_findings
 from cluster.core.system.findings import PAUSED, Finding
 from pubsub import history
-from tremula.errors import Overloaded, Stopping
+from tremula.errors import Overloaded
 
 if TYPE_CHECKING:
     from cluster.core.node.node import Node
@@ -95,7 +95,7 @@ async def scan(node: Node, principal: str) -> dict[str, Any]:
                 verdict = await node.comparisons.compare(work, is_paced=False)
                 node.scan_progress = "verifying pages and indexes"
                 with translate_errors(path):
-                    pages = await read_in_thread(node, state.verify)
+                    pages = await read_in_thread(node, lambda reader: state.verify(reader, check))
             except CorruptState as damage:
                 node.comparisons.report_damage(damage)
                 return {
@@ -105,7 +105,8 @@ async def scan(node: Node, principal: str) -> dict[str, Any]:
             except StorageFailed as problem:
                 return {"problems": [str(problem)], "remedy": RECOVERY_ADVICE}
             except InterruptedError:
-                raise Stopping() from None
+                await trio.lowlevel.checkpoint()  # raises the cancellation that `check` has seen
+                raise
     finally:
         node.scan_progress = None
     if verdict.differing:

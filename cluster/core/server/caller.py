@@ -51,6 +51,7 @@ class Caller:
         "_capacity",
         "_held",
         "_next_deadline",
+        "_scopes",
         "authorizer",
         "credentials",
         "draining",
@@ -84,6 +85,7 @@ class Caller:
         self._accounted_bytes = 0  # the part of `pending_bytes` that `inflight_bytes` includes
         self._next_deadline = inf  # no pending request expires before this
         self._held: dict[int, tuple[str, list[Any], int]] = {}  # id -> (name, args, bytes counted)
+        self._scopes: dict[int, trio.CancelScope] = {}  # of the held requests that run in a task
         self._capacity: trio.Event | None = None  # exists while `wait_capacity` waits
 
     def admit(self, authorizer: Authorizer) -> None:
@@ -210,11 +212,30 @@ class Caller:
         self.pending_bytes += size
         self._held[request_id] = name, args, size
 
+    def while_pending(self, request_id: int) -> trio.CancelScope:
+        """Return a scope that is cancelled once a held request has ended in any way."""
+        scope = trio.CancelScope()
+        if request_id in self.pending:
+            self._scopes[request_id] = scope
+        else:
+            scope.cancel()
+        return scope
+
+    def cancel_read(self, request_id: int) -> None:
+        """Let a read time out now. Any other request continues."""
+        if request_id in self._held and request_id in self.pending:
+            name, _, _ = self._held[request_id]
+            if name in REQUESTS and REQUESTS[name].is_cancellable:
+                _, timeout_ms = self.pending[request_id]
+                self.respond(request_id, Timeout(timeout_ms))
+
     def _release(self, request_id: int, result: object) -> object:
         """Stop holding a request. Return its result, or an error if the caller may no longer see
         it: the state that the result comes from can be newer than the one that admitted it."""
         name, args, size = self._held.pop(request_id)
         self.pending_bytes -= size
+        if request_id in self._scopes:
+            self._scopes.pop(request_id).cancel()
         row = REQUESTS.get(name)
         if row is None or row.kind is Kind.MUTATION or request_id not in self.pending:
             return result

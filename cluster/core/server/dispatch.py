@@ -17,6 +17,7 @@ from cluster.core.server.context import ReadContext
 from cluster.core.server.extensions import NameResolver
 from cluster.core.server.fetching import RESPONSE_MARGIN_MS, Fetches
 from cluster.core.server.reads import Read, ReadScheduler
+from cluster.core.server.request_tasks import RequestTasks
 from cluster.core.server.streams import Streams
 from tremula.errors import Malformed, UnknownRequest
 from tremula.events.topics import closest
@@ -53,6 +54,7 @@ class Dispatcher:
         callers: Callers,
         *,
         reads: ReadScheduler,
+        tasks: RequestTasks,
         streams: Streams,
         fetches: Fetches,
         start_task: Callable[..., None],
@@ -65,6 +67,7 @@ class Dispatcher:
         self._node = context.node
         self._callers = callers
         self._reads = reads
+        self._tasks = tasks
         self._fetches = fetches
         self._start_task = start_task
         self._starters: dict[Kind, Callable[[_Call], Read | None]] = {
@@ -134,22 +137,17 @@ class Dispatcher:
             args.insert(0, call.caller)
         if call.row.growth is Growth.GROWS and (refusal := self._node.disk_refusal()):
             raise refusal
-        self._start_task(self._serve_in_task, call, args)
+        run = partial(self._call_function, call, args)
+        self._start_task(self._tasks.serve, call.caller, call.id, call.row, run)
 
-    async def _serve_in_task(self, call: _Call, args: list[Any]) -> None:
-        try:
-            if call.row.kind is Kind.ACTION:
-                authorizer = call.caller.authorizer
-                check_step.set(partial(authorizer.check_step, call.row.name, call.args))
-                if call.row.also or call.row.for_owner:
-                    # Authorize in the turn of the event loop in which the function reads the state.
-                    authorizer.check(call.row.name, call.args)
-            result = await function_of(call.row)(self._node, *args)
-            result = await call.caller.encode_in_steps(call.id, result)
-        except Exception as error:
-            result = self._callers.contain_fault(call.row.name, error)
-        call.caller.respond(call.id, result)
-        self._callers.flush()
+    async def _call_function(self, call: _Call, args: list[Any]) -> object:
+        if call.row.kind is Kind.ACTION:
+            authorizer = call.caller.authorizer
+            check_step.set(partial(authorizer.check_step, call.row.name, call.args))
+            if call.row.also or call.row.for_owner:
+                # Authorize in the turn of the event loop in which the function reads the state.
+                authorizer.check(call.row.name, call.args)
+        return await function_of(call.row)(self._node, *args)
 
 
 def _delegate(owner: object, call: _Call) -> None:

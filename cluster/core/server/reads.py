@@ -1,7 +1,7 @@
 """Serve reads from the applied state without blocking the event loop for long.
 
-Short reads run immediately, pages run one at a time, and searches run in threads. The reads of a
-client that does not take its responses wait until it does.
+Short reads run immediately, pages run one at a time, and searches run in threads. Clients take
+turns. The reads of a client that does not take its responses wait until it does.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from cluster.core.server.faults import ContainFault
 from cluster.core.server.key_rows import without_leases
 from cluster.core.server.keys import get
 from cluster.core.server.node import ServedNode
+from cluster.core.server.request_tasks import RequestTasks
 from cluster.core.storage.storage import commit_in_steps
-from cluster.core.system.blocking import THREADS_MAX
 from tremula.errors import Closed, TremulaError
 from tremula.requests import REQUESTS, Kind, Request
 from tremula.runtime.tasks.callback_result import await_callback
@@ -33,9 +33,7 @@ GETS_PER_WRITE: Final = 32
 """Flush after this many responses, so that the client can process them while the rest is served:
 measured a sixth faster. Responses to mutations are not split like this, because the client would
 react to the first half by sending a smaller next entry."""
-SEARCHES_MAX: Final = THREADS_MAX // 2
-"""More searches wait, so that checkpoints always find a thread."""
-WATCH_EVERY_S: Final = 0.1
+INTERRUPT_EVERY_S: Final = 0.1
 
 T = TypeVar("T")
 
@@ -46,37 +44,36 @@ async def catch_up(node: ServedNode) -> None:
         raise error
 
 
-async def read_in_thread(
-    node: ServedNode,
-    read: Callable[[apsw.Connection], T],
-    is_wanted: Callable[[], bool] = lambda: True,
-) -> T:
+async def read_in_thread(node: ServedNode, read: Callable[[apsw.Connection], T]) -> T:
     """Call `read` in a thread, with a snapshot of the applied state on its own connection.
 
-    Its queries are interrupted if the task is cancelled. If the result is no longer wanted, they
-    are too, and this raises Closed. Raise Overloaded if the node cannot open more files.
+    If the task is cancelled, its running query is interrupted, and no further one starts. Raise
+    Overloaded if the node cannot open more files.
     """
     await commit_in_steps(node)  # in the thread, it could tear the entry being applied
     readers: list[apsw.Connection] = []
     has_ended = trio.Event()
+    is_wanted = True
 
     def run() -> T:
         with closing(node.open_reader()) as reader:
             deferred.register(reader)
             reader.execute("BEGIN")  # all reads see the same state
+            reader.exec_trace = lambda cursor, sql, bindings: is_wanted
             readers.append(reader)
             return read(reader)
 
     async def watch() -> None:
+        nonlocal is_wanted
         try:
-            while is_wanted():  # noqa: ASYNC110
-                await trio.sleep(WATCH_EVERY_S)
+            await trio.sleep_forever()
         finally:
-            while not has_ended.is_set():  # an interruption between two queries has no effect
+            is_wanted = False
+            while not has_ended.is_set():  # an interruption just before a query has no effect
                 for reader in readers:
                     with suppress(apsw.ConnectionClosedError):
                         reader.interrupt()
-                with trio.move_on_after(WATCH_EVERY_S, shield=True):
+                with trio.move_on_after(INTERRUPT_EVERY_S, shield=True):
                     await has_ended.wait()
 
     async with trio.open_nursery() as nursery:
@@ -84,7 +81,7 @@ async def read_in_thread(
         try:
             return await node.blocking(run)
         except Exception as error:  # the nursery would wrap it
-            failure = Closed() if isinstance(error, apsw.InterruptError) else error
+            failure = error
         finally:
             has_ended.set()
             nursery.cancel_scope.cancel()
@@ -104,22 +101,25 @@ class ReadScheduler:
     """Runs the reads of all clients."""
 
     def __init__(
-        self, context: ReadContext, flush: Callable[[], None], contain: ContainFault
+        self,
+        context: ReadContext,
+        tasks: RequestTasks,
+        flush: Callable[[], None],
+        contain: ContainFault,
     ) -> None:
         self._context = context
         self._node = context.node
         self._flush = flush
         self._contain_fault = contain
-        self._queue: deque[tuple[Caller, Read]] = deque()
+        self._queues: dict[Caller, deque[Read]] = {}  # in the order of their turns
         self._queued = trio.Event()
-        self._searches = trio.CapacityLimiter(SEARCHES_MAX)
+        self._tasks = tasks
         self._parked: dict[Caller, list[Read]] = {}  # reads of slow clients
 
     def start(self, caller: Caller, read: Read) -> None:
         """Serve a short read now, or queue a long one."""
         if read.row.kind is not Kind.READ or caller.is_slow:
-            self._queue.append((caller, read))
-            self._queued.set()
+            self._enqueue(caller, [read])
         else:
             self._serve(caller, read)
 
@@ -160,9 +160,11 @@ class ReadScheduler:
             while True:
                 await self._queued.wait()
                 self._queued = trio.Event()
-                while self._queue:
-                    caller, read = self._queue.popleft()
-                    if not caller.is_slow and read.row.kind is Kind.SEARCH:
+                while self._queues:
+                    caller, read = self._take_next()
+                    if not caller.is_pending(read.request_id):
+                        caller.respond(read.request_id, Closed())  # only releases it
+                    elif not caller.is_slow and read.row.kind is Kind.SEARCH:
                         nursery.start_soon(self._search, caller, read)
                     elif not caller.is_slow:
                         self._serve(caller, read)
@@ -192,19 +194,22 @@ class ReadScheduler:
         if caller.is_pending(read.request_id):  # a timeout would only make the client start another
             longest_ms = self._context.limits.timeout_ms_max
             caller.pending[read.request_id] = caller.deadline(trio.current_time(), longest_ms)
-        is_wanted = partial(caller.is_pending, read.request_id)
-        try:
-            async with self._searches:
-                if not is_wanted():
-                    raise Closed()
-                result = await read_in_thread(self._node, read.run, is_wanted)
-            result = await caller.encode_in_steps(read.request_id, result)
-        except Exception as error:
-            result = self._contain_fault(read.row.name, error)
-        caller.respond(read.request_id, result)
-        self._flush()
+        run = partial(read_in_thread, self._node, read.run)
+        await self._tasks.serve(caller, read.request_id, read.row, run)
+
+    def _enqueue(self, caller: Caller, reads: list[Read]) -> None:
+        self._queues.setdefault(caller, deque()).extend(reads)
+        self._queued.set()
+
+    def _take_next(self) -> tuple[Caller, Read]:
+        """Take a read of the client whose turn it is, and move that client to the end."""
+        caller = next(iter(self._queues))
+        reads = self._queues.pop(caller)
+        read = reads.popleft()
+        if reads:
+            self._queues[caller] = reads
+        return caller, read
 
     async def _unpark_when_drained(self, caller: Caller) -> None:
         await caller.session.drain()
-        self._queue.extend((caller, read) for read in self._parked.pop(caller))
-        self._queued.set()
+        self._enqueue(caller, self._parked.pop(caller))

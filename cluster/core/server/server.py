@@ -26,6 +26,7 @@ from cluster.core.server.node import ServedNode
 from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import ReadScheduler
 from cluster.core.server.request_reply import ReplyWaiters
+from cluster.core.server.request_tasks import RequestTasks
 from cluster.core.server.streams import Streams
 from cluster.core.server.write_delays import WriteDelays
 from tremula.errors import ActionFault, NodeFault, Overloaded, TremulaError, unwrap_single
@@ -65,11 +66,13 @@ class Server:
         self.replies = ReplyWaiters(node, start_task, flush, contain)
         self.delays = WriteDelays(node, self.callers, start_task)
         context = ReadContext(node, limits)
-        self._reads = ReadScheduler(context, flush, contain)
+        tasks = RequestTasks(self.callers)
+        self._reads = ReadScheduler(context, tasks, flush, contain)
         self.dispatcher = Dispatcher(
             context,
             self.callers,
             reads=self._reads,
+            tasks=tasks,
             streams=self.streams,
             fetches=self.fetches,
             start_task=start_task,

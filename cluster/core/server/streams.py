@@ -410,9 +410,11 @@ def credit(caller: Caller, request_id: int, credits: int) -> None:
 
 
 def cancel(caller: Caller, request_id: int) -> None:
-    """`cancel`: end a stream."""
+    """`cancel`: end a stream or a read."""
     if (stream := caller.streams.get(request_id)) is not None:
         stream.finish(None)
+    else:
+        caller.cancel_read(request_id)
 
 
 def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:

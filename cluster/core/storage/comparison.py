@@ -32,7 +32,7 @@ from cluster.core.storage.contents import Position, Slice
 from cluster.core.storage.divergence import Diverged, Divergence, Verdict, compare_digests
 from cluster.core.storage.storage import Storage, Work
 from cluster.core.storage.throttle import Stopped, Throttle
-from cluster.core.system.blocking import Blocking, cancellation_check
+from cluster.core.system.blocking import Blocking, cancellation_check, separate_threads
 from cluster.core.system.findings import Finding, format_seconds
 from cluster.core.system.logs import NodeLog
 from tremula.errors import Overloaded
@@ -49,6 +49,7 @@ APPLY_TIMEOUT_S: Final = 4.0  # for reaching its index
 WORKING_EVERY_S: Final = 1.0
 SILENCE_S_MAX: Final = 5.0
 ROUNDS_MAX: Final = 64
+WITNESS_THREADS_MAX: Final = 4  # for the comparisons that peers request; more of them wait
 
 
 @dataclass(eq=False)
@@ -96,6 +97,7 @@ class Comparisons:
         self._divergence = divergence
         self._transport_send = send
         self._blocking = blocking
+        self._witness_threads = trio.CapacityLimiter(WITNESS_THREADS_MAX)
         self._random = random
         self._log = log
         self._rounds: dict[int, _Round] = {}
@@ -265,7 +267,8 @@ class Comparisons:
                         throttle.rest_while_reading(state_path)
 
                 try:
-                    await self._take_part(round_, lambda reader, hash_: hash_(reader, on_step))
+                    with separate_threads(self._witness_threads):
+                        await self._take_part(round_, lambda reader, hash_: hash_(reader, on_step))
                 except CorruptState as damage:
                     self.report_damage(damage)
                 except (StorageFailed, InterruptedError, Stopped):

@@ -5,8 +5,8 @@ Production uses a worker thread. The simulator runs the work on the loop itself,
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Final, Protocol, TypeVar, TypeVarTuple, Unpack
 
 import trio
@@ -14,6 +14,8 @@ import trio
 THREADS_MAX = 16
 _threads: Final = trio.CapacityLimiter(THREADS_MAX)
 """Separate from trio's default limiter, which DNS lookups exhaust while a name server is down."""
+_limiters: Final[dict[trio.lowlevel.Task, tuple[trio.CapacityLimiter, ...]]] = {}
+"""Not a context variable: a checkpoint that a request's task starts must not inherit its limits."""
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -29,7 +31,25 @@ class Blocking(Protocol):
 
 async def in_thread(function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments) -> T:
     """Run `function` in a worker thread. Wait for it even if the caller is cancelled."""
-    return await trio.to_thread.run_sync(function, *arguments, limiter=_threads)
+    *shares, threads = _limiters.get(trio.lowlevel.current_task(), (_threads,))
+    async with AsyncExitStack() as held:
+        for share in shares:
+            await held.enter_async_context(share)
+        return await trio.to_thread.run_sync(function, *arguments, limiter=threads)
+
+
+@contextmanager
+def separate_threads(*limiters: trio.CapacityLimiter) -> Iterator[None]:
+    """Keep this task away from the threads that the node needs for its log and its checkpoints.
+
+    In the block, `in_thread` takes a slot of each of these limiters instead, in their order.
+    """
+    task = trio.lowlevel.current_task()
+    _limiters[task] = limiters
+    try:
+        yield
+    finally:
+        del _limiters[task]
 
 
 @asynccontextmanager

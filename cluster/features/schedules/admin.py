@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 OPTIONS: Final = ("missed", "times", "pause_after")
 NEXT_DEFAULT: Final = 5
 NEXT_MAX: Final = 1_000
+SLOTS_PER_STEP: Final = 20  # `schedule.next` can be cancelled between two steps
 
 
 async def add(
@@ -90,9 +91,15 @@ async def coming(node: Node, name: str, number: int | None) -> list[int]:
         if number <= 0:  # it was resumed after its last firing
             return []
     timing = _stored_timing(known)
-    # Rare slots, such as every 29 February, take a while to find.
-    more = await node.blocking(upcoming, timing, known.slot_ms, number - 1, known.shown_ms)
-    return [known.slot_ms, *more]
+    slots, shown_ms = [known.slot_ms], known.shown_ms
+    while len(slots) < number:  # rare slots, such as every 29 February, take a while to find
+        wanted = min(number - len(slots), SLOTS_PER_STEP)
+        more = await node.blocking(upcoming, timing, slots[-1], wanted, shown_ms)
+        slots += more
+        shown_ms = None
+        if len(more) < wanted:
+            break
+    return slots
 
 
 async def run(

@@ -13,10 +13,13 @@ import pytest
 import trio
 
 from cluster.core.server.reads import read_in_thread
-from cluster.core.system.blocking import in_thread
+from cluster.core.server.request_tasks import CONNECTION_THREADS_MAX
+from cluster.core.server.streams import cancel
+from cluster.core.system.blocking import THREADS_MAX, in_thread
+from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.storage.test_storage import MemberStorage
 from tests.waiting import until
-from tremula.errors import Closed
+from tremula import ClientOptions
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
@@ -40,13 +43,67 @@ def endless_read(has_begun: Event, connection: apsw.Connection) -> object:
         return connection.execute(ENDLESS).get
 
 
-async def test_a_read_ends_when_its_caller_has_left(node: Any) -> None:
-    """It would otherwise keep a thread and a processor busy."""
+def ignore(result: object) -> None:
+    """Take the result of a request that never finishes."""
+
+
+class EndlessGroups:
+    """Give a node's threads a table of groups that never ends, and track the reads of it."""
+
+    def __init__(self, node: Any) -> None:
+        self._readers: list[apsw.Connection] = []
+        node.open_reader = self._open_reader
+        node.blocking = in_thread
+
+    def _open_reader(self) -> apsw.Connection:
+        reader = apsw.Connection(":memory:")
+        reader.execute(f"CREATE VIEW consumer_groups(name) AS {ENDLESS}")
+        self._readers.append(reader)
+        return reader
+
+    async def wait_for(self, running: int) -> None:
+        await until(lambda: sum(each in apsw.connections() for each in self._readers) == running)
+
+
+async def test_a_client_gets_only_its_share_of_threads_until_it_leaves() -> None:
+    """Another client's search starts ahead of its backlog, and so does the node's own work."""
+    async with cluster_of(1) as cluster, client_of(cluster, ClientOptions()) as other:
+        groups = EndlessGroups(cluster.node)
+        async with client_of(cluster, ClientOptions()) as greedy:
+            for _ in range(2 * THREADS_MAX):
+                greedy.request_nowait("group.list", [], ignore, timeout_ms=600_000)
+            await groups.wait_for(CONNECTION_THREADS_MAX)
+            other.request_nowait("group.list", [], ignore, timeout_ms=600_000)
+            await groups.wait_for(CONNECTION_THREADS_MAX + 1)
+            assert await in_thread(len, "own") == 3
+        await groups.wait_for(1)
+
+
+async def test_a_search_ends_when_its_client_cancels_it() -> None:
+    """A gateway keeps its connection open after a request has timed out."""
+    async with cluster_of(1) as cluster, client_of(cluster, ClientOptions()) as client:
+        groups = EndlessGroups(cluster.node)
+        call = client.dispatcher.start("group.list", [], ignore, timeout_ms=600_000)
+        await groups.wait_for(1)
+        (caller,) = cluster.servers[0].callers.connected
+        request_id = min(caller.pending)
+        client.dispatcher.abandon([call])
+        cancel(caller, request_id)
+        await groups.wait_for(0)
+
+
+async def test_a_cancelled_read_starts_no_further_query(node: Any) -> None:
+    """An interruption reaches only a running query, and a read may consist of short ones."""
     has_begun = Event()
-    with pytest.raises(Closed):
-        await read_in_thread(
-            node, lambda reader: endless_read(has_begun, reader), lambda: not has_begun.is_set()
-        )
+
+    def read(reader: apsw.Connection) -> None:
+        with pytest.raises(apsw.ExecTraceAbort):
+            endless_read(has_begun, reader)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read_in_thread, node, read)
+        await until(has_begun.is_set)
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_read_ends_when_it_is_cancelled(node: Any) -> None:
