@@ -70,7 +70,8 @@ def needs_for_event(event: Event) -> Needs:
 
 def needs_for_job(job: Event) -> Needs:
     """Return the needs for reading the event inside a job that a handler submitted."""
-    if job.data[1] != EVENT_TYPE:
+    _payload, content_type, *_ = job.data
+    if content_type != EVENT_TYPE:
         return ()
     try:
         return needs_for_event(delivery_of(job)[0].event)
@@ -90,27 +91,48 @@ def needs_for_disabled_reason(reason: str | None) -> Needs:
     return ALL_DATA if (reason or "").startswith(FAILED_FOR_LONG) else ()
 
 
-def _needs_for_refusal(event: Event) -> Needs:
-    action, _, key = (event.data[2] or "").partition(":")
+def _needs_for_refusal(fields: Mapping[str, Any]) -> Needs:
+    action, _, key = (fields["grant"] or "").partition(":")
     return (Need("keys.read", key, None),) if action.startswith("keys.") else ()
 
 
-def _needs_for_change(event: Event) -> Needs:
+def _needs_for_change(fields: Mapping[str, Any]) -> Needs:
     """Of the names in `hooks.audit.changed`, only that of an erased key is data."""
-    kind, _, key = (event.data[2] or "").partition(":")
-    return (Need("keys.read", key),) if (event.data[1], kind) == ("erasure.start", "key") else ()
+    kind, _, key = (fields["name"] or "").partition(":")
+    is_erased_key = fields["request"] == "erasure.start" and kind == "key"
+    return (Need("keys.read", key),) if is_erased_key else ()
+
+
+def _needs_for_trigger(fields: Mapping[str, Any]) -> Needs:
+    return needs_for_topic(fields["headers"][TRIGGERED_TOPIC_HEADER], fields["event_key"])
+
+
+def _needs_for_attempt(fields: Mapping[str, Any]) -> Needs:
+    return needs_for_topic(fields["topic"], fields["key"])
 
 
 _QUOTES: Final = {
-    TRIGGERED: Quote((0,), lambda e: needs_for_topic(e.data[2][TRIGGERED_TOPIC_HEADER], e.key)),
-    "hooks.hook.failed": Quote((3, 5), lambda e: needs_for_topic(*e.data[2:4])),
-    "hooks.hook.executed": Quote((3,), lambda e: needs_for_topic(*e.data[2:4])),
-    "hooks.hook.disabled": Quote((1,), lambda e: needs_for_disabled_reason(e.data[1])),
-    "hooks.group.event_replayed": Quote((), lambda e: ALL_DATA),  # it has the original key
-    "hooks.group.event_redriven": Quote((3, 6), lambda e: needs_for_topic(e.data[2], e.key)),
-    KEY_CHANGED: Quote((3, 5), lambda e: needs_for_topic(KEY_CHANGED, e.key)),
-    "hooks.audit.changed": Quote((2,), _needs_for_change),
-    "hooks.audit.refused": Quote((2,), _needs_for_refusal),
+    TRIGGERED: Quote("payload content_type headers", "payload", _needs_for_trigger),
+    "hooks.hook.failed": Quote(
+        "handler revision topic key attempts error", "key error", _needs_for_attempt
+    ),
+    "hooks.hook.executed": Quote("handler revision topic key", "key", _needs_for_attempt),
+    "hooks.hook.disabled": Quote(
+        "handler reason", "reason", lambda fields: needs_for_disabled_reason(fields["reason"])
+    ),
+    "hooks.group.event_replayed": Quote("", "", lambda _: ALL_DATA),  # it has the original key
+    "hooks.group.event_redriven": Quote(
+        "group revision topic data redrives wall_ms meta",
+        "data meta",
+        lambda fields: needs_for_topic(fields["topic"], fields["event_key"]),
+    ),
+    KEY_CHANGED: Quote(
+        "group revision reason value old_revision old_value",
+        "value old_value",
+        lambda fields: needs_for_topic(KEY_CHANGED, fields["event_key"]),
+    ),
+    "hooks.audit.changed": Quote("node request name", "name", _needs_for_change),
+    "hooks.audit.refused": Quote("node principal grant", "grant", _needs_for_refusal),
 }
 
 

@@ -15,8 +15,9 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.access import group_permissions
+from cluster.core.access.arguments import Args, named
 from cluster.core.access.event_permissions import ALL_DATA, ALL_KEYS, Keys, needs_for_pattern
-from cluster.core.access.rules import Args, Needs, NeedsFunction, feature_rules
+from cluster.core.access.rules import Needs, NeedsFunction, feature_rules
 from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from hooks.attempts.job_submission import EVENT_TYPE
 from pubsub.group_state.effect_unit import operations_of
@@ -27,26 +28,29 @@ from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.protocol import REQUEST_TEXT_MAX, prefix_range
 from tremula.requests import REQUESTS, Request
+from tremula.requests.types.groups import PartitionProgress
 
 LAG_REVISIONS_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
 SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
 
 
-def needs_of(row: Request, args: Args, connection: apsw.Connection) -> list[Need]:
+def needs_of(row: Request, args: list[Any], connection: apsw.Connection) -> list[Need]:
     """Return all needs of a request. Raises Malformed if the arguments have the wrong shape."""
     try:
-        return list(rule_of(row.name)(args, connection))
+        return list(rule_of(row.name)(named(row.name, args), connection))
     except SHAPE_ERRORS:
         raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
 
 
 def needs_as_owner(
-    row: Request, args: Args, grants: Iterable[Grant], connection: apsw.Connection
+    row: Request, args: list[Any], grants: Iterable[Grant], connection: apsw.Connection
 ) -> list[Need] | None:
     """Return the needs of a request about what the caller owns. Raises like `needs_of`."""
     try:
         for rule in filter(None, (row.for_owner, row.for_deployer)):
-            needs = feature_rules().owner_rules[rule](row, args, grants, connection)
+            needs = feature_rules().owner_rules[rule](
+                row, named(row.name, args), grants, connection
+            )
             if needs is not None:
                 return needs
         return None
@@ -70,8 +74,7 @@ def _permission(row: Request) -> NeedsFunction:
     if not where:
         always = (Need(action),) if action else ()
         return lambda args, connection: always
-    position = [argument.name for argument in row.arguments].index(where)
-    return lambda args, connection: (Need(action, as_text(args[position])),)
+    return lambda args, connection: (Need(action, as_text(getattr(args, where))),)
 
 
 def as_text(value: Any) -> str:
@@ -90,65 +93,59 @@ def as_list(value: Any) -> list[Any]:
     return value
 
 
-def optional(args: Args, position: int) -> Any:
-    return args[position] if len(args) > position else None
-
-
 # --- keys and events ---
 
 
 def _range(args: Args, connection: apsw.Connection) -> Needs:
-    end = optional(args, 1)
-    yield Need("keys.read", as_text(args[0]), None if end is None else as_text(end))
+    yield Need("keys.read", as_text(args.start), None if args.end is None else as_text(args.end))
 
 
 def _prefix(args: Args, connection: apsw.Connection) -> Needs:
-    prefix = optional(args, 0)
-    return _range([*prefix_range("" if prefix is None else as_text(prefix))], connection)
+    yield Need("keys.read", *prefix_range("" if args.prefix is None else as_text(args.prefix)))
 
 
 def _pattern(args: Args, connection: apsw.Connection) -> Needs:
-    pattern = optional(args, 0)
-    yield Need("topics.read", ALL_TOPICS if pattern is None else as_text(pattern))
+    yield Need("topics.read", ALL_TOPICS if args.pattern is None else as_text(args.pattern))
 
 
 def _counter(args: Args, connection: apsw.Connection) -> Needs:
     """An increment reads its key even as an effect: which amounts overflow reveals the value."""
-    key = as_text(args[0])
+    key = as_text(args.key)
     return Need("keys.write", key), Need("keys.read", key)
 
 
-def _items(args: Args, connection: apsw.Connection) -> Needs:
+def _items(items: Any, connection: apsw.Connection) -> Needs:
     """Yield the needs of a batch: `[[name, argument, ...], ...]`."""
-    for name, *arguments in map(as_list, as_list(args[0])):
+    for name, *arguments in map(as_list, as_list(items)):
         yield from needs_for_operation(name, arguments, connection)
 
 
 def _txn(args: Args, connection: apsw.Connection) -> Needs:
     rules = feature_rules().compares
-    for compare in as_list(args[0]):
+    for compare in as_list(args.compares):
         match compare:
             case [name, str(field), *_] if field in rules:
                 yield rules[field](name)
             case _:
-                yield Need("keys.read", as_text(compare[0]))
-    for branch in args[1:3]:
-        yield from _items([branch or []], connection)
+                key, *_ = as_list(compare)
+                yield Need("keys.read", as_text(key))
+    for branch in (args.get("success"), args.failure):
+        yield from _items(branch or [], connection)
 
 
 def _read_set(args: Args, connection: apsw.Connection) -> Needs:
     """A revision needs only what `expected_revision` needs."""
-    for key, expected in map(as_list, as_list(args[0])):
+    for key, expected in map(as_list, as_list(args.reads)):
         yield Need("keys.write" if type(expected) is int else "keys.read", as_text(key))
 
 
 def _events(args: Args, connection: apsw.Connection) -> Needs:
-    for item in as_list(args[0]):
-        yield Need("topics.publish", as_text(item[0]))
+    for topic, *_ in map(as_list, as_list(args.items)):
+        yield Need("topics.publish", as_text(topic))
 
 
 def _delayed(args: Args, connection: apsw.Connection) -> Needs:
-    found = connection.execute("SELECT topic FROM delayed_events WHERE id = ?", (int(args[0]),)).get
+    found = connection.execute("SELECT topic FROM delayed_events WHERE id = ?", (int(args.id),)).get
     yield Need("topics.publish", ALL_TOPICS if found is None else str(found), is_concealed=True)
 
 
@@ -158,7 +155,7 @@ def _respond(args: Args, connection: apsw.Connection) -> Needs:
     If this node has not applied the request yet, its topic is unknown. The client gets a retryable
     error if the request may arrive soon.
     """
-    request_id = int(args[0])
+    request_id = int(args.id)
     topic = replies.topic_of(connection, request_id)
     ahead = request_id - last_revision(connection)
     if topic is not None or ahead > LAG_REVISIONS_MAX:
@@ -168,19 +165,19 @@ def _respond(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _subscribe(args: Args, connection: apsw.Connection) -> Needs:
-    watch, queue = optional(args, 3), optional(args, 4)
-    if queue is not None and args[0] == SYSTEM_TOPICS[JOB_CANCELLING]:
+    watch, queue = args.get("watch"), args.get("queue")  # a ticket has neither
+    if queue is not None and args.pattern == SYSTEM_TOPICS[JOB_CANCELLING]:
         return (Need("jobs.read", as_text(queue)),)
     keys = prefix_range(as_text(watch)) if isinstance(watch, str) and watch else ALL_KEYS
-    return _unredacted_read(args[0], keys)
+    return _unredacted_read(args.pattern, keys)
 
 
 def _read_events(args: Args, connection: apsw.Connection) -> Needs:
-    return _unredacted_read(optional(args, 1), ALL_KEYS)
+    return _unredacted_read(args.pattern, ALL_KEYS)
 
 
 def _query(args: Args, connection: apsw.Connection) -> Needs:
-    fields = optional(args, 0) or {}
+    fields = args.filter or {}
     key = fields.get("key")
     return _unredacted_read(
         fields.get("pattern"), ALL_KEYS if key is None else (as_text(key), None)
@@ -202,55 +199,56 @@ def _all_events(args: Args, connection: apsw.Connection) -> Needs:
 
 def by_first_argument(find: Callable[[str, apsw.Connection], Needs]) -> NeedsFunction:
     """Apply `find` to the name in the first argument."""
-    return lambda args, connection: find(as_text(args[0]), connection)
+    return lambda args, connection: find(as_text(args.subject), connection)
 
 
 def _read_group(args: Args, connection: apsw.Connection) -> Needs:
-    yield group_permissions.need_for_name("read", as_text(args[0]))
-    yield from group_permissions.needs_for_group_pattern(args[0], connection)
+    yield group_permissions.need_for_name("read", as_text(args.group))
+    yield from group_permissions.needs_for_group_pattern(args.group, connection)
 
 
 def _manage_group(args: Args, connection: apsw.Connection) -> Needs:
-    yield group_permissions.need_for_name("manage", as_text(args[0]))
+    yield group_permissions.need_for_name("manage", as_text(args.group))
 
 
 def _define_group(args: Args, connection: apsw.Connection) -> Needs:
     yield from _manage_group(args, connection)
-    yield from needs_for_pattern(as_text(args[1]))
+    yield from needs_for_pattern(as_text(args.pattern))
 
 
 def _member(args: Args, connection: apsw.Connection) -> Needs:
-    if (group := optional(args, 1)) is not None:  # the member leaves only this group
+    if (group := args.get("group")) is not None:  # the member leaves only this group
         return group_permissions.needs_for_working(as_text(group), connection)
-    return group_permissions.needs_for_member(as_text(args[0]), connection)
+    return group_permissions.needs_for_member(as_text(args.member), connection)
 
 
 def _members(args: Args, connection: apsw.Connection) -> Needs:
-    if len(as_list(args[0])) > RENEWED_MEMBERS_MAX:
-        raise LimitExceeded("renewed_members", len(args[0]), RENEWED_MEMBERS_MAX)
-    return chain.from_iterable(_member([member], connection) for member in args[0])
+    if len(as_list(args.members)) > RENEWED_MEMBERS_MAX:
+        raise LimitExceeded("renewed_members", len(args.members), RENEWED_MEMBERS_MAX)
+    for member in args.members:
+        yield from group_permissions.needs_for_member(as_text(member), connection)
 
 
 def _complete(args: Args, connection: apsw.Connection) -> Needs:
     """Yield the needs of an ack or a checkpoint, including its effects."""
-    yield from group_permissions.needs_for_working(as_text(args[0]), connection)
-    for unit in as_list(args[3]):
+    yield from group_permissions.needs_for_working(as_text(args.group), connection)
+    for unit in as_list(args.effects):
         yield from needs_for_effects(operations_of(unit), connection)
 
 
 def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
-    causes = [unit[1] for unit in args[3]]
-    dead_letters = [
-        dead_letter[0] for partition in as_list(args[2]) for dead_letter in as_list(partition[6])
-    ]
-    return group_permissions.needs_for_checkpoint(args[0], [*causes, *dead_letters], connection)
+    revisions = [revision for _partition, revision, *_ in map(as_list, args.effects)]
+    for row in map(as_list, as_list(args.partitions)):
+        dead_letters = as_list(PartitionProgress(*row).dead_letters)
+        revisions += (revision for revision, *_ in map(as_list, dead_letters))
+    return group_permissions.needs_for_checkpoint(args.group, revisions, connection)
 
 
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
     """Editing a dead letter delivers data that the original publisher did not send."""
     yield from _manage_group(args, connection)
-    yield from group_permissions.needs_for_editing(args[0], args[1], connection)
-    yield from needs_for_content_type(optional(args, 3))
+    yield from group_permissions.needs_for_editing(args.group, args.revision, connection)
+    yield from needs_for_content_type(args.content_type)
 
 
 def needs_for_content_type(content_type: Any) -> Needs:
@@ -262,8 +260,8 @@ def _restart_handler(args: Args, connection: apsw.Connection) -> Needs:
     """Enabling a handler at another position seeks its groups."""
     return (
         ()
-        if optional(args, 1) is None
-        else group_permissions.needs_for_handler(as_text(args[0]), connection)
+        if args.start is None
+        else group_permissions.needs_for_handler(as_text(args.subject), connection)
     )
 
 
@@ -282,12 +280,12 @@ def needs_for_effects(effects: Any, connection: apsw.Connection) -> Needs:
         yield from needs_for_operation(name, arguments, connection)
 
 
-def needs_for_operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
+def needs_for_operation(name: Any, args: Any, connection: apsw.Connection) -> Needs:
     """Return the needs of an operation that is nested in another request."""
     row = REQUESTS.get(as_text(name))
     if row is None or not (row.effect or row.in_txn):
         return (Need(ADMIN),)  # the state machine rejects it, so a caller learns nothing by trying
-    return rule_of(name)(as_list(args), connection)
+    return rule_of(name)(named(name, as_list(args)), connection)
 
 
 _RULES: Final[dict[str, NeedsFunction]] = {
@@ -296,7 +294,7 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "prefix()": _prefix,
     "pattern()": _pattern,
     "counter()": _counter,
-    "items()": _items,
+    "items()": lambda args, connection: _items(args.items, connection),
     "txn()": _txn,
     "read_set()": _read_set,
     "events()": _events,
@@ -315,19 +313,21 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "complete()": _complete,
     "letter.edit()": _edit,
     "groups()": lambda args, connection: group_permissions.needs_for_replay(
-        int(args[0]), connection
+        int(args.id), connection
     ),
     "back_test()": _backtest,
     "explain()": _explain,
     # By the column `also`:
     "pattern": by_first_argument(group_permissions.needs_for_group_pattern),
     "contents": by_first_argument(group_permissions.needs_for_contents),
-    "letter": lambda args, state: group_permissions.needs_for_dead_letter(args[0], args[1], state),
+    "letter": lambda args, state: group_permissions.needs_for_dead_letter(
+        args.group, args.revision, state
+    ),
     "letters": lambda args, state: group_permissions.needs_for_dead_letters(
-        args[0], as_list(args[1]), state
+        args.group, as_list(args.revisions), state
     ),
     "session": lambda args, state: group_permissions.needs_for_joining(
-        args[0], as_text(args[1]), args[2], state
+        args.group, as_text(args.member), args.ttl_ms, state
     ),
     "named events": _checkpoint,
     "start": _restart_handler,

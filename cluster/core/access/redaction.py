@@ -14,6 +14,7 @@ import apsw
 import msgpack
 
 from cluster.core.access import group_permissions
+from cluster.core.access.arguments import named
 from cluster.core.access.event_permissions import (
     ALL_DATA,
     all_quotes,
@@ -61,7 +62,7 @@ def redact(
     """Return the result of a successful request as its caller may see it."""
     if result is None:
         return None
-    column, request = row.redact, Redacting(args, grants, connection)
+    column, request = row.redact, Redacting(named(row.name, args), grants, connection)
     name = column.strip("[]")
     function = _FUNCTIONS.get(name) or feature_rules().redactions[name]
     if column.startswith("["):
@@ -93,7 +94,8 @@ def _event(event: Event, grants: Grants) -> Event:
     quote = all_quotes()[event.topic]
     if first_missing(grants, quote.needs(event)) is None:
         return event
-    data = (blank(item) if at in quote.positions else item for at, item in enumerate(event.data))
+    hidden = quote.hidden_positions()
+    data = (blank(item) if at in hidden else item for at, item in enumerate(event.data))
     return event._replace(key=None, data=tuple(data), correlation_id=None, traceparent=None)
 
 
@@ -114,7 +116,8 @@ def without(row: Row, *fields: str) -> Row:
 
 
 def _page(page: Sequence[Any], request: Redacting) -> Any:
-    return redact_events(page[0], request.grants), *page[1:]
+    events, *cursors = page
+    return redact_events(events, request.grants), *cursors
 
 
 def _fetched(result: list[Any], request: Redacting) -> Any:
@@ -122,7 +125,7 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
 
     They are redelivered when the lease expires, and become dead letters if no member may read them.
     """
-    has_jobs = tables.is_queue(request.connection, request.args[0])
+    has_jobs = tables.is_queue(request.connection, request.args.group)
     topics: dict[str, bool] = {}  # whether all events of the topic are readable
 
     def may_read(topic: str) -> bool:
@@ -151,7 +154,7 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
 
 def _dead_letter(letter: Row, request: Redacting) -> Row:
     event = letter.get("event")
-    is_job = tables.is_queue(request.connection, request.args[0])
+    is_job = tables.is_queue(request.connection, request.args.group)
     if event is not None:
         needs = needs_for_job(event) if is_job else needs_for_event(event)
     elif is_job:
@@ -165,7 +168,7 @@ def _dead_letter(letter: Row, request: Redacting) -> Row:
 
 
 def _may_read_origin(job_id: int, request: Redacting) -> bool:
-    queue = request.args[0].removeprefix(QUEUE_PREFIX)
+    queue = request.args.group.removeprefix(QUEUE_PREFIX)
     return may_read_origin(request.connection, request.grants, queue, job_id)
 
 

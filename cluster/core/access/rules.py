@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import apsw
 
+from cluster.core.access.arguments import Args
 from cluster.core.machine.access.grants import Grant, Need, first_missing
 from cluster.core.machine.access.preconditions import Target
 from tremula.events.event import Event
 from tremula.requests import Request
 from tremula.requests.features import load_plugins
 
-Args = list[Any]
 Grants = Iterable[Grant]
 Needs = Iterable[Need]
 NeedsFunction = Callable[[Args, apsw.Connection], Needs]
@@ -27,7 +27,7 @@ Resolver = Callable[[list[Need], str, Grants, apsw.Connection, bool], Needs]
 class Redacting(NamedTuple):
     """A request whose result is being redacted."""
 
-    args: list[Any]
+    args: Args
     grants: Grants
     connection: apsw.Connection
 
@@ -38,8 +38,16 @@ class Redacting(NamedTuple):
 class Quote(NamedTuple):
     """The data that events of one type quote from elsewhere."""
 
-    positions: tuple[int, ...]  # in the event's data
-    needs: Callable[[Event], Needs]
+    layout: str  # the names of the first items of the event's data, separated by spaces
+    hidden: str  # those of them that are redacted
+    rule: Callable[[Mapping[str, Any]], Needs]  # gets them by name, and the event's `event_key`
+
+    def needs(self, event: Event) -> Needs:
+        fields = dict(zip(self.layout.split(), event.data, strict=False))
+        return self.rule({**fields, "event_key": event.key})
+
+    def hidden_positions(self) -> list[int]:
+        return [self.layout.split().index(name) for name in self.hidden.split()]
 
 
 class AccessRules(NamedTuple):

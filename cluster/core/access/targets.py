@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
-from cluster.core.access.rules import Args, TargetRule, feature_rules
+from cluster.core.access.arguments import Args, named
+from cluster.core.access.rules import TargetRule, feature_rules
 from cluster.core.machine.access.grants import Grant
 from cluster.core.machine.access.preconditions import Target
 from cluster.core.machine.nesting import contents
@@ -20,11 +21,11 @@ from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
 
 
-def targets_of(name: str, args: Args, grants: Iterable[Grant]) -> Iterator[Target]:
+def targets_of(name: str, args: list[Any], grants: Iterable[Grant]) -> Iterator[Target]:
     """Yield the targets of a request that has passed its permission check, and of its effects."""
     row = REQUESTS[name]
     for rule in targeted().get(name, ()):
-        yield from rule(args, grants)
+        yield from rule(named(name, args), grants)
     if row.nests in _NESTS_TARGETS:
         for inner, arguments in contents(row, args):
             if inner in targeted():
@@ -33,19 +34,19 @@ def targets_of(name: str, args: Args, grants: Iterable[Grant]) -> Iterator[Targe
 
 def named_target(view: str) -> TargetRule:
     """Return the rule for a view of the name in the first argument."""
-    return lambda args, grants: [(view, args[:1])]
+    return lambda args, grants: [(view, [args.subject])]
 
 
 def _working(args: Args, grants: Iterable[Grant]) -> list[Target]:
-    return [] if args[0].startswith(QUEUE_PREFIX) else [("group", args[:1])]
+    return [] if args.group.startswith(QUEUE_PREFIX) else [("group", [args.group])]
 
 
 def _member(args: Args, grants: Iterable[Grant]) -> list[Target]:
-    is_of_one_group = len(args) > 1 and args[1] is not None
-    return _working(args[1:], grants) if is_of_one_group else [("member", args[:1])]
+    is_of_one_group = args.get("group") is not None
+    return _working(args, grants) if is_of_one_group else [("member", [args.member])]
 
 
-def _letters(group: str, revisions: Args) -> list[Target]:
+def _letters(group: str, revisions: list[Any]) -> list[Target]:
     return [("letters", [group, [*filter(is_count, revisions[:READ_ROWS_MAX])]])]
 
 
@@ -54,14 +55,14 @@ _RULES: Final[dict[str, TargetRule]] = {
     "group.work()": _working,
     "complete()": _working,
     "member()": _member,
-    "members()": lambda args, grants: [("member", [member]) for member in args[0]],
-    "letter.edit()": lambda args, grants: _letters(args[0], args[1:2]),
-    "groups()": lambda args, grants: [("replay", [int(args[0])])],
+    "members()": lambda args, grants: [("member", [member]) for member in args.members],
+    "letter.edit()": lambda args, grants: _letters(args.group, [args.revision]),
+    "groups()": lambda args, grants: [("replay", [int(args.id)])],
     # By the column `also`:
     "pattern": named_target("group"),
-    "contents": lambda args, grants: [("letters", [args[0], None])],
-    "letters": lambda args, grants: _letters(args[0], args[1]),
-    "session": lambda args, grants: [("group", args[:1]), ("member", args[1:2])],
+    "contents": lambda args, grants: [("letters", [args.group, None])],
+    "letters": lambda args, grants: _letters(args.group, args.revisions),
+    "session": lambda args, grants: [("group", [args.group]), ("member", [args.member])],
     "start": named_target("handler"),
     "handler contents": named_target("handler"),
 }

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import apsw
 
-from cluster.core.access.rules import Args, Grants
+from cluster.core.access.rules import Grants
 from tremula.limits.keys import SERIES_CALLS_MAX
 from tremula.runtime.tasks.callback_result import Done
 
 T = TypeVar("T")
 
-NameResolver = Callable[[apsw.Connection, str, Args, Grants | None], bool]
+NameResolver = Callable[[apsw.Connection, str, list[Any], Grants | None], bool]
 """Rewrites the names in a request's arguments before it is authorized. It returns False if a name
 is unknown, and is then called again once the node has caught up."""
 
@@ -47,7 +47,9 @@ class WriteGate:
         """Propose a handler's own operation, which is never refused."""
         raise NotImplementedError
 
-    def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
+    def redact(
+        self, name: str, args: list[Any], grants: Grants, done: Done, result: object
+    ) -> None:
         """Pass the result of one of `redacted_requests` to `done`, as its caller may see it."""
         raise NotImplementedError
 

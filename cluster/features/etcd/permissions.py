@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from cluster.core.access.event_permissions import ALL_KEYS
-from cluster.core.access.permissions import optional
 from cluster.core.access.rules import AccessRules
 from cluster.core.machine.access.grants import Need
 from cluster.core.machine.key_history.keys import NO_END
@@ -36,24 +35,31 @@ def need_for_range(action: str, key: bytes, end: bytes | None) -> Need:
 def needs_for_txn(args: list[Any]) -> Iterator[Need]:
     """Yield the needs of `etcd.txn`. A write that returns the previous value also reads."""
     for kind, part in items.parts(args):
-        if kind == items.COMPARE:
-            yield need_for_range("keys.read", part[0], part[1])
-        elif kind == items.RANGE:
-            yield need_for_range("keys.read", part[1], part[2])
-        elif kind != items.TXN:
-            end = part[2] if kind == items.DELETE else None
-            yield need_for_range("keys.write", part[1], end)
-            if part[-1]:
-                yield need_for_range("keys.read", part[1], end)
-            if kind == items.PUT and 0 < (part[3] or 0) <= INTEGER_MAX:
-                yield Need(lease_permissions.USE, resource=part[3])
+        match kind, part:
+            case (items.COMPARE, [key, end, *_]) | (items.RANGE, [_, key, end, _]):
+                yield need_for_range("keys.read", key, end)
+            case items.DELETE, [_, key, end, returns_previous]:
+                yield need_for_range("keys.write", key, end)
+                if returns_previous:
+                    yield need_for_range("keys.read", key, end)
+            case items.PUT, [_, key, _value, lease, returns_previous]:
+                yield need_for_range("keys.write", key, None)
+                if returns_previous:
+                    yield need_for_range("keys.read", key, None)
+                if 0 < (lease or 0) <= INTEGER_MAX:
+                    yield Need(lease_permissions.USE, resource=lease)
+            case _:
+                assert kind == items.TXN, "`parts` yields no other shape"
 
 
 def needs_for_stored_data(args: list[Any]) -> Iterator[Need]:
     """Yield the needs for reading the values that `etcd.txn` keeps and the ranges it deletes."""
     for kind, part in items.parts(args):
-        if (kind == items.PUT and part[2] is None) or (kind == items.DELETE and part[2]):
-            yield need_for_range("keys.read", part[1], part[2])
+        match kind, part:
+            case items.PUT, [_, key, value, *_] if value is None:
+                yield need_for_range("keys.read", key, None)
+            case items.DELETE, [_, key, end, *_] if end:
+                yield need_for_range("keys.read", key, end)
 
 
 def _valid_start(bound: bytes) -> str:
@@ -67,10 +73,8 @@ def _valid_start(bound: bytes) -> str:
 
 RULES: Final = AccessRules(
     needs={
-        "etcd.txn()": lambda args, connection: needs_for_txn(args),
-        "etcd.range()": lambda args, connection: (
-            need_for_range("keys.read", args[0], optional(args, 1)),
-        ),
+        "etcd.txn()": lambda args, connection: needs_for_txn(list(args)),
+        "etcd.range()": lambda args, connection: (need_for_range("keys.read", args.key, args.end),),
         "all_keys()": lambda args, connection: (Need("keys.write", *ALL_KEYS),),
     },
 )

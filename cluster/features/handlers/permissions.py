@@ -12,11 +12,12 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from cluster.core.access.arguments import Args, named
 from cluster.core.access.event_permissions import ALL_DATA, needs_for_event, needs_for_pattern
 from cluster.core.access.group_permissions import needs_for_editing
-from cluster.core.access.permissions import as_text, needs_for_content_type, optional
+from cluster.core.access.permissions import as_text, needs_for_content_type
 from cluster.core.access.redaction import Row, without
-from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting
+from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting
 from cluster.core.machine.access.grants import Need, concealed, first_missing
 from cluster.core.machine.access.preconditions import Target
 from hooks.configuration.definition import GROUP_PREFIX
@@ -122,32 +123,32 @@ def _history(history: Row, request: Redacting) -> Row:
 
 
 def _named(args: Args) -> str:
-    return as_text(args[0])
+    return as_text(args.handler)
 
 
 def _of_group(args: Args) -> str:
-    group = as_text(args[0])
+    group = as_text(args.group)
     is_shared = group.startswith(GROUP_PREFIX) and "@" not in group  # not that of one node
     return group.removeprefix(GROUP_PREFIX) if is_shared else ""
 
 
 def _event(args: Args, connection: apsw.Connection) -> Needs:
-    return _needs_for_revision(args[1], connection)
+    return _needs_for_revision(args.revision, connection)
 
 
 def _explained(args: Args, connection: apsw.Connection) -> Needs:
-    return _needs_for_revision(args[0].get("revision"), connection)
+    return _needs_for_revision(args.question.get("revision"), connection)
 
 
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
-    yield from needs_for_editing(args[0], args[1], connection)
-    yield from needs_for_content_type(optional(args, 3))
+    yield from needs_for_editing(args.group, args.revision, connection)
+    yield from needs_for_content_type(args.content_type)
 
 
 def _replayed(args: Args, connection: apsw.Connection) -> Needs:
     """A replay selects and counts all events of the pattern, whatever the hook's key prefixes."""
     found = worker_hooks.find(connection, _of_group(args))
-    key = (optional(args, 3) or {}).get("key")
+    key = (args.options or {}).get("key")
     if found is None or (key is None and not found.key_prefixes):
         return ()
     if found.key_prefixes:
@@ -159,10 +160,10 @@ def _needs_for_own_replay(
     row: Request, args: Args, grants: Grants, connection: apsw.Connection
 ) -> list[Need] | None:
     """A caller may follow and cancel the replays that it could have started."""
-    found = next((each for each in replays.listing(connection) if each["id"] == args[0]), None)
+    found = next((each for each in replays.listing(connection) if each["id"] == args.id), None)
     if found is None:
         return None
-    started = [found["group"], None, None, {"key": found["key"]}]
+    started = named("replay.start", [found["group"], None, None, {"key": found["key"]}])
     return _needs_as_deployer(REQUESTS["replay.start"], started, grants, connection)
 
 
@@ -173,10 +174,10 @@ class _Rule(NamedTuple):
 
 _RULES: Final = {
     "handlers listed": _Rule(lambda args: None),
-    "handler or all": _Rule(lambda args: optional(args, 0)),
+    "handler or all": _Rule(lambda args: args.handler),
     "handler": _Rule(_named),
     "handler and event": _Rule(_named, _event),
-    "handlers explained": _Rule(lambda args: args[0].get("handler"), _explained),
+    "handlers explained": _Rule(lambda args: args.question.get("handler"), _explained),
     "group": _Rule(_of_group),  # each dead letter is redacted when it is read or delivered
     "group and event": _Rule(_of_group, _event),
     "group and edit": _Rule(_of_group, _edit),

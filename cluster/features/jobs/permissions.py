@@ -6,10 +6,11 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from cluster.core.access.arguments import Args
 from cluster.core.access.event_permissions import needs_for_job, needs_for_submitter
-from cluster.core.access.permissions import as_list, as_text, needs_for_content_type, optional
+from cluster.core.access.permissions import as_list, as_text, needs_for_content_type
 from cluster.core.access.redaction import REDACTED_JSON, Row, needs_for_job_name, without
-from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting, may_read_origin
+from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting, may_read_origin
 from cluster.core.machine.access.grants import Need, concealed, first_missing
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables as tables
@@ -39,24 +40,24 @@ class JobAccess(NamedTuple):
 
 def _list_jobs(args: Args, connection: apsw.Connection) -> Needs:
     """A search of all queues skips those that the caller may not read."""
-    if args[0] is not None:
-        yield Need("jobs.read", as_text(args[0]))
+    if args.queue is not None:
+        yield Need("jobs.read", as_text(args.queue))
 
 
 def _submit(args: Args, connection: apsw.Connection) -> Needs:
-    return Need("jobs.submit", as_text(args[0])), *needs_for_content_type(optional(args, 3))
+    return Need("jobs.submit", as_text(args.queue)), *needs_for_content_type(args.content_type)
 
 
 def _define_queue(args: Args, connection: apsw.Connection) -> Needs:
     """A worker may create its queue, but not set any option."""
-    alternative = "" if optional(args, 1) else "jobs.work"
-    yield Need("jobs.manage", as_text(args[0]), alternative=alternative)
+    alternative = "" if args.options else "jobs.work"
+    yield Need("jobs.manage", as_text(args.queue), alternative=alternative)
 
 
 def _move_jobs(args: Args, connection: apsw.Connection) -> Needs:
     """Moving jobs requires managing both the source and the target queue."""
-    yield Need("jobs.manage", as_text(args[0]))
-    yield Need("jobs.manage", as_text(args[2]))
+    yield Need("jobs.manage", as_text(args.queue))
+    yield Need("jobs.manage", as_text(args.to))
 
 
 def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -> Needs:
@@ -65,11 +66,16 @@ def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Conn
     return concealed(Need(action, current_queue) for current_queue in current_queues)
 
 
+def _moved_job(args: Args, connection: apsw.Connection) -> Needs:
+    job_ids = [args.get("id"), args.get("run")]  # the requests of workflows call it a run
+    return _current_queues("jobs.read", args.queue, job_ids, connection)
+
+
 def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
     """Refuse a filter that would silently miss the redacted jobs of a handler's queue."""
-    if {"key", "error", "search"}.intersection(optional(args, 1) or ()):
+    if {"key", "error", "search"}.intersection(args.filter or ()):
         for handler in registrations.load_resident(connection).values():
-            if handler.policy.get("queue") == args[0]:
+            if handler.policy.get("queue") == args.queue:
                 yield from concealed(needs_for_submitter(handler.policy))
 
 
@@ -82,9 +88,12 @@ def _listed_job(job: Row, request: Redacting) -> Row:
 
 
 def _job(job: Row, request: Redacting) -> Row:
-    current_queue = tables.locate(request.connection, *request.args[:2])
+    located = tables.locate(request.connection, request.args.queue, request.args.id)
+    if located is None:
+        return job
+    _, current_queue = located
     access = JobAccess(request.connection, request.grants)
-    if current_queue is None or access.may_read_content(current_queue[1], request.args[1]):
+    if access.may_read_content(current_queue, request.args.id):
         return job
     hidden = without(job, *_KEYS, *_CONTENT)
     if isinstance(job["result"], str):  # clients decode it as JSON
@@ -98,12 +107,16 @@ RULES: Final = AccessRules(
         "queue.define()": _define_queue,
         "job.list()": _list_jobs,
         "job.move()": _move_jobs,
-        "moved job": lambda args, state: _current_queues("jobs.read", args[0], args[1:2], state),
-        "moved jobs": lambda args, state: _current_queues("jobs.manage", args[0], args[1], state),
+        "moved job": _moved_job,
+        "moved jobs": lambda args, state: _current_queues(
+            "jobs.manage", args.queue, args.ids, state
+        ),
         "job filter": _job_filter,
     },
     targets={
-        "moved jobs": lambda args, grants: [("moved jobs", [args[0], [*filter(is_count, args[1])]])]
+        "moved jobs": lambda args, grants: [
+            ("moved jobs", [args.queue, [*filter(is_count, args.ids)]])
+        ]
     },
     redactions={"job": _job, "listed_job": _listed_job},
 )

@@ -13,9 +13,10 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.arguments import Args
 from cluster.core.access.permissions import as_list
 from cluster.core.access.redaction import Row
-from cluster.core.access.rules import AccessRules, Args, Needs, Redacting
+from cluster.core.access.rules import AccessRules, Needs, Redacting
 from cluster.core.machine.access.grants import Grant, Need
 from cluster.core.machine.access.preconditions import Target
 from cluster.features.leases import table
@@ -69,18 +70,18 @@ def needs_for_lease(lease_id: Any, action: str = USE) -> Needs:
 
 
 def _renew(args: Args, connection: apsw.Connection) -> Needs:
-    if len(as_list(args[0])) > LEASE_RENEW_IDS_MAX:
-        raise LimitExceeded("lease_renew_ids", len(args[0]), LEASE_RENEW_IDS_MAX)
-    return chain((Need(USE),), *map(needs_for_lease, args[0]))
+    if len(as_list(args.ids)) > LEASE_RENEW_IDS_MAX:
+        raise LimitExceeded("lease_renew_ids", len(args.ids), LEASE_RENEW_IDS_MAX)
+    return chain((Need(USE),), *map(needs_for_lease, args.ids))
 
 
 def _attach(args: Args, connection: apsw.Connection) -> Needs:
-    return () if len(args) < 5 or args[4] is None else needs_for_lease(args[4])
+    return () if args.lease is None else needs_for_lease(args.lease)
 
 
 def _targets(args: Args, grants: Iterable[Grant]) -> list[Target]:
     prefixes = writable_prefixes(grants)
-    return [] if "" in prefixes else [("lease", [args[0], prefixes])]
+    return [] if "" in prefixes else [("lease", [args.id, prefixes])]
 
 
 def _redact(lease: Row, request: Redacting) -> Row:
@@ -90,9 +91,9 @@ def _redact(lease: Row, request: Redacting) -> Row:
 
 RULES: Final = AccessRules(
     needs={
-        "lease()": lambda args, connection: needs_for_lease(args[0]),
+        "lease()": lambda args, connection: needs_for_lease(args.id),
         "leases()": _renew,
-        "lease.read()": lambda args, connection: needs_for_lease(args[0], READ),
+        "lease.read()": lambda args, connection: needs_for_lease(args.id, READ),
         "lease": _attach,
     },
     targets={"lease()": _targets},

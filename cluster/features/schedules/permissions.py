@@ -7,6 +7,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
+from cluster.core.access.arguments import Args
 from cluster.core.access.event_permissions import ALL_DATA
 from cluster.core.access.permissions import (
     SHAPE_ERRORS,
@@ -15,7 +16,7 @@ from cluster.core.access.permissions import (
     needs_for_effects,
 )
 from cluster.core.access.redaction import Row, blank, without
-from cluster.core.access.rules import AccessRules, Args, Needs, Redacting, feature_rules
+from cluster.core.access.rules import AccessRules, Needs, Redacting, feature_rules
 from cluster.core.access.targets import named_target
 from cluster.core.machine.access.grants import ALL_NAMES, Need
 from hooks.schedules import state as schedule_state
@@ -31,8 +32,8 @@ _READ_ACTIONS: Final = {
 
 def _add(args: Args, connection: apsw.Connection) -> Needs:
     """The author of a schedule must be allowed to apply its effects now."""
-    yield Need("schedules.write", as_text(args[0]))
-    yield from _deferred_effects(args[2], connection)
+    yield Need("schedules.write", as_text(args.name))
+    yield from _deferred_effects(args.effects, connection)
 
 
 def _all_schedules(args: Args, connection: apsw.Connection) -> Needs:

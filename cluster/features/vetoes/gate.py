@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import trio
 
-from cluster.core.access.rules import Args, Grants
+from cluster.core.access.rules import Grants
 from cluster.core.machine.operations import EACH, is_text, pack
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
@@ -186,7 +186,9 @@ class VetoGate(WriteGate):
             operation = _wrapped(request, [None, [], [], request.name, request.args])
         self._node.submit(operation, done, is_own=True)
 
-    def redact(self, name: str, args: Args, grants: Grants, done: Done, result: object) -> None:
+    def redact(
+        self, name: str, args: list[Any], grants: Grants, done: Done, result: object
+    ) -> None:
         done(redact_veto(result, name, args, grants, self._node.machine.states[RuleCache].active))
 
     async def check_member(self, name: str, address: str, actor: str, override: str | None) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.arguments import Args, named
 from cluster.core.access.event_permissions import ALL_DATA, ALL_KEYS
 from cluster.core.access.permissions import (
     as_list,
@@ -17,7 +17,7 @@ from cluster.core.access.permissions import (
     rule_of,
 )
 from cluster.core.access.redaction import REDACTED, Row, without
-from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Quote, Redacting
+from cluster.core.access.rules import AccessRules, Grants, Needs, Quote, Redacting
 from cluster.core.access.targets import named_target
 from cluster.core.machine.access.grants import ALL_NAMES, ALL_TOPICS, Need, first_missing
 from cluster.features.etcd.permissions import needs_for_stored_data
@@ -32,7 +32,7 @@ from tremula.values.rejection import Rejection
 
 
 def _new_rule(args: Args, connection: apsw.Connection) -> Needs:
-    declared = parse_veto(args[0])[0] if "ask" in args[0] else None
+    declared = parse_veto(args.rule)[0] if "ask" in args.rule else None
     return () if declared is None else _published_by_rule(declared.rule)
 
 
@@ -59,11 +59,11 @@ def _published_by_rule(rule: Rule) -> Needs:
 def _override(args: Args, connection: apsw.Connection) -> Needs:
     """An override skips the veto rules, but the operation still needs its usual permissions."""
     yield Need("vetoes.override")
-    row = REQUESTS.get(as_text(args[1]))
-    rule = (
-        rule_of(row.name) if row and row.is_overridable else partial(needs_for_operation, args[1])
-    )
-    yield from rule(as_list(args[2]), connection)
+    row = REQUESTS.get(as_text(args.name))
+    if row and row.is_overridable:
+        yield from rule_of(row.name)(named(row.name, as_list(args.args)), connection)
+    else:
+        yield from needs_for_operation(args.name, as_list(args.args), connection)
 
 
 def needs_for_objection(operation: str, about: str) -> Iterator[Need]:
@@ -117,7 +117,11 @@ RULES: Final = AccessRules(
     targets={"stored rule": named_target("rule")},
     redactions={"rule": _rule},
     quotes={
-        "hooks.veto.refused": Quote((2, 3), lambda e: needs_for_objection(*e.data[1:3])),
-        "hooks.veto.overridden": Quote((1, 2), lambda e: ALL_DATA),
+        "hooks.veto.refused": Quote(
+            "rule operation about reason",
+            "about reason",
+            lambda fields: needs_for_objection(fields["operation"], fields["about"]),
+        ),
+        "hooks.veto.overridden": Quote("request about reason", "about reason", lambda _: ALL_DATA),
     },
 )

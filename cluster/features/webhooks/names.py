@@ -17,7 +17,7 @@ import apsw
 from cluster.core.machine.access.grants import Grant, Need, first_missing
 from cluster.core.server.arguments import is_linearizable
 from cluster.features.handlers.permissions import own_handlers
-from cluster.features.webhooks.owner_permissions import MANAGE, OWNER_POSITION, owners_of
+from cluster.features.webhooks.owner_permissions import MANAGE, owners_of
 from hooks.replicated import owners, registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.webhooks import state as webhook_state
@@ -75,9 +75,10 @@ def _complete_for_owner(
     )
     first = args[0] if args else None
     if row.for_owner == "list":
-        args += [None] * (OWNER_POSITION + 1 - len(args))
-        if not is_operator and not args[OWNER_POSITION]:
-            args[OWNER_POSITION] = ",".join(own)
+        position = row.argument_names.index("owner")
+        args += [None] * (position + 1 - len(args))
+        if not is_operator and not args[position]:
+            args[position] = ",".join(own)
     elif row.for_owner == "create":
         if not is_operator and isinstance(first, dict) and first.get(owners.KEY) is None:
             managed = owners_of(grants, MANAGE) or own[:1]

@@ -12,9 +12,10 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.arguments import Args
 from cluster.core.access.event_permissions import needs_for_pattern
 from cluster.core.access.group_permissions import needs_for_dead_letter, needs_for_handler
-from cluster.core.access.rules import Args, Needs
+from cluster.core.access.rules import Needs
 from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Grant, Need
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.configuration.stored_webhook_settings import FILE
@@ -28,7 +29,6 @@ from tremula.requests import Request
 
 READ: Final = "webhooks.read"
 MANAGE: Final = "webhooks.manage"
-OWNER_POSITION: Final = 4  # in the arguments of `webhook.list`
 _CREDENTIALS: Final = ("token", "basic_auth")  # sent to a webhook's receiver
 
 
@@ -60,10 +60,10 @@ def needs_as_owner(
 
 def needs_for_change(args: Args, connection: apsw.Connection) -> Needs:
     """Yield the needs for reading the events of a webhook, before and after a change."""
-    known = webhook_state.find(connection, args[0])
+    known = webhook_state.find(connection, args.webhook)
     if known is not None:
         yield from _pattern(known.definition["pattern"])
-    definition = _map(args, 1)
+    definition = _map(args.get("definition"))  # only an update has one
     if (pattern := definition.get("pattern")) is not None:
         yield from _pattern(pattern)
     # These changes could reveal the stored credentials: a new URL receives them, a test shows a
@@ -84,34 +84,34 @@ def _pattern(pattern: Any) -> Needs:
     return needs_for_pattern(pattern)
 
 
-def _map(args: Args, position: int) -> dict[str, Any]:
-    return args[position] if len(args) > position and isinstance(args[position], dict) else {}
+def _map(value: Any) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
 
 
-def _text(args: Args, position: int) -> str:
-    return args[position] if len(args) > position and isinstance(args[position], str) else ""
+def _text(value: Any) -> str:
+    return value if isinstance(value, str) else ""
 
 
 # --- the owners of the webhooks that a request is about ---
 
 
 def _named(args: Args, connection: apsw.Connection) -> list[str | None]:
-    return [owner_of(connection, _text(args, 0))]
+    return [owner_of(connection, _text(args.subject))]
 
 
 def _of_group(args: Args, connection: apsw.Connection) -> list[str | None]:
-    group = _text(args, 0)
+    group = _text(args.group)
     is_of_handler = group.startswith(GROUP_PREFIX)
     return [owners.find(connection, group.removeprefix(GROUP_PREFIX)) if is_of_handler else None]
 
 
 def _new(args: Args, connection: apsw.Connection) -> list[str | None]:
-    owner = _map(args, 0).get(owners.KEY)
+    owner = _map(args.definition).get(owners.KEY)
     return [owner if isinstance(owner, str) else None]
 
 
 def _listed(args: Args, connection: apsw.Connection) -> list[str | None]:
-    return [*_text(args, OWNER_POSITION).split(",")]
+    return [*_text(args.owner).split(",")]
 
 
 # --- the needs for the events that a request would send or show ---
@@ -122,22 +122,22 @@ def _nothing(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _created(args: Args, connection: apsw.Connection) -> Needs:
-    return _pattern(args[0].get("pattern", ALL_TOPICS))
+    return _pattern(args.definition.get("pattern", ALL_TOPICS))
 
 
 def _sent(args: Args, connection: apsw.Connection) -> Needs:
-    yield from needs_for_change(args[:1], connection)
-    yield from needs_for_handler(args[0], connection)
+    yield from needs_for_change(args, connection)
+    yield from needs_for_handler(args.webhook, connection)
 
 
 def _tested(args: Args, connection: apsw.Connection) -> Needs:
-    yield from needs_for_change(args[:1], connection)
-    if topic := _map(args, 1).get("topic"):
+    yield from needs_for_change(args, connection)
+    if topic := _map(args.event).get("topic"):
         yield from _pattern(topic)
 
 
 def _letter(args: Args, connection: apsw.Connection) -> Needs:
-    return needs_for_dead_letter(args[0], args[1], connection)
+    return needs_for_dead_letter(args.group, args.revision, connection)
 
 
 _Subjects = Callable[[Args, apsw.Connection], list[str | None]]

@@ -7,10 +7,11 @@ from typing import Final
 import apsw
 import msgpack
 
+from cluster.core.access.arguments import Args
 from cluster.core.access.event_permissions import ALL_DATA, needs_for_pattern
 from cluster.core.access.permissions import as_text
 from cluster.core.access.redaction import Row, without, without_reason
-from cluster.core.access.rules import AccessRules, Args, Needs, Quote, Redacting
+from cluster.core.access.rules import AccessRules, Needs, Quote, Redacting
 from cluster.core.access.targets import named_target
 from cluster.core.machine.access.grants import ALL_TOPICS, Need
 from cluster.features.webhooks.owner_permissions import (
@@ -30,7 +31,7 @@ def _change_webhook(args: Args, connection: apsw.Connection) -> Needs:
 
 def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
     yield Need("handlers")
-    yield from needs_for_pattern(as_text(args[0].get("pattern", ALL_TOPICS)))
+    yield from needs_for_pattern(as_text(args.definition.get("pattern", ALL_TOPICS)))
 
 
 def _webhook_response(args: Args, connection: apsw.Connection) -> Needs:
@@ -45,7 +46,7 @@ def _test_webhook(args: Args, connection: apsw.Connection) -> Needs:
 
 def _delivery(delivery: Row, request: Redacting, webhook: str | None = None) -> Row:
     """Hide the error and the receiver's headers unless the caller may read what was sent."""
-    webhook = webhook or request.args[0]
+    webhook = webhook or request.args.webhook
     if _is_own(owners.find(request.connection, webhook), request):
         return delivery  # its own receiver got the request, and wrote the response
     handler = registrations.find(request.connection, webhook)
@@ -77,6 +78,10 @@ RULES: Final = AccessRules(
     },
     targets=dict.fromkeys(("webhook()", "own", "send"), named_target("webhook")),
     redactions={"delivery": _delivery, "webhook": _webhook},
-    quotes={"hooks.webhook.disabling": Quote((3,), lambda e: ALL_DATA)},
+    quotes={
+        "hooks.webhook.disabling": Quote(
+            "handler since_ms until_ms error", "error", lambda _: ALL_DATA
+        )
+    },
     owner_rules=dict.fromkeys(OWNER_RULES, needs_as_owner),
 )

@@ -6,10 +6,11 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.arguments import Args, named
 from cluster.core.access.event_permissions import ALL_KEYS, needs_for_pattern, needs_for_topic
 from cluster.core.access.permissions import as_list, as_text
 from cluster.core.access.redaction import REDACTED, REDACTED_JSON, Row, blank, without
-from cluster.core.access.rules import AccessRules, Args, Grants, Needs, Redacting
+from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.machine.nesting import contents
 from cluster.features.workflows import origins, table
@@ -28,11 +29,12 @@ def _needs_for_sources(sources: list[Any]) -> Needs:
 
 
 def _wait(args: Args, connection: apsw.Connection) -> Needs:
-    return _needs_for_sources(as_list(args[4])[:WAIT_SOURCES_MAX])  # apply rejects more
+    return _needs_for_sources(as_list(args.sources)[:WAIT_SOURCES_MAX])  # apply rejects more
 
 
 def _spawn(args: Args, connection: apsw.Connection) -> Needs:
-    queues = {as_text(job[0]) for _, job in contents(REQUESTS["workflow.spawn"], args)}
+    submissions = contents(REQUESTS["workflow.spawn"], list(args))
+    queues = {as_text(named("job.submit", as_list(job)).queue) for _, job in submissions}
     return [Need("jobs.read", queue) for queue in sorted(queues)]
 
 
@@ -100,7 +102,7 @@ def _child(child: Row, request: Redacting) -> Row:
 def _children(children: list[Row], request: Redacting) -> list[Row]:
     """The outcomes are part of the parent's journal, so its origin decides."""
     children = [_child(child, request) for child in children]
-    found = table.find_job(request.connection, *request.args[:2])
+    found = table.find_job(request.connection, request.args.queue, request.args.run)
     if not isinstance(found, Rejection):
         queue, job = found
         if _may_read_origin(request.connection, request.grants, queue, job.id):
