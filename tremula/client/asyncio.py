@@ -72,7 +72,7 @@ from tremula.values.units import Duration
 if TYPE_CHECKING:
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
-    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
+    from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -264,8 +264,8 @@ class AsyncioClient(
     _handle = AsyncioJobHandle
     _queue = AsyncioQueue
     _jobs = staticmethod(lambda: AsyncioJobs)
-    _lock = AsyncioLock
-    _election = AsyncioElection
+    _lock_class = AsyncioLock
+    _election_class = AsyncioElection
 
     hooks = ClientPart(AsyncioHooks)
     schedules = ClientPart(AsyncioSchedules)

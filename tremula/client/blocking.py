@@ -66,7 +66,7 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.client.facades.deferred import BlockingJobs as BlockingJobs
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
-    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
+    from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
 
@@ -195,7 +195,7 @@ class BlockingLeases(LeasesFacade, BlockingForm):
 class BlockingElection(ElectionFacade[BlockingLock], BlockingForm):
     """An election; see `tremula.client.api.locks.Election`."""
 
-    _lock = BlockingLock
+    _lock_class = BlockingLock
 
 
 class BlockingTokens(TokensFacade, BlockingForm):
@@ -246,8 +246,8 @@ class BlockingClient(
     _handle = BlockingJobHandle
     _queue = BlockingQueue
     _jobs = staticmethod(lambda: _load("BlockingJobs"))
-    _lock = BlockingLock
-    _election = BlockingElection
+    _lock_class = BlockingLock
+    _election_class = BlockingElection
 
     hooks = ClientPart(BlockingHooks)
     schedules = ClientPart(BlockingSchedules)

@@ -1,4 +1,13 @@
-"""The states and priorities of a job."""
+"""The states and priorities of a job. docs/guides/jobs.md lists all transitions.
+
+SCHEDULED   waits for its start time, a backoff or the end of a snooze
+READY       waits for a worker
+HELD        is due, but waits for another job of its key, or for its rate
+RUNNING     is leased to a worker
+COMPLETED   has succeeded
+DEAD        has failed its last attempt; a retry makes it ready again
+CANCELLED   by a caller, its expiry or its deadline
+"""
 
 from typing import Final
 

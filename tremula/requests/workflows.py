@@ -23,6 +23,7 @@ def _from_worker(
     also: str = "",
     since: int = 11,
     arguments_since: tuple[int, ...] = (),
+    is_sent_once: bool = False,
 ) -> Request:
     """Return the row of an operation under a lease. Those that veto rules see carry effects."""
     return Request(
@@ -36,6 +37,7 @@ def _from_worker(
         nests="effects" if vetoed else "",
         vetoed=vetoed,
         also=also,
+        is_sent_once=is_sent_once,
     )
 
 
@@ -140,6 +142,7 @@ def workflow_wait(
     GROWS,
     vetoed="job",
     also="children",
+    is_sent_once=True,
     arguments_since=(12,),
 )
 def workflow_spawn(
@@ -155,7 +158,7 @@ def workflow_spawn(
     """Start the next page of an entry's children, given as `job.submit` effects."""
 
 
-@_from_worker("workflow.restart", "operations:restart", GROWS, vetoed="job")
+@_from_worker("workflow.restart", "operations:restart", GROWS, vetoed="job", is_sent_once=True)
 def workflow_restart(
     group: str, run: Count, token: Count, effects: t.Units, sources: list[t.Source]
 ) -> t.Recorded:
@@ -171,7 +174,7 @@ def workflow_abort(
     compensated. Without any, a cancelled run has cleaned up. The worker then settles the job."""
 
 
-@_from_worker("workflow.interrupt", "withdrawal:interrupt", GROWS, since=12)
+@_from_worker("workflow.interrupt", "withdrawal:interrupt", GROWS, since=12, is_sent_once=True)
 def workflow_interrupt(
     group: str,
     run: Count,

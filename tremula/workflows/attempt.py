@@ -2,6 +2,15 @@
 
 Only what the journal records may reach the function as an ordinary exception. Anything else, such
 as a lost lease, unwinds it with `Suspended`: a replay would not take the same `except` branch.
+
+An attempt runs until its function ends, or until the first of these sets its `outcome`:
+
+    suspend    only waits are left                   the run continues when one of them ends
+    postpone   a request has failed temporarily      the run continues after a delay
+    give_up    the run cannot go on with this code   the run is dead
+    stop       the lease is lost, the worker stops   another attempt continues the run
+
+After that, each request raises `Suspended`.
 """
 
 from __future__ import annotations
@@ -15,6 +24,7 @@ from tremula import errors
 from tremula.effects import Effect
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
+from tremula.requests import REQUESTS
 from tremula.runtime.api.exceptions import Refused, Snooze
 from tremula.runtime.calls.logs import CURRENT
 from tremula.workflows.left_steps import LeftSteps
@@ -38,7 +48,6 @@ _TEMPORARY_REASONS: Final = (
     "request_too_old",
     "result_forgotten",
 )
-_NOT_REPEATABLE: Final = ("workflow.spawn", "workflow.restart", "workflow.interrupt")
 POSTPONE_MS: Final = 2_000
 POSTPONE_FOR_SPACE_MS: Final = 300_000  # after a step, which then has to run again
 KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before it frees its slot
@@ -120,7 +129,7 @@ class Attempt:
     def read(self, request: str, *args: Any) -> Awaitable[Any]:
         """Send a request, which the function cannot cancel. Raises one of REFUSALS or Suspended."""
         work = partial(self._request, request, list(args))
-        if request in _NOT_REPEATABLE:
+        if REQUESTS[request].is_sent_once:
             return self.runtime.shield(work())
         return self.runtime.shield_repeatable(work)
 

@@ -11,7 +11,7 @@ from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.workflows.pending import Pending, finish
 from tremula.workflows.run import Run
-from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
+from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import StepFailed, StepOptions, WithEffects
 
 P = ParamSpec("P")

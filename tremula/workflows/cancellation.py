@@ -1,4 +1,12 @@
-"""Decide which calls the cancellation of a run interrupts: one in each of its branches."""
+"""Decide which calls the cancellation of a run interrupts: one in each of its branches.
+
+    requested   the worker knows of the cancellation, and no call has recorded it
+    reached     a call has found its entry cancelled
+    raised      one branch has got `RunCancelled`, and may clean up. Each other branch is unaware,
+                until a call of its own raises it too
+
+A replay raises it at the recorded entries, because an earlier call would skip their cleanup.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,8 @@ from tremula.workflows.pending import finish
 from tremula.workflows.runner import LeasedRun, run_attempt
 from tremula.workflows.runtimes.base import LoopRuntime, Request
 from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns
-from tremula.workflows.starting import Definition, start_workflow
+from tremula.workflows.starting import start_workflow
+from tremula.workflows.targets import Definition
 from tremula.workflows.types import Input_contra, Result_co, WithEffects, Workflow
 
 Input = TypeVar("Input")

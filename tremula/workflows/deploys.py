@@ -8,9 +8,8 @@ from dataclasses import replace
 
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, Entry
-from tremula.workflows.interruptions import INTERRUPTION_MARGIN_S
 from tremula.workflows.journal import Journal
-from tremula.workflows.replay import PATCH_PREFIX
+from tremula.workflows.replay import INTERRUPTION_MARGIN_S, PATCH_PREFIX
 from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.types import LookAhead, On
 from tremula.workflows.waits import WaitCall, sources_of, withdraw

@@ -1,4 +1,14 @@
-"""A journal entry as a worker sees it, and the stored names that workers and nodes share."""
+"""A journal entry as a worker sees it, and the stored names that workers and nodes share.
+
+An entry is open in the first two states, and has its outcome in the others:
+
+    READY       a worker must act: run a step again, or register a wait again
+    WAITING     the cluster will act: at a time, on an event or signal, or when children end
+    COMPLETED   the call returns the stored result
+    FAILED      the call raises the stored error, or was interrupted; a retry may reopen it
+    TIMED_OUT   nothing arrived for a wait in time
+    CANCELLED   the call raises the cancellation of the run
+"""
 
 from __future__ import annotations
 

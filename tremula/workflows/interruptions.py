@@ -1,29 +1,27 @@
 """Record the calls whose task the function has cancelled, as a task group or a timeout does.
 
-The cancellation propagates immediately. The record follows before anything new starts, so a replay
-that reaches the compensation knows that the call must not start again.
+A replay that reaches the compensation must know that such a call may not start again. But a
+cancelled task cannot await a request, so an interruption passes through these states:
+
+    pending     `add` has stopped the call, and the cancellation propagates in the function
+    recorded    the journal has it as a failed entry; no new call starts before that
+    forgotten   the function ended first, and the call was not a running step
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
 from tremula.workflows.calls import Call
 from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
 
-INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
-TIMER_WARNING: Final = (
-    "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
-    " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
-)
-
 
 class _Interruption(NamedTuple):
     call: Call
-    position: int
-    at: float
+    position: int  # among the outcomes that the function has received; 0 if it is known already
+    at: float  # on the runtime's clock
 
 
 class Interruptions:
@@ -35,7 +33,8 @@ class Interruptions:
         self.pending: list[_Interruption] = []
 
     def add(self, call: Call) -> None:
-        if call.running is not None:
+        """Stop a call, and note when the function saw that."""
+        if call.running is not None:  # a step, whose thread may go on for a while
             call.running.stop()
             self._attempt.left_steps.add(call.name, call.running)
         position = self._journal.replay.receive(call.name) or 0
@@ -50,21 +49,36 @@ class Interruptions:
         """Record them all, and wait for the threads of sync steps."""
         while self.pending:
             await self._record(self.pending[0])
-            del self.pending[0]
+            del self.pending[0]  # only now, so that nothing starts during the request
         await self._attempt.left_steps.wait_for_grace()
 
     async def _record(self, interruption: _Interruption) -> None:
-        call, position, at = interruption
+        call = interruption.call
         took_ms = None if call.started_at is None else self._attempt.ms_since(call.started_at)
-        if self._journal.has_details:
-            self._journal.receipts.insert(0, (call.name, position))
-            after_ms = round((at - self._attempt.started_at) * 1000)
-            # A worker of release 0.5 skips no timer, and must wait that much longer in its replay.
-            after_ms = min(after_ms + self._journal.replay.skipped_ms(), DELAY_MS_MAX)
+        if self._journal.has_details:  # since entry version 12
+            # A request carries only the first receipts, and this one must commit with its entry.
+            self._journal.receipts.insert(0, (call.name, interruption.position))
+            after_ms = self._replay_wait_ms(interruption)
             entry = await call.record("workflow.interrupt", call.name, call.kind, took_ms, after_ms)
-        elif call.kind == "step":  # entry version 11 can record only this much, as a failure
-            arguments = (call.name, True, took_ms or 0, None, INTERRUPTED_ERROR)
-            entry = await call.record("workflow.step", [], *arguments)
-        else:
-            return
-        entry.error = INTERRUPTED_ERROR
+            entry.error = INTERRUPTED_ERROR
+        elif call.kind == "step":
+            await _record_as_failed_step(call, took_ms or 0)
+
+    def _replay_wait_ms(self, interruption: _Interruption) -> int:
+        """Return how long a replay may have to wait until the function cancels the call again.
+
+        That includes the timers that this attempt has skipped: a worker of release 0.5 skips none.
+        """
+        elapsed_ms = round((interruption.at - self._attempt.started_at) * 1000)
+        return min(elapsed_ms + self._journal.replay.skipped_ms(), DELAY_MS_MAX)
+
+
+async def _record_as_failed_step(call: Call, took_ms: int) -> None:
+    """Record an interruption in the only form that entry version 11 has."""
+    effects: list[object] = []
+    is_cleanup = True  # so that even a cancelled run accepts it
+    result = None
+    entry = await call.record(
+        "workflow.step", effects, call.name, is_cleanup, took_ms, result, INTERRUPTED_ERROR
+    )
+    entry.error = INTERRUPTED_ERROR

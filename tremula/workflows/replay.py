@@ -10,6 +10,7 @@ from typing import Final
 from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, TIMER_PREFIX, Entry
 
 PATCH_PREFIX: Final = "#patched "
+INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 
 
 class Replay:

@@ -21,16 +21,9 @@ from tremula.workflows.entries import map_key, run_id_of, short_digest
 from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
 from tremula.workflows.pending import Pending
-from tremula.workflows.starting import (
-    Definition,
-    TargetWithoutInput,
-    TypedTarget,
-    UntypedTarget,
-    encode_input,
-    start_child,
-    start_item,
-)
+from tremula.workflows.starting import encode_input, start_child, start_item
 from tremula.workflows.steps import ClockCall, StepCall
+from tremula.workflows.targets import Definition, TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import (
     Message,
     On,

@@ -22,7 +22,7 @@ from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
 from tremula.workflows.run import Run
 from tremula.workflows.runtimes.base import LoopRuntime, Runtime
-from tremula.workflows.starting import Definition
+from tremula.workflows.targets import Definition
 from tremula.workflows.types import RunCancelled, Suspended
 
 

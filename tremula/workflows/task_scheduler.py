@@ -26,11 +26,11 @@ from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import CANCELLED, WAITING, Entry
-from tremula.workflows.interruptions import INTERRUPTION_MARGIN_S, TIMER_WARNING
 from tremula.workflows.journal import Journal
 from tremula.workflows.left_steps import GRACE_S
 from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, order_of
 from tremula.workflows.orphans import Orphans
+from tremula.workflows.replay import INTERRUPTION_MARGIN_S
 from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
 from tremula.workflows.scheduler import POLL_S, Scheduler
 from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
@@ -42,6 +42,10 @@ START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their firs
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
+TIMER_WARNING: Final = (
+    "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
+    " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
+)
 
 
 class TaskScheduler(Scheduler):

@@ -17,7 +17,7 @@ from tremula import (
     JobFailed,
     TrioClient,
 )
-from tremula.workflows.starting import address_of
+from tremula.workflows.targets import address_of
 
 LONG = "60s"
 

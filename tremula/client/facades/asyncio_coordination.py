@@ -70,13 +70,13 @@ class AsyncioHeldLock(HeldLockFacade, AsyncioForm):
             await block.__aexit__(kind, error, traceback)
         except TimeoutError:
             error = None  # It was cancelled for the loss, which `finish` raises.
-        await asyncio.shield(asyncio.wrap_future(self._exit(error is not None)))
+        await asyncio.shield(asyncio.wrap_future(self._start_release(is_failed=error is not None)))
 
 
 class AsyncioLock(LockFacade[AsyncioHeldLock]):
     """A lock that tasks may share. `async with` acquires it, and yields the held lock."""
 
-    _held = AsyncioHeldLock
+    _held_class = AsyncioHeldLock
 
     async def acquire(self) -> AsyncioHeldLock:
         """Wait for the lock. Raises LockTimeout."""
@@ -98,7 +98,7 @@ class AsyncioLock(LockFacade[AsyncioHeldLock]):
         try:
             await asyncio.wrap_future(held._begin(HeldLock.acquire))
         except BaseException:
-            await asyncio.shield(asyncio.wrap_future(held._exit(is_failed=True)))
+            await asyncio.shield(asyncio.wrap_future(held._start_release(is_failed=True)))
             raise
         return held
 
@@ -106,4 +106,4 @@ class AsyncioLock(LockFacade[AsyncioHeldLock]):
 class AsyncioElection(ElectionFacade[AsyncioLock], AsyncioForm):
     """An election; see `tremula.client.api.locks.Election`."""
 
-    _lock = AsyncioLock
+    _lock_class = AsyncioLock

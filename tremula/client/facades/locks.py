@@ -1,4 +1,17 @@
-"""Locks for the blocking and the asyncio client; see `tremula.client.api.locks`."""
+"""Locks for the blocking and the asyncio client; see `tremula.client.api.locks`.
+
+The real objects live in the client's trio thread, the portal, which keeps their leases alive. Each
+class here stands for one of them in the caller's thread, and creates the next:
+
+    LockingFacade -> ElectionFacade -> LockFacade -> HeldLockFacade
+
+Their subclasses add the waiting: the blocking ones are below, and those for asyncio are in
+asyncio_coordination.py. `_begin` starts a method in the portal, and returns its future.
+
+Ctrl-C can interrupt a blocking caller between any two lines, and the portal would then renew the
+lock for ever. So an acquisition exists before it starts, and every path that raises releases it.
+Releasing it twice does no harm.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +57,14 @@ class HeldLockFacade(ProcessBoundFacade[HeldLock]):
         """Raise LockLost if the lock was lost or released. This sends no request."""
         self._target.check()
 
-    def _exit(self, is_failed: bool) -> Future[None]:
-        """Start to leave a block. A forked child leaves the lock to its parent."""
+    def _start_release(self, is_failed: bool) -> Future[None]:
+        """Start to release the lock, or to leave its queue.
+
+        A lost lock raises LockLost, unless the caller `is_failed` with an error of its own.
+        """
         if self._portal.is_open:
             return self._begin(HeldLock.finish, is_failed)
+        # The client was closed, or this is a forked child, which leaves the lock to its parent.
         if self.lost and not (is_failed or self._portal.is_inherited):
             self.check()
         finished: Future[None] = Future()
@@ -55,67 +72,75 @@ class HeldLockFacade(ProcessBoundFacade[HeldLock]):
         return finished
 
 
-H = TypeVar("H", bound=HeldLockFacade)
+HeldForm = TypeVar("HeldForm", bound=HeldLockFacade)
 
 
-class LockFacade(Facade[Lock], Generic[H]):
+class LockFacade(Facade[Lock], Generic[HeldForm]):
     """A lock, a semaphore or a campaign; see `tremula.client.api.locks.Lock`."""
 
-    _held: type[H]
+    _held_class: type[HeldForm]
 
     def __init__(self, lifetime: Lifetime, find: Callable[[Client], Lock]) -> None:
+        """`find` makes the real lock from a client, of which a forked child has its own."""
         super().__init__(lifetime, find)
         self.name = self._peek().name
-        self._blocks: OpenBlocks[H] = OpenBlocks()
+        self._blocks: OpenBlocks[HeldForm] = OpenBlocks()  # `__exit__` finds its own here
 
-    def _prepare(self, is_try: bool) -> H:
+    def _prepare(self, is_try: bool) -> HeldForm:
         """Create the acquisition here, so that an interrupted caller can always abandon it."""
         portal, lock = self._resolve()
-        return self._held(self._lifetime, portal, lock._prepare(is_try))
+        return self._held_class(self._lifetime, portal, lock._prepare(is_try))
 
 
-L = TypeVar("L", bound=LockFacade[Any])
+LockForm = TypeVar("LockForm", bound=LockFacade[Any])
 
 
-class ElectionFacade(Facade[Election], Generic[L]):
+class ElectionFacade(Facade[Election], Generic[LockForm]):
     """An election; see `tremula.client.api.locks.Election`."""
 
-    _lock: type[L]
+    _lock_class: type[LockForm]
 
     leader = SharedMethod(Election.leader)
     observe = SharedStream(Election.observe)
 
-    def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+    def campaign(self, value: bytes | str = b"", **options: Unpack[LockOptions]) -> LockForm:
         """Return a lock whose holder is the leader. Observers see its `value`."""
-        return self._lock(self._lifetime, lambda c: self._find(c).campaign(value, **options))
+        return self._lock_class(
+            self._lifetime, lambda client: self._find(client).campaign(value, **options)
+        )
 
 
-E = TypeVar("E", bound=ElectionFacade[Any])
+ElectionForm = TypeVar("ElectionForm", bound=ElectionFacade[Any])
 
 
-class LockingFacade(Facade[Client], Generic[L, E]):
+class LockingFacade(Facade[Client], Generic[LockForm, ElectionForm]):
     """The client's methods that create locks; see `tremula.client.api.locks.Locking`."""
 
-    _lock: type[L]
-    _election: type[E]
+    _lock_class: type[LockForm]
+    _election_class: type[ElectionForm]
 
-    def lock(self, name: str, *, value: bytes | str = b"", **options: Unpack[LockOptions]) -> L:
+    def lock(
+        self, name: str, *, value: bytes | str = b"", **options: Unpack[LockOptions]
+    ) -> LockForm:
         """Return a lock. Waiters get it in the order of their arrival."""
-        return self._lock(
-            self._lifetime, lambda c: self._find(c).lock(name, value=value, **options)
+        return self._lock_class(
+            self._lifetime, lambda client: self._find(client).lock(name, value=value, **options)
         )
 
     def semaphore(
         self, name: str, limit: int, *, value: bytes | str = b"", **options: Unpack[LockOptions]
-    ) -> L:
+    ) -> LockForm:
         """Return a lock for up to `limit` holders. All contenders must give the same limit."""
-        return self._lock(
-            self._lifetime, lambda c: self._find(c).semaphore(name, limit, value=value, **options)
+        return self._lock_class(
+            self._lifetime,
+            lambda client: self._find(client).semaphore(name, limit, value=value, **options),
         )
 
-    def election(self, name: str) -> E:
+    def election(self, name: str) -> ElectionForm:
         """Return an election."""
-        return self._election(self._lifetime, lambda client: self._find(client).election(name))
+        return self._election_class(
+            self._lifetime, lambda client: self._find(client).election(name)
+        )
 
 
 class BlockingHeldLock(HeldLockFacade, BlockingForm):
@@ -126,16 +151,16 @@ class BlockingHeldLock(HeldLockFacade, BlockingForm):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         try:
-            wait_for_result(self._exit(error is not None))
+            wait_for_result(self._start_release(is_failed=error is not None))
         except BaseException:
-            self._exit(is_failed=True)  # an interrupt may have come before the release
+            self._start_release(is_failed=True)  # an interrupt may have come before the release
             raise
 
 
 class BlockingLock(LockFacade[BlockingHeldLock]):
     """A lock that threads may share. `with` acquires it, and yields the held lock."""
 
-    _held = BlockingHeldLock
+    _held_class = BlockingHeldLock
 
     def acquire(self) -> BlockingHeldLock:
         """Wait for the lock. Raises LockTimeout."""
@@ -156,11 +181,11 @@ class BlockingLock(LockFacade[BlockingHeldLock]):
         try:
             held = self._blocks.innermost(threading.get_ident())
             self._blocks.discard(held)
-            wait_for_result(held._exit(error is not None))
+            wait_for_result(held._start_release(is_failed=error is not None))
         except BaseException:  # an interrupt may have come before any of these steps
             held = held or self._blocks.innermost(threading.get_ident())
             self._blocks.discard(held)
-            held._exit(is_failed=True)
+            held._start_release(is_failed=True)
             raise
 
     def _acquire(self, is_try: bool, is_block: bool = False) -> BlockingHeldLock:
@@ -171,6 +196,6 @@ class BlockingLock(LockFacade[BlockingHeldLock]):
                 self._blocks.push(threading.get_ident(), held)
         except BaseException:
             self._blocks.discard(held)
-            wait_for_result(held._exit(is_failed=True))
+            wait_for_result(held._start_release(is_failed=True))
             raise
         return held

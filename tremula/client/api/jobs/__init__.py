@@ -46,7 +46,7 @@ if TYPE_CHECKING:  # most programs and commands do not use jobs
 
     from tremula.client.api.jobs.consumer import Jobs
     from tremula.jobs.options import JobOptions, QueueOptions
-    from tremula.workflows.starting import TargetWithoutInput, TypedTarget, UntypedTarget
+    from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
     Result_co = TypeVarWithDefault("Result_co", covariant=True, default=Any)
 else:
@@ -418,10 +418,10 @@ class Queueing(Requesting):
     async def find_run(self, target: Any, id: str, **wait: Unpack[TimeoutOptions]) -> JobHandle:
         """Return the run of a workflow that has this `id`. Raises Rejected("unknown_job")."""
         from tremula.runtime.calls import results
-        from tremula.workflows import starting
+        from tremula.workflows import targets
 
-        key = raises_malformed(starting.unique_key_of)(target, id)
-        queue, _ = starting.address_of(target)
+        key = raises_malformed(targets.unique_key_of)(target, id)
+        queue, _ = targets.address_of(target)
         found = await self.request("workflow.show", [queue, key, 0, 1], **wait)
         return JobHandle(self, queue, found["id"], False, results.result_type(target))
 

@@ -3,6 +3,14 @@
 A task of the client sends its requests in order. So a caller that is cancelled never overtakes its
 own `lock.acquire`, and leaves nothing behind. Only a holder sends its release itself, because the
 next holder waits for that.
+
+    joining   `lock.acquire` is in flight                        -> waiting, holding
+    waiting   its key is in the queue                            -> holding; joining, if it expires
+    holding   `_is_holder`                                       -> lost
+    lost      `_loss` says why; its caller may still be at work
+    leaving   `_is_leaving`: the caller has released it or given up, in any of the states above
+
+`_decided` wakes the caller of `acquire`, and `_left` the caller of `release`.
 """
 
 from __future__ import annotations

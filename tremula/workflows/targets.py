@@ -1,0 +1,63 @@
+"""What a program can start as a run or a child, and the queue and job name that this stands for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import Parameter
+from types import CodeType
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from tremula.jobs.definition import definition_of
+from tremula.jobs.functions import Submittable
+from tremula.jobs.options import split_target
+from tremula.runtime.api.marks import MARK
+from tremula.workflows.types import Workflow
+
+Input = TypeVar("Input")
+Result = TypeVar("Result")
+
+
+class Definition(NamedTuple):
+    """A workflow function, with the options of its decorator."""
+
+    function: Callable[..., Any]
+    queue: str
+    parameter: Parameter | None  # that takes the input
+    deadline_ms: int | None
+    strict_replay: bool
+
+
+class _PlainFunction(Protocol):
+    """Any function but a `Workflow`, whose input a type checker would otherwise not check."""
+
+    @property
+    def __code__(self) -> CodeType: ...
+
+
+Target = Callable[..., Any] | str
+"""A function with `@workflow` or `@job`, or "QUEUE/NAME"."""
+
+# The overloads of `start_workflow`, `run.child` and others tell these three apart, so that a type
+# checker can verify the input and infer the result.
+TypedTarget = Workflow[Input, Result] | Submittable[[Input], Result] | Submittable[[], Result]
+TargetWithoutInput = Workflow[None, Result] | Submittable[[], Result]
+UntypedTarget = _PlainFunction | str
+
+
+def address_of(target: Target) -> tuple[str, str]:
+    """Return the queue and the name of a target's jobs."""
+    if isinstance(target, str):
+        return split_target(target)
+    if job := definition_of(target):
+        return job.queue, job.name
+    mark = getattr(target, MARK, None)
+    if mark is None or "queue" not in mark.options:
+        raise TypeError(f'expected a function with @workflow or @job, or "QUEUE/NAME": {target!r}')
+    return mark.options["queue"], mark.options.get("job") or mark.name or target.__name__
+
+
+def unique_key_of(target: Target, run_id: str) -> str:
+    """Return the key that makes a run's job unique. Workflows of one queue have separate ids."""
+    if not (isinstance(run_id, str) and run_id):
+        raise TypeError(f"the id of a run must be a non-empty string, got {run_id!r}")
+    return f"{address_of(target)[1]}/{run_id}"
