@@ -63,6 +63,7 @@ nav:
       - guides/access.md
       - guides/tracing.md
       - guides/upgrading.md
+      - guides/upgrading-older.md
       - guides/benchmarking.md
   - Runbooks:
       - guides/troubleshooting.md
