@@ -11,7 +11,7 @@ CHUNK_BYTES = 256 << 10
 TOTAL_BYTES = 80_000_000
 
 
-def transfer(bytes_per_s: float, round_trip_s: float) -> tuple[float, float, int]:
+def transfer(bytes_per_s: float, round_trip_s: float, empty_bytes: int = 0) -> tuple[float, float, int]:
     """Return the duration, the longest wait of a heartbeat, and the most bytes in flight."""
     window = SendWindow()
     replies: deque[tuple[float, int]] = deque()
@@ -21,8 +21,9 @@ def transfer(bytes_per_s: float, round_trip_s: float) -> tuple[float, float, int
         size = CHUNK_BYTES if window.is_measured else FIRST_CHUNK_BYTES
         for _ in range(CHUNKS_PER_REPLY_MAX):
             if window.has_space:
-                window.record_sent(now, size)
-                link_free_at = max(link_free_at, now) + size / bytes_per_s
+                wire_bytes = 100 if window.sent < empty_bytes else size
+                window.record_sent(now, size, wire_bytes)
+                link_free_at = max(link_free_at, now) + wire_bytes / bytes_per_s
                 replies.append((link_free_at + round_trip_s, window.sent))
         longest_wait_s = max(longest_wait_s, link_free_at - now)
         most_bytes = max(most_bytes, window.sent - window.acknowledged)
@@ -38,4 +39,11 @@ def test_it_fills_the_link_without_a_long_queue(bytes_per_s: float, round_trip_s
     took_s, wait_s, most_bytes = transfer(bytes_per_s, round_trip_s)
     assert took_s < 1.3 * TOTAL_BYTES / bytes_per_s + 10 * round_trip_s
     assert wait_s < 1.2 * (round_trip_s + QUEUE_S) + CHUNK_BYTES / bytes_per_s
+    assert most_bytes <= WINDOW_BYTES_MAX + CHUNK_BYTES
+
+
+def test_chunks_that_compress_well_do_not_inflate_the_window() -> None:
+    """The chunks after them would block a slow link for many seconds."""
+    _, wait_s, most_bytes = transfer(1e6, 0.06, empty_bytes=TOTAL_BYTES // 2)
+    assert wait_s < 0.1 + CHUNK_BYTES / 1e6
     assert most_bytes <= WINDOW_BYTES_MAX + CHUNK_BYTES

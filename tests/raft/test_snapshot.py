@@ -8,6 +8,7 @@ import pytest
 
 from cluster.core.raft.core import Bounds
 from cluster.core.raft.membership import Membership
+from cluster.core.raft.compression import compress, decompress
 from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
 from simulation.core import toy
@@ -96,15 +97,29 @@ def test_a_repeated_chunk_is_written_once() -> None:
     assert nodes.values("c") == nodes.values("a")
 
 
-def test_a_corrupted_snapshot_is_discarded() -> None:
-    """A snapshot with the wrong digest is discarded and sent again from the start."""
+@pytest.mark.parametrize("is_older", [False, True])
+def test_chunks_are_compressed_if_the_peer_can_read_them(is_older: bool) -> None:
+    """A node of 0.5 neither sends nor reads the field `zstd`."""
+    nodes = with_lagging_peer()
+    if is_older:
+        nodes.alter = lambda sent: {k: v for k, v in sent.message.items() if k != "zstd"}
+    nodes.until(lambda: caught_up(nodes, "c"))
+    assert nodes.values("c") == nodes.values("a")
+    assert any(sent.message.get("zstd") for sent in nodes.sent("a", "snapshot_chunk")) != is_older
+
+
+@pytest.mark.parametrize("damage", ["contents", "encoding", "size"])
+def test_a_corrupted_snapshot_is_discarded(damage: str) -> None:
+    """A snapshot with the wrong digest or an unreadable chunk is sent again from the start."""
     nodes = with_lagging_peer()
     garbled: list[int] = []
 
     def garble(sent: Sent) -> Message:
         if sent.message["type"] == "snapshot_chunk" and not garbled and sent.message["offset"] > 0:
             garbled.append(sent.message["offset"])
-            return {**sent.message, "data": bytes(len(sent.message["data"]))}
+            size = 5 << 20 if damage == "size" else len(decompress(sent.message["data"]) or b"")
+            data = bytes(size) if damage == "encoding" else compress(bytes(size))
+            return {**sent.message, "data": data}
         return sent.message
 
     nodes.alter = garble

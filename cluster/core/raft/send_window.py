@@ -17,6 +17,7 @@ QUEUE_S: Final = 0.02
 
 class _Chunk(NamedTuple):
     end: int  # the offset after it
+    wire_bytes: int  # after compression
     sent_at: float
     bytes_in_flight: int  # when it was sent, including its own
 
@@ -28,6 +29,7 @@ class SendWindow:
         self.acknowledged = self.sent = offset
         self._chunks: deque[_Chunk] = deque()
         self._size = 0.0
+        self._bytes_in_flight = 0  # after compression, like the size
         self._round_trip_s = inf
 
     @property
@@ -37,18 +39,21 @@ class SendWindow:
     @property
     def has_space(self) -> bool:
         """Whether another chunk may be sent. One is always allowed."""
-        return self.sent - self.acknowledged <= self._size
+        is_bounded = self.sent - self.acknowledged <= WINDOW_BYTES_MAX
+        return is_bounded and self._bytes_in_flight <= self._size
 
-    def record_sent(self, now: float, size: int) -> None:
+    def record_sent(self, now: float, size: int, wire_bytes: int) -> None:
         self.sent += size
-        self._chunks.append(_Chunk(self.sent, now, self.sent - self.acknowledged))
+        self._bytes_in_flight += wire_bytes
+        self._chunks.append(_Chunk(self.sent, wire_bytes, now, self._bytes_in_flight))
 
     def record_reply(self, now: float, offset: int) -> None:
         """Record that the peer has everything before `offset`."""
         self.acknowledged, self.sent = offset, max(self.sent, offset)
         while self._chunks and self._chunks[0].end <= offset:
             chunk = self._chunks.popleft()
+            self._bytes_in_flight -= chunk.wire_bytes
             took_s = max(now - chunk.sent_at, 1e-4)
             self._round_trip_s = min(self._round_trip_s, took_s)
             rate = chunk.bytes_in_flight / took_s
-            self._size = min(rate * (2 * self._round_trip_s + QUEUE_S), WINDOW_BYTES_MAX)
+            self._size = rate * (2 * self._round_trip_s + QUEUE_S)

@@ -16,6 +16,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Protocol
 
+from cluster.core.raft.compression import compress, decompress
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import LogStore
 from cluster.core.raft.membership import Membership
@@ -75,6 +76,7 @@ class _Sending:
         self.sent_at = float("-inf")
         self.digest = hashlib.blake2b(digest_size=16)
         self.digested = 0
+        self.is_compressed = False  # until the peer has said that it can decompress
 
 
 class _Receiving:
@@ -106,9 +108,13 @@ class ChunkReceiver:
             receiving = self._receiving = _Receiving(key, self._open_sink())
         if chunk["offset"] != receiving.offset:
             return receiving.offset, None
-        receiving.sink.write(chunk["data"])
-        receiving.digest.update(chunk["data"])
-        receiving.offset += len(chunk["data"])
+        data = decompress(chunk["data"]) if chunk.get("zstd") else chunk["data"]
+        if data is None:
+            self.close()
+            return 0, None
+        receiving.sink.write(data)
+        receiving.digest.update(data)
+        receiving.offset += len(data)
         if chunk["digest"] is None:
             return receiving.offset, None
         if receiving.digest.digest() != chunk["digest"]:
@@ -147,7 +153,7 @@ def install(
 
 def reply_to(chunk: Message, offset: int, installed: int | None) -> Message:
     reply = {"type": "snapshot_reply", "term": chunk["term"], "id": chunk["id"]}
-    return {**reply, "offset": offset, "installed": installed}
+    return {**reply, "offset": offset, "installed": installed, "zstd": True}
 
 
 class Snapshots:
@@ -240,17 +246,18 @@ class Snapshots:
                 self._drop(name)
                 self._core.snapshot_abandoned(name)
                 return
-            self._send_chunk(name, sending, source, data)
-            window.record_sent(now, len(data))
+            self._send_chunk(now, name, sending, source, data)
 
     def _send_chunk(
-        self, name: str, sending: _Sending, source: SnapshotSource, data: bytes
+        self, now: float, name: str, sending: _Sending, source: SnapshotSource, data: bytes
     ) -> None:
         offset = sending.window.sent
         end = offset + len(data)
         if end > sending.digested:
             sending.digest.update(data[sending.digested - offset :])
             sending.digested = end
+        encoded = compress(data) if sending.is_compressed else data
+        sending.window.record_sent(now, len(data), len(encoded))
         self._core.send(
             name,
             {
@@ -261,7 +268,8 @@ class Snapshots:
                 "log_term": source.term,
                 "members": source.members.encode(),
                 "offset": offset,
-                "data": data,
+                "data": encoded,
+                "zstd": sending.is_compressed,
                 "digest": sending.digest.digest() if end == source.size else None,
                 "confirmed": source.is_confirmed,
             },
@@ -278,6 +286,7 @@ class Snapshots:
             self.sent += 1
             self._drop(sender)
             return
+        sending.is_compressed = bool(message.get("zstd"))
         if message["offset"] == sending.window.acknowledged:
             return  # a chunk was lost or repeated; a response would double every later chunk
         if message["offset"] < sending.window.acknowledged:  # the receiver started over
