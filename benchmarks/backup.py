@@ -21,14 +21,18 @@ from benchmarks.peers import etcd_messages
 from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
 from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
+from benchmarks.peers.targets import at_least, at_most
 from tests.cleanup import scratch_folder
 from tests.real.processes import RealCluster
 from tremula.client import Client
 
 BATCH_KEYS = 100
 WRITERS = 64
-TIME_RATIO_MAX = 2.0
-THROUGHPUT_LOSS_MAX = 0.2
+TARGETS = {
+    "backup, s per GB": at_most(2),
+    "restore, s per GB": at_most(2),
+    "puts per second": at_least(0.8),
+}
 SYSTEMS = ("Tremula", "etcd")
 
 Samples = dict[str, list[float]]
@@ -167,17 +171,15 @@ def report(samples: Samples) -> int:
     """Print the medians. Return 1 if a figure misses its bound."""
     missed = 0
     for first, second in (SYSTEMS, ("with", "without")):
-        print(f"\n{'':20} {first:>10} {second:>10} {'ratio':>6}  bound")
+        print(f"\n{'':20} {first:>10} {second:>10} {'ratio':>6}  target")
         for name in (key.partition("/")[0] for key in samples if key.endswith(f"/{first}")):
             one, other = (statistics.median(samples[f"{name}/{side}"]) for side in (first, second))
-            ratio, bound, is_met = one / other, "", True
-            if name.endswith("per GB"):
-                bound, is_met = f"<= {TIME_RATIO_MAX}", ratio <= TIME_RATIO_MAX
-            elif name == "puts per second":
-                bound, is_met = f">= {1 - THROUGHPUT_LOSS_MAX}", ratio >= 1 - THROUGHPUT_LOSS_MAX
-            missed += not is_met
-            line = f"{name:20} {one:10.2f} {other:10.2f} {ratio:6.2f}  {bound}"
-            print(line.rstrip() if is_met else f"{line}  MISSED")
+            ratio = one / other
+            verdict = ""
+            if name in TARGETS:
+                verdict = TARGETS[name].verdict(ratio)
+                missed += TARGETS[name].fails(ratio)
+            print(f"{name:20} {one:10.2f} {other:10.2f} {ratio:6.2f}  {verdict}".rstrip())
     return 1 if missed else 0
 
 

@@ -32,6 +32,7 @@ from benchmarks.peers.queues.processes import QueueFailed
 from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.queues.systems import SYSTEMS
 from benchmarks.peers.rows import Row, describe_fsync_cost
+from benchmarks.peers.targets import Target, at_least, at_most
 from tests.cleanup import run_program, scratch_folder
 from tests.real.processes import RealCluster
 from tremula.client import ClientOptions, open_client
@@ -42,7 +43,7 @@ WARM_UP_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """One comparison between the peer's workloads and ours, with an optional bound on the ratio.
+    """One comparison between the peer's workloads and ours, with an optional target ratio.
 
     The peer's best workload counts in each round. Higher is better for the unit "/s", and lower for
     "ms". `settings` is extra configuration for our nodes. It is set per comparison so that other
@@ -51,7 +52,7 @@ class Comparison:
 
     theirs: tuple[str, ...]
     ours: tuple[str, ...]
-    bound: float | None
+    target: Target | None
     unit: str = "/s"
     settings: str = ""
 
@@ -60,11 +61,6 @@ class Comparison:
         if self.unit == "ms":
             return min(row.p50_ms for row in rows)
         return max(row.per_second for row in rows)
-
-    def meets_bound(self, ratio: float) -> bool:
-        if self.bound is None:
-            return True
-        return ratio <= self.bound if self.unit == "ms" else ratio >= self.bound
 
 
 def _bench_options(
@@ -86,30 +82,38 @@ HANDLE = ("hooks", "-w", "handle", "--events", "60000")
 PAIRS = {
     "etcd": {
         "put, 64 in flight on 1": Comparison(
-            ("put-64-on-1", "put-64-on-8"), _bench_options("put", 64), 2.2
+            ("put-64-on-1", "put-64-on-8"), _bench_options("put", 64), at_least(2.2, regression=2)
         ),
-        "put, 64 in flight on 8": Comparison(("put-64-on-8",), _bench_options("put", 8, 8), 1.4),
-        "put, sequential": Comparison(("put-1",), _bench_options("put"), 0.8),
+        "put, 64 in flight on 8": Comparison(
+            ("put-64-on-8",), _bench_options("put", 8, 8), at_least(1.4, regression=1.9)
+        ),
+        "put, sequential": Comparison(("put-1",), _bench_options("put"), at_least(0.8)),
         "put, 100 per request, 16": Comparison(
-            ("txn100-16-on-1", "txn100-16-on-8"), _bench_options("put", 16, batch=100), 0.7
+            ("txn100-16-on-1", "txn100-16-on-8"),
+            _bench_options("put", 16, batch=100),
+            at_least(0.7, regression=0.45),
         ),
         "get, 64 in flight": Comparison(
-            ("get-64-on-1", "get-64-on-8"), _bench_options("get", 64), 2.5
+            ("get-64-on-1", "get-64-on-8"), _bench_options("get", 64), at_least(2.5, regression=1.2)
         ),
-        "events handled, to puts": Comparison(("put-64-on-8",), HANDLE, 1.5, settings=HANDLER),
+        "events handled, to puts": Comparison(
+            ("put-64-on-8",), HANDLE, at_least(1.5, regression=1.1), settings=HANDLER
+        ),
         "write to subscriber, 200/s": Comparison(
-            ("watch-200-per-s",), _bench_options("watch"), 1.3, "ms"
+            ("watch-200-per-s",), _bench_options("watch"), at_most(1.3), "ms"
         ),
     },
     "nats": {
         "publish, 64 in flight on 1": Comparison(
-            ("publish-64-on-1",), _bench_options("publish", 64), 1.3
+            ("publish-64-on-1",), _bench_options("publish", 64), at_least(1.3)
         ),
         "publish, 64 in flight on 8": Comparison(
-            ("publish-64-on-8",), _bench_options("publish", 8, 8), 1.3
+            ("publish-64-on-8",), _bench_options("publish", 8, 8), at_least(1.3)
         ),
         "publish, 100 per batch, 16": Comparison(
-            ("pipe100-16-on-1", "atomic100-16-on-1"), _bench_options("publish", 16, batch=100), 0.8
+            ("pipe100-16-on-1", "atomic100-16-on-1"),
+            _bench_options("publish", 16, batch=100),
+            at_least(0.8),
         ),
         "publish, sequential": Comparison(("publish-1",), _bench_options("publish"), None),
         "publish to consumer, 200/s": Comparison(
@@ -290,17 +294,19 @@ def report(
 ) -> int:
     """Print the table of medians. The ratio is the median of the per-round ratios."""
     missed = 0
-    print(f"{'workload':32} {'Tremula':>10} {peer.title:>12} {'ratio':>6} {'bound':>7}   us each")
+    print(f"{'workload':32} {'Tremula':>10} {peer.title:>12} {'ratio':>6} {'us each':>14}  target")
     for name, measured in rates.items():
         pair = pairs[name]
         mine, theirs, cost, their_cost = map(statistics.median, zip(*measured, strict=True))
         ratio = statistics.median(one / other for one, other, *_ in measured)
-        missed += not pair.meets_bound(ratio)
-        bound = f"{'<=' if pair.unit == 'ms' else '>='} {pair.bound:4.1f}" if pair.bound else ""
+        verdict = ""
+        if pair.target:
+            missed += pair.target.fails(ratio)
+            verdict = pair.target.verdict(ratio)
+        costs = f"{cost:.0f} and {their_cost:.0f}"
         print(
             f"{name + ' (' + pair.unit + ')':32} {mine:10.1f} {theirs:12.1f} {ratio:6.2f}"
-            f" {bound:>7}   {cost:.0f} and {their_cost:.0f}"
-            f"{'' if pair.meets_bound(ratio) else '  MISSED'}"
+            f" {costs:>14}  {verdict}"
         )
     if gaps:
         own, other = ([gap[i] for gap in gaps] for i in (0, 1))

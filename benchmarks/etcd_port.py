@@ -1,17 +1,17 @@
-"""Benchmark the etcd port against etcd, and against its library with fixed responses.
+"""Benchmark the etcd port against etcd.
 
-The same client drives all three, at the leader. See README.md.
+The same client drives both, at the leader. See README.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import trio
@@ -20,11 +20,12 @@ from benchmarks.compare import our_processes, ours, paused, server_cpu_seconds
 from benchmarks.http import Line
 from benchmarks.peers import etcd_messages, etcd_workloads
 from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
+from benchmarks.peers.grpc_libraries import LIBRARIES
 from benchmarks.peers.grpc_wire import GrpcConnection
-from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled, free_ports
-from benchmarks.peers.queues.servers import tree_cpu_seconds
+from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
-from tests.cleanup import kill_at_exit, scratch_folder
+from benchmarks.peers.targets import Target, at_least, at_most
+from tests.cleanup import scratch_folder
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until_sync
@@ -37,21 +38,7 @@ WARM_UP_S = 0.3
 HISTORY_PAIRS = 4  # per round: single pairs differ by more than the history costs
 NATIVE_PUTS = ("-w", "put", "--depth", str(IN_FLIGHT))
 WORKLOADS = {"Put": etcd_workloads.puts, "Range": etcd_workloads.gets}
-
-
-@contextmanager
-def fixed_server() -> Iterator[tuple[int, int]]:
-    """Run the library with fixed responses, and yield its port and process id."""
-    (port,) = free_ports(1)
-    command = [sys.executable, "-m", "benchmarks.peers.fixed_grpc", str(port)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
-        kill_at_exit(process.pid)
-        try:
-            assert process.stdout is not None
-            process.stdout.readline()
-            yield port, process.pid
-        finally:
-            process.kill()
+TARGETS = {"Put": at_least(1), "Range": at_least(0.6)}
 
 
 @contextmanager
@@ -80,22 +67,22 @@ class Bench:
         self._seconds = seconds
         self.lines: dict[str, Line] = {}
 
-    def measure(self, fixed_port: int, fixed_pid: int) -> None:
+    def measure(self) -> None:
         """Run every workload once, measuring the compared systems back to back."""
-        for name in WORKLOADS:
+        our_cpu = partial(server_cpu_seconds, self._cluster)
+        for name, library in product(WORKLOADS, LIBRARIES):
             with self._only_ours() as port:
-                mine = self._rate(name, "Tremula", port, partial(server_cpu_seconds, self._cluster))
+                mine = self._rate(name, "Tremula", port, library, our_cpu)
             with self._only_etcd() as port:
-                theirs = self._rate(name, "etcd", port, lambda: sum(self._etcd.cpu_seconds()))
-            with paused(our_processes(self._cluster, self._plain) + self._etcd.processes()):
-                fixed = self._rate(name, "jh2", fixed_port, partial(tree_cpu_seconds, fixed_pid))
-            self._add(f"{name}: to fixed responses", mine / fixed, 0.7)
-            self._add(f"{name}: to etcd (goal)", mine / theirs, 0.5)
+                theirs = self._rate(
+                    name, "etcd", port, library, lambda: sum(self._etcd.cpu_seconds())
+                )
+            self._add(f"{name}, {library}: to etcd", mine / theirs, TARGETS[name])
         with self._only_ours() as port:
             mine = self._watch_latency("Tremula", port)
         with self._only_etcd() as port:
             ratio = mine / self._watch_latency("etcd", port)
-        self._add("write to watcher: to etcd", ratio, 2, is_upper_bound=True)
+        self._add("write to watcher: to etcd", ratio, at_most(2))
         self._measure_idle_watches()
         for _ in range(HISTORY_PAIRS):
             self._measure_history()
@@ -106,8 +93,10 @@ class Bench:
             with idle_watches(port):
                 native_beside = self._native_rate(self._cluster)
                 beside = self._rate("Put", None, port)
-        self._add("Put beside 1,000 idle watches: to alone", beside / alone, 0.9)
-        self._add("native put beside 1,000 idle watches: to alone", native_beside / native, 0.9)
+        self._add("Put beside 1,000 idle watches: to alone", beside / alone, at_least(0.9))
+        self._add(
+            "native put beside 1,000 idle watches: to alone", native_beside / native, at_least(0.9)
+        )
 
     def _measure_history(self) -> None:
         with paused(our_processes(self._cluster) + self._etcd.processes()):
@@ -115,7 +104,7 @@ class Bench:
             without = self._native_rate(self._plain, "off")
         with self._only_ours():
             native = self._native_rate(self._cluster, "on")
-        self._add("native put, port on: to off", native / without, 0.85)
+        self._add("native put, port on: to off", native / without, at_least(0.85, regression=0.55))
 
     @contextmanager
     def _only_ours(self) -> Iterator[int]:
@@ -128,18 +117,23 @@ class Bench:
             yield self._etcd.client_ports[self._etcd.leader()]
 
     def _rate(
-        self, name: str, system: str | None, port: int, cpu_seconds: Callable[[], float] = float
+        self,
+        name: str,
+        system: str | None,
+        port: int,
+        library: str = "grpc-go",
+        cpu_seconds: Callable[[], float] = float,
     ) -> float:
         calls = WORKLOADS[name](KEYS)
-        with closing(GrpcConnection(HOST, port)) as connection:
+        with closing(LIBRARIES[library](HOST, port)) as connection:
             etcd_workloads.closed_loop([connection], IN_FLIGHT, calls, WARM_UP_S)
             before = cpu_seconds()
             found = etcd_workloads.closed_loop([connection], IN_FLIGHT, calls, self._seconds)
         assert not found.failed, f"{name}: {found.failed} calls did not finish"
         if system is not None:
             cost = 1e6 * (cpu_seconds() - before) / found.calls
-            self._add(f"{name}, {IN_FLIGHT} in flight: {system} (/s)", found.calls / found.seconds)
-            self._add(f"{name}, {IN_FLIGHT} in flight: {system} (us of CPU each)", cost)
+            self._add(f"{name}, {library}: {system} (/s)", found.calls / found.seconds)
+            self._add(f"{name}, {library}: {system} (us of CPU each)", cost)
         return found.calls / found.seconds
 
     def _native_rate(self, cluster: RealCluster, port: str | None = None) -> float:
@@ -159,10 +153,8 @@ class Bench:
         self._add(f"write to watcher, {EVENTS_PER_S}/s: {system} (median ms)", found.median_ms)
         return found.median_ms
 
-    def _add(
-        self, name: str, value: float, bound: float | None = None, *, is_upper_bound: bool = False
-    ) -> None:
-        self.lines.setdefault(name, Line(name, bound, is_upper_bound)).values.append(value)
+    def _add(self, name: str, value: float, target: Target | None = None) -> None:
+        self.lines.setdefault(name, Line(name, target)).values.append(value)
 
 
 def fill(port: int) -> None:
@@ -179,9 +171,7 @@ async def compare(options: argparse.Namespace, folder: Path) -> None:
     cluster = RealCluster(folder / "ours")
     ports = add_etcd_ports(cluster)
     async with cluster, RealCluster(folder / "plain") as plain:
-        with ExitStack() as stack:
-            stack.enter_context(etcd)
-            fixed = stack.enter_context(fixed_server())
+        with etcd:
             for port in ports.values():
                 await trio.to_thread.run_sync(until_sync, JsonClient(port).is_healthy)
             fill(ports["a"])
@@ -189,7 +179,7 @@ async def compare(options: argparse.Namespace, folder: Path) -> None:
             bench = Bench(cluster, ports, plain, etcd, options.seconds)
             for number in range(1, options.rounds + 1):
                 print(f"round {number} of {options.rounds}", file=sys.stderr)
-                await trio.to_thread.run_sync(bench.measure, *fixed)
+                await trio.to_thread.run_sync(bench.measure)
     print(f"medians of {options.rounds} rounds; {os.cpu_count()} processors, beside {etcd.title}")
     print("\n".join(map(str, bench.lines.values())))
 

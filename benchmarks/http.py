@@ -29,6 +29,7 @@ from benchmarks.peers.http_wire import HOST, HttpConnection, drive, request
 from benchmarks.peers.peer_cluster import PeerNotInstalled, free_ports
 from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.rows import Measured, describe_fsync_cost
+from benchmarks.peers.targets import Target, at_least, at_most
 from cluster.gateway.call import PREFIX
 from tests.cleanup import scratch_folder
 from tests.gateway.gateways import gateway_process
@@ -44,24 +45,16 @@ REQUESTS_PER_S = 1_000
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A row of the table, with each round's value and an optional bound."""
+    """A row of the table, with each round's value and an optional target."""
 
     name: str
-    bound: float | None = None
-    is_upper_bound: bool = False  # the bound is a maximum
+    target: Target | None = None
     values: list[float] = field(default_factory=list)
 
     def __str__(self) -> str:
         value = statistics.median(self.values)
-        is_met = (
-            self.bound is None
-            or (value <= self.bound) == self.is_upper_bound
-            or value == self.bound
-        )
-        bound = (
-            "" if self.bound is None else f"{'<=' if self.is_upper_bound else '>='} {self.bound}"
-        )
-        return f"{self.name:52} {value:10.2f}  {bound:9}{'' if is_met else 'MISSED'}"
+        verdict = self.target.verdict(value) if self.target else ""
+        return f"{self.name:52} {value:10.2f}  {verdict}"
 
 
 class Gateway:
@@ -159,33 +152,28 @@ class Bench:
     def measure(self, seconds: float) -> None:
         """Run every workload once, measuring the compared systems back to back."""
         theirs = {"get": etcd_calls("range"), "put": etcd_calls("put", VALUE)}
-        for verb, calls in (("get", gets), ("put", puts)):
+        for verb, calls, target in (
+            ("get", gets, at_least(1.2, regression=0.6)),
+            ("put", puts, at_least(1.2, regression=0.75)),
+        ):
             with paused(self._etcd.processes()):
                 mine = self._measure_ours(f"{verb}, 64 in flight", calls(), seconds)
                 native = ours(self._cluster, ("-w", verb, "--depth", "64"), seconds)["/s"]
             with paused(our_processes(self._cluster)):
                 other = self._measure_etcd(f"{verb}, 64 in flight", theirs[verb], seconds)
             self._add(f"{verb}: native port (/s)", native)
-            self._add(f"{verb}: HTTP to etcd's gateway", mine / other, 1.2)
+            self._add(f"{verb}: HTTP to etcd's gateway", mine / other, target)
         with paused(self._etcd.processes()):
             self._measure_ours("page of 100 events, 8 in flight", pages(), seconds, connections=8)
             native = ours(self._cluster, ("-w", "watch"), seconds)["ms"]
             self._add("event to native subscriber, 200/s: median (ms)", native)
             websocket = event_latency(self._gateway.port, seconds)
+            self._add("event to WebSocket, 200/s: median (ms)", websocket.median_ms, at_most(5))
             self._add(
-                "event to WebSocket, 200/s: median (ms)",
-                websocket.median_ms,
-                5,
-                is_upper_bound=True,
-            )
-            self._add(
-                "event to WebSocket, 200/s: 99 % (ms)",
-                websocket.percentile_ms(99),
-                10,
-                is_upper_bound=True,
+                "event to WebSocket, 200/s: 99 % (ms)", websocket.percentile_ms(99), at_most(10)
             )
             api = drive(self._gateway.port, gets_and_puts(), seconds, rate=REQUESTS_PER_S)
-            self._add("API at 1,000/s: 99 % (ms)", api.percentile_ms(99), 100, is_upper_bound=True)
+            self._add("API at 1,000/s: 99 % (ms)", api.percentile_ms(99), at_most(100))
             self._streams(seconds)
 
     def _streams(self, seconds: float) -> None:
@@ -205,7 +193,7 @@ class Bench:
                 for stream in waiting:
                     stream.socket.close()
         ratio = statistics.median(found[True]) / statistics.median(found[False])
-        self._add("native puts beside 200 idle streams, to alone", ratio, 0.9)
+        self._add("native puts beside 200 idle streams, to alone", ratio, at_least(0.9))
 
     def _measure_ours(
         self, name: str, calls: Iterator[bytes], seconds: float, connections: int = 64
@@ -234,10 +222,8 @@ class Bench:
         self._add(f"{name}: three of etcd (us each)", cost)
         return found.calls / found.seconds
 
-    def _add(
-        self, name: str, value: float, bound: float | None = None, *, is_upper_bound: bool = False
-    ) -> None:
-        self.lines.setdefault(name, Line(name, bound, is_upper_bound)).values.append(value)
+    def _add(self, name: str, value: float, target: Target | None = None) -> None:
+        self.lines.setdefault(name, Line(name, target)).values.append(value)
 
 
 async def compare(options: argparse.Namespace, folder: Path) -> None:

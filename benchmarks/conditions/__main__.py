@@ -45,15 +45,18 @@ def medians(rounds: list[Figures]) -> Figures:
 
 def report(name: str, ours: Figures, theirs: Figures) -> int:
     """Print a row's figures, and return how many have missed their target."""
+    row = ROWS[name]
     missed = 0
     for figure, value in ours.items():
         other = theirs.get(figure)
         ratio = value / other if other else None
-        target = ROWS[name].targets.get(figure)
-        verdict = str(target or "")
-        if target and target.is_missed(value, ratio):
-            verdict += "  MISSED"
-            missed += 1
+        verdict = ""
+        if figure in row.targets:
+            verdict = row.targets[figure].verdict(value)
+            missed += row.targets[figure].fails(value)
+        elif figure in row.ratios and ratio is not None:
+            verdict = f"ratio {row.ratios[figure].verdict(ratio)}"
+            missed += row.ratios[figure].fails(ratio)
         cells = ["" if number is None else f"{number:.2f}" for number in (value, other, ratio)]
         print(LINE.format(name, figure, *cells, verdict).rstrip(), flush=True)
     return missed
@@ -64,7 +67,7 @@ def main() -> int:
     parser.add_argument("--binary", metavar="PATH", help="of etcd (default: in PATH)")
     parser.add_argument("--alone", action="store_true", help="measure only Tremula")
     parser.add_argument("--only", nargs="+", default=[""], help=f"parts of: {', '.join(ROWS)}")
-    parser.add_argument("--seconds", type=float, help="of each load (default: 3 to 20, by row)")
+    parser.add_argument("--seconds", type=float, help="of each load (default: 3 to 30, by row)")
     parser.add_argument("--rounds", type=int, default=1)
     options = parser.parse_args()
     names = [name for name in ROWS if any(part in name for part in options.only)]

@@ -24,6 +24,7 @@ CAPACITY_S = 4.0
 PROBES_PER_S = 20
 NORMAL_MS = 100
 RECOVERY_S_MAX = 20
+CATCH_UP_S_MAX = 60
 LARGE_VALUE_BYTES = 10_000
 
 
@@ -92,10 +93,28 @@ async def overload(factor: int, system: System, seconds: float) -> Figures:
     }
 
 
-async def hook_delay(system: System, seconds: float) -> Figures:
-    """Time a hook from the sending of its put, beside batches that it does not match."""
+async def hook_beside_bulk_load(system: System, seconds: float) -> Figures:
+    async with _hook_delays(system, seconds) as delays:
+        rates = await BulkLoad(seconds=seconds).run(system)
+    return {"batches/s": rates.goodput, "longest delay (s)": max(delays)}
+
+
+async def settled_hook(system: System, seconds: float) -> Figures:
+    """Give the cluster the first half of the time to move the hook's partitions."""
+    async with _hook_delays(system, seconds) as delays:
+        await trio.sleep(seconds)
+    return {
+        "longest delay at first (s)": max(delays[: len(delays) // 2]),
+        "longest delay (s)": max(delays[len(delays) // 2 :]),
+    }
+
+
+@asynccontextmanager
+async def _hook_delays(system: System, seconds: float) -> AsyncIterator[list[float]]:
+    """Send puts during the block. Afterwards, the list has the time from each to its hook."""
+    delays: list[float] = []
     async with TremulaClient.connect(system.leader) as client:
-        puts = Load(lambda _: client.put(f"watched/{time.monotonic()}"))
+        puts = Load(lambda _: client.put(f"watched/{time.monotonic():020.6f}"))
 
         async def is_registered() -> bool:
             return any(row["registered"] for row in await client.native.hooks.list())
@@ -107,9 +126,8 @@ async def hook_delay(system: System, seconds: float) -> Figures:
         await until(is_registered)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(puts.send_at, PROBES_PER_S, seconds)
-            rates = await BulkLoad(seconds=seconds).run(system)
-        delays = await until(all_delays)
-    return {"batches/s": rates.goodput, "longest delay (s)": max(delays)}
+            yield delays
+        delays += await until(all_delays)
 
 
 async def catch_up(megabytes: int, system: System, seconds: float) -> Figures:
@@ -131,7 +149,7 @@ async def catch_up(megabytes: int, system: System, seconds: float) -> Figures:
         began = time.monotonic()
         took_s = math.inf
         async with system.client_type.connect(system.follower) as follower:
-            with trio.move_on_after(max(seconds, 60)):
+            with trio.move_on_after(max(seconds, CATCH_UP_S_MAX)):
                 await _until_stored(follower, "last")
                 took_s = time.monotonic() - began
     return {"catch-up (s)": took_s, **stability}

@@ -22,6 +22,7 @@ from tremula.net.address import Address
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conditions:
     fsync_ms: float = 0  # added to the real time
+    follower_fsync_ms: float = 0  # the same for one follower
     round_trip_ms: float = 0  # between servers
     link_mbit: float = 1_000  # applies only with a round trip
     settings: str = ""  # for Tremula's nodes
@@ -51,8 +52,8 @@ class System:
 @asynccontextmanager
 async def start_tremula(folder: Path, conditions: Conditions) -> AsyncIterator[System]:
     cluster = RealCluster(folder, settings=f"[tls]\ninsecure = true\n{conditions.settings}")
-    disk = SlowDisk(folder)
-    with _hosts(conditions, disk) as hosts:
+    disks = [SlowDisk(folder) for _ in NAMES]
+    with _hosts(conditions, disks) as hosts:
         named = dict(zip(NAMES, hosts, strict=True))
         for node in cluster.nodes.values():
             node.hosts = {name: host.address for name, host in named.items()}
@@ -60,7 +61,7 @@ async def start_tremula(folder: Path, conditions: Conditions) -> AsyncIterator[S
         async with cluster:
             leader = await cluster.leader()
             follower = next(name for name in NAMES if name != leader)
-            disk.set_delay(conditions.fsync_ms / 1000)
+            _slow_down(disks, NAMES.index(follower), conditions)
             yield System(
                 client_type=TremulaClient,
                 leader=cluster.endpoint(leader),
@@ -74,14 +75,14 @@ async def start_tremula(folder: Path, conditions: Conditions) -> AsyncIterator[S
 @asynccontextmanager
 async def start_etcd(binary: str, folder: Path, conditions: Conditions) -> AsyncIterator[System]:
     cluster = EtcdCluster(binary, folder)
-    disk = SlowDisk(folder)
-    with _hosts(conditions, disk) as hosts:
+    disks = [SlowDisk(folder) for _ in NAMES]
+    with _hosts(conditions, disks) as hosts:
         cluster.hosts = [host.address for host in hosts]
         cluster.wrappers = [(*host.wrapper, "env", *conditions.etcd_environment) for host in hosts]
         with cluster:
             leader = cluster.leader()
             follower = (leader + 1) % len(hosts)
-            disk.set_delay(conditions.fsync_ms / 1000)
+            _slow_down(disks, follower, conditions)
             yield System(
                 client_type=EtcdClient,
                 leader=Address(cluster.hosts[leader], cluster.client_ports[leader]),
@@ -92,13 +93,23 @@ async def start_etcd(binary: str, folder: Path, conditions: Conditions) -> Async
             )
 
 
+def _slow_down(disks: list[SlowDisk], follower: int, conditions: Conditions) -> None:
+    for disk in disks:
+        disk.set_delay(conditions.fsync_ms / 1000)
+    if conditions.follower_fsync_ms:
+        disks[follower].set_delay(conditions.follower_fsync_ms / 1000)
+
+
 @contextmanager
-def _hosts(conditions: Conditions, disk: SlowDisk) -> Iterator[list[Host]]:
+def _hosts(conditions: Conditions, disks: list[SlowDisk]) -> Iterator[list[Host]]:
     with ExitStack() as stack:
         hosts = [Host(HOST, ())] * len(NAMES)
         if conditions.round_trip_ms:
             bytes_per_s = conditions.link_mbit * 1e6 / 8
             hosts = stack.enter_context(distant_hosts(conditions.round_trip_ms / 1000, bytes_per_s))
-        if conditions.fsync_ms:
-            hosts = [Host(host.address, host.wrapper + disk.wrapper) for host in hosts]
+        if conditions.fsync_ms or conditions.follower_fsync_ms:
+            hosts = [
+                Host(host.address, host.wrapper + disk.wrapper)
+                for host, disk in zip(hosts, disks, strict=True)
+            ]
         yield hosts

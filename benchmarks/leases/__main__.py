@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import statistics
 import sys
 import tempfile
@@ -47,20 +48,21 @@ async def compare(options: argparse.Namespace, folder: Path) -> list[list[Pair]]
 
 def report(figures: list[list[Pair]]) -> int:
     """Print the medians. Return 1 if a figure misses its bound."""
-    print(f"{'':42} {'Tremula':>8} {'etcd':>8} {'ratio':>6}  bound")
+    print(f"{'':42} {'Tremula':>8} {'etcd':>8} {'ratio':>6}  target")
     missed = 0
     for pairs in figures:
         figure = pairs[0][0]
         ours, theirs = (statistics.median(pair[side].value for pair in pairs) for side in (0, 1))
-        bound, is_met = "", True
-        if figure.ratio_max is not None:
-            bound, is_met = f"ratio <= {figure.ratio_max}", ours <= figure.ratio_max * theirs
-        elif figure.value_max is not None:
-            bound, is_met = f"<= {figure.value_max}", ours <= figure.value_max
-        missed += not is_met
+        verdict = ""
+        if figure.ratio_target:
+            ratio_found = ours / theirs if theirs else math.inf
+            verdict = f"ratio {figure.ratio_target.verdict(ratio_found)}"
+            missed += figure.ratio_target.fails(ratio_found)
+        elif figure.target:
+            verdict = figure.target.verdict(ours)
+            missed += figure.target.fails(ours)
         ratio = f"{ours / theirs:.2f}" if theirs else ""
-        line = f"{figure.name:42} {ours:8.2f} {theirs:8.2f} {ratio:>6}  {bound}"
-        print(line.rstrip() if is_met else f"{line}  MISSED")
+        print(f"{figure.name:42} {ours:8.2f} {theirs:8.2f} {ratio:>6}  {verdict}".rstrip())
     return 1 if missed else 0
 
 

@@ -11,6 +11,7 @@ from time import perf_counter
 import trio
 
 from benchmarks.leases.connection import Connection, Lock, System
+from benchmarks.peers.targets import Target, at_most
 
 RENEWED_TTL_S = 5
 SINGLE_TTL_S = 2
@@ -46,8 +47,8 @@ class Figure:
 
     name: str
     value: float
-    value_max: float | None = None
-    ratio_max: float | None = None  # to etcd's value
+    target: Target | None = None
+    ratio_target: Target | None = None  # to etcd's value
 
 
 async def renewals(system: System, sizes: Sizes) -> list[Figure]:
@@ -63,8 +64,10 @@ async def renewals(system: System, sizes: Sizes) -> list[Figure]:
         events = await clients[0].put("after") - revision - 1
         nursery.cancel_scope.cancel()
     return [
-        Figure("renewals: server CPU (% of a core)", 100 * cores, ratio_max=2),
-        Figure("renewals: events added", events, value_max=0),
+        Figure(
+            "renewals: server CPU (% of a core)", 100 * cores, ratio_target=at_most(2, regression=3)
+        ),
+        Figure("renewals: events added", events, target=at_most(0)),
     ]
 
 
@@ -81,7 +84,7 @@ async def expiry(system: System, sizes: Sizes) -> list[Figure]:
     assert min(late_ms) > -5, f"a lease expired {-min(late_ms):.0f} ms early"
     return [
         Figure("expiry: median delay (ms)", statistics.median(late_ms)),
-        Figure("expiry: longest delay (ms)", max(late_ms), value_max=250),
+        Figure("expiry: longest delay (ms)", max(late_ms), target=at_most(250)),
     ]
 
 
@@ -113,8 +116,8 @@ async def mass_expiry(system: System, sizes: Sizes) -> list[Figure]:
         await keep_writing()
     gone_ms = 1000 * (max(deleted.values()) - deadline)
     return [
-        Figure("mass expiry: all gone after (ms)", gone_ms, value_max=2_000),
-        Figure("mass expiry: slowest other write (ms)", 1000 * max(waits_s), value_max=100),
+        Figure("mass expiry: all gone after (ms)", gone_ms, target=at_most(2_000)),
+        Figure("mass expiry: slowest other write (ms)", 1000 * max(waits_s), target=at_most(100)),
     ]
 
 
@@ -128,7 +131,7 @@ async def locks(system: System, sizes: Sizes) -> list[Figure]:
                 seconds = sizes.seconds if hold_s else sizes.seconds / 4
                 found = [await _handover_ms(kind, hold_s, seconds) for kind in kinds]
                 title = f"handover: {count} contenders{name} (ms)"
-                figures.append(Figure(title, min(found), ratio_max=1.5))
+                figures.append(Figure(title, min(found), ratio_target=at_most(1.5)))
     return figures
 
 

@@ -17,7 +17,7 @@ ACK, END_STREAM, END_HEADERS = 1, 1, 4
 SETTING_TABLE_SIZE, SETTING_INITIAL_WINDOW = 1, 4
 CANCEL = 8
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-WINDOW_MAX = (1 << 31) - 1
+WINDOW_MAX = (1 << 31) - (1 << 16)
 """The flow-control window, granted once. A run receives less than 2 GiB on one connection."""
 RECEIVE_BYTES = 1 << 18
 
@@ -32,6 +32,8 @@ class CallFailed(Exception):
 class GrpcConnection:
     """A connection with buffered calls and responses: `flush` sends, and `receive` reads once."""
 
+    table_bytes = 0  # of HPACK, for responses
+
     def __init__(self, host: str, port: int, timeout_s: float = 5.0) -> None:
         self.authority = f"{host}:{port}"
         self.socket = socket.create_connection((host, port), timeout_s)
@@ -42,7 +44,9 @@ class GrpcConnection:
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
         self._out = bytearray(PREFACE)
-        settings = struct.pack(">HIHI", SETTING_TABLE_SIZE, 0, SETTING_INITIAL_WINDOW, WINDOW_MAX)
+        settings = struct.pack(
+            ">HIHI", SETTING_TABLE_SIZE, self.table_bytes, SETTING_INITIAL_WINDOW, WINDOW_MAX
+        )
         self._out += frame(SETTINGS, 0, 0, settings)
         self._out += frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MAX - 65_535))
         self._in = b""
