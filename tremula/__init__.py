@@ -78,6 +78,7 @@ if TYPE_CHECKING:
         VersionMismatch,
         Vetoed,
     )
+    from tremula.jobs.periodic import Schedule
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.runtime.api.change import Change
@@ -158,6 +159,7 @@ __all__ = [
     "RetryRefused",
     "Run",
     "RunCancelled",
+    "Schedule",
     "Snooze",
     "StepFailed",
     "Stopped",
@@ -225,6 +227,7 @@ _NAMES_BY_MODULE = {
     "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
     "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",
+    "tremula.jobs.periodic": "Schedule",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
     "tremula.runtime.calls.context": "JobContext",

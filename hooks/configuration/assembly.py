@@ -206,7 +206,8 @@ def _with_job_defaults(
     function = _function_of(handler)
     if function is None or handler.gets_events:
         return handler
-    return replace(handler, job_defaults=policies[function].defaults)
+    policy = policies[function]
+    return replace(handler, job_defaults=policy.defaults, job_schedules=policy.schedules)
 
 
 def _schedules(

@@ -232,6 +232,7 @@ class HandlerDefinition:
     key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
     after_workers: tuple[str, ...] = ()  # the names in `after` that are marked as workers' hooks
     job_defaults: str = "{}"  # `Policy.defaults` of its function
+    job_schedules: str = "[]"  # and its `Policy.schedules`
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
 

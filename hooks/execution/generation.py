@@ -84,6 +84,7 @@ class Generation:
         self.runners: Mapping[HandlerType, Runner] = {}  # set by `serve`
         self.problems: tuple[LoadProblem, ...] = ()  # what this node could not load
         self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
+        self.queues: list[str] | None = None  # of its handlers, once all have loaded
         self._may_serve, self._serving = trio.Event(), trio.Event()
         self._is_last = False  # the node is stopping
         self._env = env
@@ -193,6 +194,8 @@ class Generation:
                 raise HooksRefused([as_problem(problem) for problem in fatal])
             handlers, self.problems = assembly.handlers, assembly.problems
             self.schedules = assembly.schedules
+            if not self.problems:
+                self.queues = sorted({each.queue for each in handlers if each.queue})
         self._log_problems(handlers)
         return handlers
 

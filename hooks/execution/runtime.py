@@ -86,6 +86,11 @@ class HookRuntime:
         return self._current.schedules
 
     @property
+    def queues(self) -> list[str] | None:
+        """The queues of this node's handlers, or None unless all of its code has loaded."""
+        return self._current.queues
+
+    @property
     def is_inline(self) -> bool:
         """Whether Python handlers come from a registry and run in this process."""
         return self._registry is not None

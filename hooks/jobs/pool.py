@@ -159,4 +159,6 @@ def _routes_of(
 
 def _policy_of(handler: HandlerDefinition) -> Policy:
     concurrency = handler.concurrency if handler.concurrency < PREFETCHED_FROM else None
-    return Policy(concurrency=concurrency, defaults=handler.job_defaults)
+    return Policy(
+        concurrency=concurrency, defaults=handler.job_defaults, schedules=handler.job_schedules
+    )

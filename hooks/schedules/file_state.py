@@ -67,6 +67,8 @@ def declare(
     declared = schedule_state.in_files(connection, name)
     if definition is None:
         return _forget(apply, node, name, declared)
+    if refused := schedule_state.reject_if_in_code(apply, name):
+        return refused
     packed = msgpack.packb(definition)
     known = schedule_state.find(connection, name)
     active = None if known is None else msgpack.packb(known.definition)

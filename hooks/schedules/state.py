@@ -25,9 +25,11 @@ from pubsub.apply import Apply
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.effect_unit import STORED_BYTES_SINCE, run_atomically, validate_operations
 from pubsub.group_state.group_tables import truncate_error
+from pubsub.group_state.job_schedules import HAS_NO_WORKER
 from pubsub.wall_clock import correction_at
 from tremula.events.event import compress_meta, expand_meta
 from tremula.events.topics import validate_name
+from tremula.jobs.states import HELD, READY, SCHEDULED
 from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -54,6 +56,11 @@ CREATE TABLE IF NOT EXISTS schedule_files(
     PRIMARY KEY(name, node)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS schedules_by_due ON schedules(due_ms, name) WHERE due_ms IS NOT NULL;
+CREATE TRIGGER IF NOT EXISTS job_schedule_deleted AFTER DELETE ON job_schedules
+WHEN old.is_installed BEGIN
+    DELETE FROM schedules WHERE name = old.name;
+    DELETE FROM authors WHERE kind = '{authors.SCHEDULE}' AND name = old.name;
+END;
 """
 HEADERS: Final = ("schedule", "slot-ms")
 """The headers that identify the firing on a schedule's events and jobs."""
@@ -101,7 +108,7 @@ def define(
     Replacing a schedule resets its counters but keeps it paused. An identical definition only makes
     the caller its author. `starts_now` means that the node chose `from_ms`, not the caller.
     """
-    if refused := _reject_if_in_file(apply, name):
+    if refused := _reject_if_in_file(apply, name) or reject_if_in_code(apply, name):
         return refused
     if apply.version >= IDEMPOTENT_SINCE and isinstance(name, str) and _is_definition(definition):
         known = find(apply.connection, name)
@@ -166,7 +173,7 @@ def remove(apply: Apply, name: Any) -> bool | Rejection:
     known = _find_or_reject(apply, name)
     if isinstance(known, Rejection):
         return known
-    if refused := _reject_if_in_file(apply, name):
+    if refused := _reject_if_in_file(apply, name) or reject_if_in_code(apply, name):
         return refused
     delete(apply.connection, name)
     return True
@@ -294,6 +301,25 @@ def in_files(connection: apsw.Connection, name: Any) -> dict[str, bytes]:
     return dict(rows)
 
 
+def declaring_job(connection: apsw.Connection, name: str) -> str | None:
+    """Return the name of the job whose function declares the schedule, if any."""
+    query = "SELECT job FROM job_schedules WHERE name = ? AND is_installed"
+    job: str | None = connection.execute(query, (name,)).get
+    return job
+
+
+def reject_if_in_code(apply: Apply, name: Any) -> Rejection | None:
+    """Reject a change to a function's schedule, since its code would then be wrong."""
+    job = declaring_job(apply.connection, name) if isinstance(name, str) else None
+    if job is None:
+        return None
+    return Rejection(
+        "schedule_in_code",
+        f'"{name}" is declared by the function of {job}: change it there, or pause it. If its'
+        " workers are gone, run `cluster queue definitions QUEUE --prune`",
+    )
+
+
 def unknown(name: object) -> Rejection:
     """Return the rejection for a schedule that does not exist."""
     return Rejection("unknown_schedule", f'there is no schedule "{name}"')
@@ -343,6 +369,9 @@ def _fire(
         return False
     if schedule.last_ms is not None and (fires_ms or 0) <= schedule.last_ms:
         fires_ms = None  # it was redefined while the clock was behind
+    is_piling_up = fires_ms is not None and _would_pile_up(apply.connection, schedule)
+    if is_piling_up:
+        fires_ms = None
     execute = apply.connection.execute
     times = schedule.definition.get("times")
     if times is not None and schedule.fired >= times:
@@ -352,7 +381,7 @@ def _fire(
     execute(
         "UPDATE schedules SET slot_ms = ?, due_ms = ?, shown_ms = ?,"
         " last_ms = coalesce(?, last_ms), fired = fired + ?, skipped = skipped + ? WHERE name = ?",
-        (next_ms, due_ms, local_ms, fires_ms, fires_ms is not None, skipped, name),
+        (next_ms, due_ms, local_ms, fires_ms, fires_ms is not None, skipped + is_piling_up, name),
     )
     if skipped:
         apply.warn(
@@ -364,12 +393,30 @@ def _fire(
         )
     if fires_ms is None:
         return True
+    revision = apply.revision
     result = _apply_effects(apply, schedule, fires_ms)
+    execute(
+        "UPDATE job_schedules SET last_job_id = coalesce((SELECT max(id) FROM jobs WHERE id > ?),"
+        " last_job_id) WHERE name = ? AND is_installed",
+        (revision, name),
+    )
     if isinstance(result, Rejection):
         _record_outcome(apply, schedule, f"{result.code}: {result.detail}")
     elif not any(kind == "job.submit" for kind, _ in schedule.definition["effects"]):
         _record_outcome(apply, schedule, None)  # a job's outcome is counted when it ends
     return True
+
+
+def _would_pile_up(connection: apsw.Connection, schedule: Schedule) -> bool:
+    """Return whether a function's schedule has no worker, and its last job still waits."""
+    if schedule.definition.get("missed") == "all":
+        return False
+    waiting = connection.execute(
+        f"SELECT 1 FROM job_schedules WHERE name = ? AND is_installed AND {HAS_NO_WORKER}"
+        " AND (SELECT state FROM jobs WHERE id = last_job_id) IN (?, ?, ?)",
+        (schedule.name, SCHEDULED, READY, HELD),
+    )
+    return bool(waiting.get)
 
 
 def _record_outcome(apply: Apply, schedule: Schedule, error: str | None) -> None:

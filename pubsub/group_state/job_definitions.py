@@ -12,21 +12,24 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
+from pubsub.group_state import job_schedules
 from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS
 from tremula.jobs.routes import Routes, is_pattern
 from tremula.jobs.states import HELD, READY, RUNNING, SCHEDULED
 from tremula.limits.events import JOB_CODE_VERSIONS_MAX
 
 SINCE: Final = 13  # entry version
-SCHEMA: Final = """
+SCHEMA: Final = f"""{job_schedules.SCHEMA}
 CREATE TABLE IF NOT EXISTS job_workers(
     id INTEGER PRIMARY KEY,          -- the newest registration has the highest
     group_id INTEGER NOT NULL,
     member TEXT NOT NULL,
     owner TEXT NOT NULL,
+    program TEXT,                    -- the same for all versions of a worker's code
+    is_superseded INTEGER NOT NULL,  -- a newer version has no function for this queue
     digest BLOB NOT NULL,            -- of `functions`
-    limits BLOB,                     -- msgpack {name: concurrency | nil}; NULL if it has none
-    functions BLOB NOT NULL,         -- msgpack {name: packed options}
+    limits BLOB,                     -- msgpack {{name: concurrency | nil}}; NULL if it has none
+    functions BLOB NOT NULL,         -- msgpack {{name: [packed options, schedules]}}
     UNIQUE(group_id, member)
 ) STRICT;
 CREATE TABLE IF NOT EXISTS job_definitions(
@@ -53,7 +56,7 @@ CREATE TRIGGER IF NOT EXISTS job_overrides_deleted AFTER DELETE ON jobs BEGIN
     DELETE FROM job_overrides WHERE id = old.id;
 END;
 """
-TABLES_BY_GROUP: Final = ("job_workers", "job_definitions", "job_backfills")
+TABLES_BY_GROUP: Final = ("job_workers", "job_definitions", "job_backfills", "job_schedules")
 TIMES: Final = ("delay_ms", "at_ms", "expires_ms", "deadline_ms", "max_age_ms")
 _COLUMNS: Final = "name, owner, position, options, late_options"
 
@@ -111,11 +114,15 @@ def add_worker(
     *,
     member: str,
     owner: str,
+    program: str | None,
     options: dict[str, dict[str, Any]],
+    schedules: dict[str, dict[str, bytes] | None],
     limits: dict[str, int | None],
 ) -> None:
-    """Register a worker's functions. `options` and `limits` are by name, in its order."""
-    functions = msgpack.packb({name: msgpack.packb(each) for name, each in options.items()})
+    """Register a worker's functions. The maps are by name, in its order."""
+    functions = msgpack.packb(
+        {name: [msgpack.packb(each), schedules[name]] for name, each in options.items()}
+    )
     digest = blake2b(functions, digest_size=16).digest()
     packed_limits = msgpack.packb(limits) if any(limits.values()) else None
     apply.connection.execute(
@@ -125,26 +132,31 @@ def add_worker(
     if apply.connection.changes():
         return  # New limits do not make its definitions the newest.
     apply.connection.execute(
-        "INSERT OR REPLACE INTO job_workers VALUES(NULL, ?, ?, ?, ?, ?, ?)",
-        (group_id, member, owner, digest, packed_limits, functions),
+        "INSERT OR REPLACE INTO job_workers VALUES(NULL, ?, ?, ?, ?, 0, ?, ?, ?)",
+        (group_id, member, owner, program, digest, packed_limits, functions),
     )
     _elect(apply, group_id)
 
 
 def remove_worker(apply: Apply, group_id: int, member: str) -> None:
     """Withdraw what a member has registered, if anything."""
-    query = "DELETE FROM job_workers WHERE group_id = ? AND member = ?"
-    apply.connection.execute(query, (group_id, member))
-    if apply.connection.changes():
+    removed: list[Any] = apply.connection.execute(
+        "DELETE FROM job_workers WHERE group_id = ? AND member = ? RETURNING owner, is_superseded",
+        (group_id, member),
+    ).fetchall()
+    for owner, is_superseded in removed:
         _elect(apply, group_id)
+        if is_superseded:
+            job_schedules.prune(apply.connection, group_id, owner)
 
 
 def _elect(apply: Apply, group_id: int) -> None:
     """Bring a queue's definitions in line with its running workers."""
     execute = apply.connection.execute
     before = of_queue(apply.connection, group_id)
-    declared = _declared(apply.connection, group_id)
+    declared, schedules = _declared(apply.connection, group_id)
     running = running_owners(apply.connection, group_id)
+    job_schedules.update(apply.connection, group_id, schedules, running)
     for name, old in before.items():
         if name not in declared and old.owner in running:
             execute("DELETE FROM job_definitions WHERE group_id = ? AND name = ?", (group_id, name))
@@ -162,22 +174,26 @@ def _elect(apply: Apply, group_id: int) -> None:
         _begin_backfill(apply, group_id)
 
 
-def _declared(connection: apsw.Connection, group_id: int) -> dict[str, Definition]:
-    """Return the newest definition of each name among the running workers."""
+def _declared(
+    connection: apsw.Connection, group_id: int
+) -> tuple[dict[str, Definition], dict[str, job_schedules.Declared]]:
+    """Return the newest definition and schedules of each name among the running workers."""
     versions: list[Any] = connection.execute(
-        "SELECT owner, functions FROM job_workers JOIN (SELECT max(id) AS id,"
+        "SELECT owner, program, functions FROM job_workers JOIN (SELECT max(id) AS id,"
         "  row_number() OVER (PARTITION BY owner ORDER BY max(id) DESC) AS age"
         "  FROM job_workers WHERE group_id = ? GROUP BY owner, digest)"
         " USING(id) WHERE age <= ? ORDER BY id DESC",
         (group_id, JOB_CODE_VERSIONS_MAX),
     ).fetchall()
     declared: dict[str, Definition] = {}
-    for owner, functions in versions:
-        for name, options in msgpack.unpackb(functions).items():
+    schedules = {}
+    for owner, program, functions in versions:
+        for name, (options, own_schedules) in msgpack.unpackb(functions).items():
             if name not in declared:
                 position = len(declared) if is_pattern(name) else None
                 declared[name] = Definition(name, owner, position, options, late_options=None)
-    return declared
+                schedules[name] = job_schedules.Declared(owner, program, own_schedules)
+    return declared, schedules
 
 
 def _late_options(old: Definition | None, new: Definition) -> dict[str, Any]:

@@ -95,6 +95,7 @@ TABLES = (
     "job_workers",
     "job_definitions",
     "job_backfills",
+    "job_schedules",
     "job_overrides",
     "job_buckets",
     "job_deadlines",

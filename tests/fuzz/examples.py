@@ -173,7 +173,17 @@ EXAMPLES: dict[str, list[Any]] = {
     "job.retry": ["mail", [Id.WAITING]],
     "job.change": ["mail", [Id.WAITING], {"priority": "low", "delay_ms": HOUR_MS}],
     "job.move": ["mail", [Id.WAITING], "other"],
-    "job.define": ["mail", "m", [{"name": "defined.*", "options": {"key": "k"}, "concurrency": 1}]],
+    "job.define": [
+        "mail",
+        "m",
+        [
+            {"name": "defined.*", "options": {"key": "k"}, "concurrency": 1},
+            {"name": "periodic", "options": {}, "schedules": [["a", TIMING, b"{}", "all"]]},
+        ],
+        "shop",
+        ["mail"],
+    ],
+    "job.schedule_problems": ["mail"],
     "job.note": ["mail", "m", Id.JOB, Id.JOB_LEASE, 50, "text"],
     "job.show": ["mail", Id.JOB],
     "job.list": ["mail", JOBS, 0, 10],

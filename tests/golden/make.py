@@ -280,11 +280,15 @@ async def make_job_options(client: Client) -> None:
 
 
 async def make_job_definitions(client: Client) -> None:
-    """Format 13: register a function, and hold a job for its concurrency."""
+    """Format 13: register functions and a schedule, and hold a job for its concurrency."""
     await client.queue("defined").define(lease="1h")
     await client.request("group.join", ["job.defined", "w", 3_600_000])
     function = {"name": "post.*", "options": {"max_attempts": 8}, "concurrency": 1}
-    await client.request("job.define", ["defined", "w", [function]])
+    schedule = ["", {"every_ms": 10**13}, b"null", "latest"]
+    periodic = {"name": "sweep", "options": {}, "schedules": [schedule]}
+    await client.request("job.define", ["defined", "w", [function, periodic], "shop", ["defined"]])
+    while await client.request("job.schedule_problems", ["defined"]) is None:  # noqa: ASYNC110
+        await trio.sleep(0.05)
     for _ in range(2):
         await client.submit("defined", "post.a", priority="normal")
     await client.request("group.fetch", ["job.defined", "w", 5, 10_000, 0])

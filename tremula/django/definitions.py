@@ -1,4 +1,4 @@
-"""The options of tasks, for jobs that a schedule or another program submits by name."""
+"""What a worker registers: its tasks' schedules, and options for jobs submitted by name."""
 
 import sys
 from collections.abc import Collection, Iterator
@@ -9,6 +9,7 @@ from tremula.django import overrides
 from tremula.django.backend import TremulaBackend
 from tremula.django.framework import TASK_TYPES
 from tremula.django.loading import is_allowed
+from tremula.django.options import schedules_of
 from tremula.events.topics import validate_topic
 from tremula.jobs.definition import Policy, encode_defaults
 
@@ -22,8 +23,15 @@ def task_policies(
         path = task.module_path
         runs_here = path in allowed or overrides.is_declared_for(task, backend.alias, queue)
         if runs_here and is_allowed(path, allowed) and validate_topic(path) is None:
-            policies[path] = Policy(defaults=encode_defaults(backend.defaults_of(task)))
+            policies[path] = task_policy(task, backend, queue)
     return policies
+
+
+def task_policy(task: Any, backend: TremulaBackend, queue: str) -> Policy:
+    """A task may run in many queues, but has its schedules only in its own."""
+    policy = Policy(defaults=encode_defaults(backend.defaults_of(task)))
+    is_own_queue = (task.backend, task.queue_name) == (backend.alias, queue)
+    return policy._replace(schedules=schedules_of(task)) if is_own_queue else policy
 
 
 def _imported_tasks() -> Iterator[Any]:

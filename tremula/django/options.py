@@ -5,10 +5,15 @@ Other backends ignore them, so the same tasks run with Django's immediate backen
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from inspect import signature
 from typing import Any, TypeVar, Unpack, cast
+
+from django.conf import settings
 
 from tremula.django.framework import TASK_TYPES, base
 from tremula.jobs.options import JobOptions, check_default_options, merge_job_options
+from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
 from tremula.runtime.api.decorators import exception_classes
 
 T = TypeVar("T")
@@ -18,6 +23,7 @@ T = TypeVar("T")
 class _TaskWithOptions(base.Task):
     job_options: Mapping[str, Any] = field(compare=False)
     retry_on: tuple[type[BaseException], ...] | None = field(compare=False)
+    schedules: str = field(compare=False)  # as in `Policy`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,20 +34,40 @@ class TaskContext(base.TaskContext):
 
 
 def job_options(
-    *, retry_on: Iterable[type[BaseException]] | None = None, **options: Unpack[JobOptions]
+    *,
+    retry_on: Iterable[type[BaseException]] | None = None,
+    schedule: Schedules | None = None,
+    **options: Unpack[JobOptions],
 ) -> Callable[[T], T]:
     """Set the default options of a task. Put this decorator above `@task`.
 
     With `retry_on`, only exceptions of these classes are retried, by default for five attempts.
+    `schedule` makes the task periodic: a cron expression, an interval, a `Schedule` or a list.
     """
     check_default_options({name: options.get(name) for name in JobOptions.__optional_keys__})
     classes = None if retry_on is None else exception_classes(retry_on)
 
     def decorate(task: Any) -> Any:
         task = with_options(task, **options)
+        if schedule is not None:
+            zone = settings.TIME_ZONE or "UTC"
+            schedules = encode_schedules(schedule, partial(_scheduled_payload, task), zone)
+            task = replace(task, schedules=schedules)
         return task if classes is None else replace(task, retry_on=classes)
 
     return decorate
+
+
+def _scheduled_payload(task: Any, schedule: Schedule) -> dict[str, Any]:
+    """Raises TypeError if the task cannot take the schedule's arguments."""
+    context = [None] if task.takes_context else []
+    signature(task.func, follow_wrapped=False).bind(*context, *schedule.args, **schedule.kwargs)
+    return {
+        "args": base.normalize_json(schedule.args),
+        "kwargs": base.normalize_json(schedule.kwargs),
+        "priority": int(task.priority),
+        "periodic": True,
+    }
 
 
 def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
@@ -55,7 +81,12 @@ def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
     copied = {each.name: getattr(task, each.name) for each in fields(base.Task)}
     merged = merge_job_options(options_of(task), options)
     check_default_options(merged)
-    return cast(T, _TaskWithOptions(**copied, job_options=merged, retry_on=retry_on_of(task)))
+    return cast(
+        T,
+        _TaskWithOptions(
+            **copied, job_options=merged, retry_on=retry_on_of(task), schedules=schedules_of(task)
+        ),
+    )
 
 
 def options_of(task: object) -> Mapping[str, Any]:
@@ -64,3 +95,7 @@ def options_of(task: object) -> Mapping[str, Any]:
 
 def retry_on_of(task: object) -> tuple[type[BaseException], ...] | None:
     return task.retry_on if isinstance(task, _TaskWithOptions) else None
+
+
+def schedules_of(task: object) -> str:
+    return task.schedules if isinstance(task, _TaskWithOptions) else NO_SCHEDULES

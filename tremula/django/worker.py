@@ -91,7 +91,7 @@ class Worker:
             _movers.submit(self._hand_over, job, tremula_backends()[alias])
             raise Snooze(f"{HAND_OVER_S}s")
         is_enqueued = "enqueued_ms" in payload
-        task = self._load(job, is_enqueued=is_enqueued)
+        task = self._load(job, is_from_project=is_enqueued or "periodic" in payload)
         self._check_declared_queue(task, job, payload)
         if not is_enqueued:  # a schedule or another program does not know the task's options
             policy = parse_policy(self._backend.job_options_of(task))
@@ -106,13 +106,13 @@ class Worker:
             return self._attempt_on_asyncio(result, job)
         return self._attempt(result, job, db.close_old_connections)
 
-    def _load(self, job: JobContext, *, is_enqueued: bool) -> Any:
+    def _load(self, job: JobContext, *, is_from_project: bool) -> Any:
         try:
             return load_task(job.name, self._allowed)
         except ImportError as error:
-            if not (is_enqueued and is_allowed(job.name, self._allowed)):
+            if not (is_from_project and is_allowed(job.name, self._allowed)):
                 raise
-            # The process that enqueued it has the task, so a deployment is probably in progress.
+            # Another process of the project has the task, so a deployment is probably in progress.
             job.log.warning(f"waiting for a worker that has this task: {error}")
             raise Snooze(delay_ms=UNKNOWN_NAME_DELAY_MS) from None
 
@@ -213,6 +213,7 @@ def program_of(
     hooks: Collection[str],
     *,
     selects_tasks: bool,
+    identity: Sequence[object],
 ) -> Program:
     """Describe the workers to a supervisor. `hooks` has the patterns of `--hook`."""
 
@@ -235,7 +236,7 @@ def program_of(
 
     by_queue: dict[str | None, Worker] = {each.job_queue: each for each in workers}
     by_queue[None] = workers[0]  # for the hooks
-    return Program(command, load, lambda queue: by_queue[queue].connection_settings())
+    return Program(command, load, lambda queue: by_queue[queue].connection_settings(), identity)
 
 
 async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:

@@ -12,9 +12,11 @@ from typing import Any, Final, NamedTuple
 
 from tremula.jobs.arguments import Arguments
 from tremula.jobs.backoff import own_backoff
-from tremula.jobs.functions import DEFINITION
+from tremula.jobs.functions import DEFINITION, WORKFLOW
 from tremula.jobs.options import check_default_options, merge_job_options, parse_job_options
 from tremula.jobs.parameters import is_decorated
+from tremula.jobs.periodic import NO_SCHEDULES, Schedule, Schedules, encode_schedules
+from tremula.jobs.routes import is_pattern
 from tremula.lazy_imports import cached_property
 
 _POLICY_OPTIONS: Final = ("timeout", "max_attempts", "backoff", "backoff_max")
@@ -32,6 +34,7 @@ class Policy(NamedTuple):
     max_attempts: int | None = None
     backoff: Sequence[Any] | None = None  # the fields of a `Backoff`
     defaults: str = "{}"  # JSON, so that a policy can be hashed; see `encode_defaults`
+    schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
 
 
 def encode_defaults(options: Mapping[str, Any]) -> str:
@@ -71,6 +74,7 @@ class JobDefinition:
     options: Mapping[str, Any]  # `JobOptions` and `headers`
     concurrency: int | None
     retry_on: tuple[type[BaseException], ...] | None  # None means all
+    schedule: Schedules | None = None
     overridden: str | None = None  # the decorator's `defaults`, after `using`
 
     @property
@@ -114,7 +118,17 @@ class JobDefinition:
         ):
             raise ValueError(f"concurrency: expected a positive integer, got {self.concurrency!r}")
         policy = parse_policy(self.options)
-        return policy._replace(concurrency=self.concurrency, defaults=self._defaults)
+        schedules = encode_schedules(self.schedule, self._payload_of)
+        return policy._replace(
+            concurrency=self.concurrency, defaults=self._defaults, schedules=schedules
+        )
+
+    def _payload_of(self, schedule: Schedule) -> object:
+        if is_pattern(self.name):
+            raise ValueError("the function needs one job name, not a pattern")
+        if hasattr(self.function, WORKFLOW) and (schedule.args or schedule.kwargs):
+            raise ValueError("a workflow gets no input from it: start the run from a periodic job")
+        return self.arguments.encode(schedule.args, schedule.kwargs)
 
 
 def _policy_names(options: Mapping[str, Any]) -> set[str]:

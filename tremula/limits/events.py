@@ -123,6 +123,7 @@ JOBS_BACKFILLED_MAX: Final = 200  # that one command gives the options of a new 
 JOBS_BACKFILLED_BYTES_MAX: Final = 2 * 1024 * 1024  # of their contents
 JOBS_BACKFILL_SCANNED_MAX: Final = 20_000  # of any queue, among which that command looks for them
 JOB_DEFINITIONS_MAX: Final = 2_000  # functions that are registered for one queue
+JOB_SCHEDULES_MAX: Final = 500  # schedules that the functions of one queue declare
 JOB_DEFINITIONS_BYTES_MAX: Final = 512 * 1024  # of the functions of one worker and queue
 JOB_PATTERNS_MAX: Final = 64  # definitions of one queue whose name is a pattern
 JOB_CODE_VERSIONS_MAX: Final = 32  # different sets of functions that count, per queue and owner

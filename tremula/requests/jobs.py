@@ -65,10 +65,38 @@ def job_submit(
     GROWS,
     since=13,
     wakes_fetches=True,
+    vetoed="job",
+    also="job schedules",
 )
-def job_define(queue: str, member: str, functions: list[t.JobFunction]) -> dict[str, str]:
+def job_define(
+    queue: str,
+    member: str,
+    functions: list[t.JobFunction],
+    program: str | None = None,
+    queues: list[str] | None = None,
+) -> dict[str, str]:
     """Register all functions of a member of the queue's group, until it leaves. Return the names
-    that another owner has defined differently, each with that owner."""
+    that another owner has defined differently, each with that owner. Schedules also need
+    `jobs.submit`. `program` names the worker across deploys, and `queues` are all that it serves:
+    its schedules in other queues end once no worker of the caller runs there."""
+
+
+@Request(
+    "job.schedule_problems",
+    READ,
+    "cluster.features.jobs.queries:schedule_problems",
+    "jobs.work queue",
+)
+def job_schedule_problems(queue: str) -> dict[str, str] | None:
+    """Return why schedules of a queue's functions were refused, by name. The result is null until
+    the leader has checked them all."""
+
+
+@Request(
+    "job.withdraw", INTERNAL, "cluster.features.jobs.definitions:withdraw", "", BOUNDED, since=13
+)
+def job_withdraw(queues: list[str]) -> int:
+    """End the schedules that a node's functions have declared outside of these queues."""
 
 
 @Request(
@@ -267,7 +295,8 @@ def queue_definitions(queue: str) -> list[t.JobDefinition]:
     since=13,
 )
 def queue_prune(queue: str) -> int:
-    """Delete the definitions whose owner has no running worker, and return their number."""
+    """Delete the definitions whose owner has no running worker, with their schedules, and return
+    their number."""
 
 
 @Request("queue.history", PAGE, "cluster.features.jobs.queries:history", "jobs.read queue", BOUNDED)

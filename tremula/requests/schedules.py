@@ -196,6 +196,11 @@ def schedule_fire(firings: list[list[Any]]) -> int:
     """Fire due schedules, and return their number."""
 
 
+@Request("schedule.install", INTERNAL, "hooks.schedules.periodic:install", "", BOUNDED, since=13)
+def schedule_install(installations: list[list[Any]]) -> int:
+    """Store the schedules of job functions with their first slots, and return their number."""
+
+
 @Request("schedule.move", INTERNAL, "hooks.schedules.state:move", "", BOUNDED, since=6)
 def schedule_move(moves: list[list[Any]]) -> int:
     """Move slots after a change of time zone rules, and return their number."""

@@ -46,6 +46,7 @@ def main() -> None:
         command=[sys.executable, "-P", "-m", "tremula.worker", *sys.argv[1:]],
         load=partial(load_modules, options.modules, options.queue, options.hook),
         connection_of=lambda queue: connection(),
+        identity=(sorted(options.modules), sorted(options.queue)),
     )
     settings = WorkerSettings(
         concurrency=options.concurrency or core_count(),

@@ -13,3 +13,4 @@ class Program(NamedTuple):
     command: Sequence[str]  # starts a process that calls `take_role` with this program
     load: Callable[[], Sequence[Handler]]  # imports the code; the supervisor never calls it
     connection_of: Callable[[Any], ConnectionSettings]  # by queue, or None for the hooks
+    identity: Sequence[object]  # the arguments that select its functions, and outlast a deploy

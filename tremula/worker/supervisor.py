@@ -8,6 +8,7 @@ import shutil
 import signal
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
+from hashlib import blake2b
 from importlib.util import cache_from_source
 from math import inf
 from pathlib import Path
@@ -17,6 +18,7 @@ import trio
 
 from tremula.client import open_trio_client
 from tremula.client.api.jobs.consumer import Jobs
+from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
@@ -228,7 +230,7 @@ class _Supervisor:
             warning.cancel()
         self._sources = self._source_times() | self._sources
         for queue, worker in self._workers.items():
-            worker.define(_policies(template, queue))
+            worker.define(_policies(template, queue), self._deployment(template))
         for queue in template.routes.keys() - self._workers.keys():
             await working.start(self._work, queue, template)
         if queues := ", ".join(template.routes):
@@ -243,7 +245,7 @@ class _Supervisor:
             jobs = Jobs(client, queue, concurrency=settings.concurrency)
             executor = ProcessExecutor(self._pool, settings)
             worker = Work(jobs, executor, grace_s=settings.grace_s, drain_s=settings.drain_s)
-            worker.define(_policies(template, queue))
+            worker.define(_policies(template, queue), self._deployment(template))
             self._workers[queue] = worker
             task_status.started()
             try:
@@ -252,6 +254,10 @@ class _Supervisor:
                 log.error("the worker stops, because it cannot work on %s: %s", queue, error)
                 self._pool.kill_jobs_of(queue)
                 self._fail(error)
+
+    def _deployment(self, template: Template) -> Deployment:
+        name = blake2b(repr(self._program.identity).encode(), digest_size=8).hexdigest()
+        return Deployment(name, sorted(template.routes))
 
     def _problem(self) -> str | None:
         """Return why the worker cannot take jobs or events, or None."""

@@ -170,6 +170,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("error", found["error"]),
         ("runs as", found["actor"]),
         ("configured on", found["files"]),
+        ("declared by", found.get("function")),
         ("time-zone data", _format_zone_data(found["time_zone_data"])),
     ]
     cli.out.show(found, lambda: cli.out.print_fields(details))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Any, Final, get_args
 
 import apsw
 import msgpack
@@ -11,27 +12,41 @@ from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
 from pubsub.consumer_groups.competing import is_member
-from pubsub.group_state import job_definitions
+from pubsub.group_state import job_definitions, job_schedules
 from pubsub.jobs import backfill
 from pubsub.jobs.changes import queue_by_name
 from tremula.events.event import expand_meta
-from tremula.events.topics import patterns_overlap, validate_pattern
+from tremula.events.topics import patterns_overlap, validate_name, validate_pattern
 from tremula.jobs.defaults import validate_defaults
+from tremula.jobs.options import JSON
+from tremula.jobs.periodic import Missed, RegisteredSchedule
 from tremula.jobs.routes import is_pattern
-from tremula.limits.events import JOB_DEFINITIONS_BYTES_MAX, JOB_DEFINITIONS_MAX, JOB_PATTERNS_MAX
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import (
+    JOB_DEFINITIONS_BYTES_MAX,
+    JOB_DEFINITIONS_MAX,
+    JOB_PATTERNS_MAX,
+    JOB_SCHEDULES_MAX,
+)
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 NODES: Final = "hooks@"
 """The owner of the nodes' definitions: the prefix of their principals."""
+_FUNCTION_FIELDS: Final = {"name", "options", "concurrency", "schedules"}
 
 
 def define(
-    apply: ApplyContext, queue: Any, member: Any, functions: Any
+    apply: ApplyContext,
+    queue: Any,
+    member: Any,
+    functions: Any,
+    program: Any = None,
+    queues: Any = None,
 ) -> dict[str, str] | Rejection:
     """Apply `job.define`, and return the owner of each name that this worker may not define."""
     connection = apply.connection
-    if problem := _validate(functions):
+    if problem := _validate(functions) or _validate_program(program, queues):
         return malformed(f"job.define: {problem}")
     found = queue_by_name(apply, queue)
     if isinstance(found, Rejection):
@@ -53,6 +68,9 @@ def define(
             f"a queue has at most {JOB_DEFINITIONS_MAX} definitions, {JOB_PATTERNS_MAX} of them"
             " patterns",
         )
+    schedules = {each["name"]: _schedules_of(queue, each) for each in functions}
+    if _count_schedules(connection, found.id, schedules) > JOB_SCHEDULES_MAX:
+        return Rejection("limit_exceeded", f"a queue has at most {JOB_SCHEDULES_MAX} schedules")
     protected = _protected(connection, found.id, existing, owner)
     refused = _conflicts(list(options), protected)
     job_definitions.add_worker(
@@ -60,15 +78,35 @@ def define(
         found.id,
         member=member,
         owner=owner,
+        program=actor if owner == NODES else program,
+        schedules=schedules,
         options={name: each for name, each in options.items() if name not in refused},
         limits={each["name"]: each.get("concurrency") for each in functions},
     )
+    job_schedules.retry_refused(connection, found.id)
+    if program is not None and queues is not None:
+        job_schedules.withdraw(connection, owner, program, _groups([queue, *queues]))
     backfill.advance(apply)  # so that a small backlog need not wait for the timer
     return {
         name: other
         for name, other in refused.items()
-        if name not in existing or msgpack.unpackb(existing[name].options) != options[name]
+        if schedules[name]
+        or name not in existing
+        or msgpack.unpackb(existing[name].options) != options[name]
     }
+
+
+def withdraw(apply: ApplyContext, queues: Any) -> int | Rejection:
+    """Apply `job.withdraw`. A node's program is its principal."""
+    node = expand_meta(apply.meta)[0] or NODES
+    if problem := _validate_program(node, queues):
+        return malformed(f"job.withdraw: {problem}")
+    return job_schedules.withdraw(apply.connection, NODES, node, _groups(queues or ()))
+
+
+def must_withdraw(connection: apsw.Connection, node: str, queues: list[str]) -> bool:
+    """Return whether a node's principal has declared schedules outside of these queues."""
+    return bool(job_schedules.left_behind(connection, NODES, node, _groups(queues)))
 
 
 def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
@@ -76,12 +114,39 @@ def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
     found = queue_by_name(apply, queue)
     if isinstance(found, Rejection):
         return found
+    job_schedules.prune(apply.connection, found.id)
     apply.connection.execute(
         "DELETE FROM job_definitions WHERE group_id = ?1"
         " AND owner NOT IN (SELECT owner FROM job_workers WHERE group_id = ?1)",
         (found.id,),
     )
     return apply.connection.changes()
+
+
+def _groups(queues: Iterable[str]) -> list[str]:
+    return [QUEUE_PREFIX + queue for queue in queues]
+
+
+def _schedules_of(queue: str, function: dict[str, Any]) -> dict[str, bytes] | None:
+    """Return the packed definitions of a function's schedules by name, or None to keep them."""
+    rows = function.get("schedules", ())
+    if rows is None:
+        return None
+    definitions = {}
+    for each in map(RegisteredSchedule._make, rows):
+        effect = ["job.submit", [queue, function["name"], each.payload, JSON, None, None]]
+        definition = {"timing": each.timing, "effects": [effect], "missed": each.missed}
+        definitions[each.full_name(queue, function["name"])] = msgpack.packb(definition)
+    return definitions
+
+
+def _count_schedules(
+    connection: apsw.Connection, group_id: int, by_job: dict[str, dict[str, bytes] | None]
+) -> int:
+    """Return how many schedules a queue has if these replace those of their functions."""
+    stored = connection.execute("SELECT job FROM job_schedules WHERE group_id = ?", (group_id,))
+    kept = sum(by_job.get(str(job)) is None for (job,) in stored)
+    return kept + sum(len(each or ()) for each in by_job.values())
 
 
 def _protected(
@@ -116,14 +181,45 @@ def _validate(functions: Any) -> str | None:
     if not isinstance(functions, list | tuple) or len(functions) > JOB_DEFINITIONS_MAX:
         return f"expected a list of at most {JOB_DEFINITIONS_MAX} functions"
     for each in functions:
-        if not isinstance(each, dict) or each.keys() - {"name", "options", "concurrency"}:
-            return "a function is a map with name, options and concurrency"
+        if not isinstance(each, dict) or each.keys() - _FUNCTION_FIELDS:
+            return "a function is a map with name, options, concurrency and schedules"
         if problem := validate_pattern(each.get("name"), "name"):
             return problem
-        if problem := validate_defaults(each.get("options")):
+        if problem := validate_defaults(each.get("options")) or _validate_schedules(each):
             return f"{each['name']}: {problem}"
         if each.get("concurrency") is not None and not is_count(each["concurrency"], 1):
             return f"{each['name']}: concurrency: expected a positive integer"
     if len(msgpack.packb(functions)) > JOB_DEFINITIONS_BYTES_MAX:
         return f"the functions exceed {JOB_DEFINITIONS_BYTES_MAX} bytes"
     return None
+
+
+def _validate_schedules(function: dict[str, Any]) -> str | None:
+    """The leader checks the content of a timing."""
+    rows = function.get("schedules")
+    if rows is None:
+        return None
+    if not isinstance(rows, list | tuple) or len(rows) > JOB_SCHEDULES_MAX:
+        return f"expected a list of at most {JOB_SCHEDULES_MAX} schedules"
+    if rows and is_pattern(function["name"]):
+        return "a schedule needs a job name, not a pattern"
+    return None if all(map(_is_schedule, rows)) else "a schedule is [name, timing, payload, missed]"
+
+
+def _is_schedule(row: Any) -> bool:
+    if not isinstance(row, list | tuple) or len(row) != len(RegisteredSchedule._fields):
+        return False
+    schedule = RegisteredSchedule(*row)
+    return (
+        (schedule.label == "" or validate_name(schedule.label, None) is None)
+        and isinstance(schedule.timing, dict)
+        and isinstance(schedule.payload, bytes)
+        and schedule.missed in get_args(Missed)
+    )
+
+
+def _validate_program(program: Any, queues: Any) -> str | None:
+    is_list = isinstance(queues, list | tuple) and len(queues) <= JOB_DEFINITIONS_MAX
+    if queues is not None and not (is_list and all(isinstance(each, str) for each in queues)):
+        return f"queues: expected a list of at most {JOB_DEFINITIONS_MAX} names"
+    return None if program is None else validate_name(program, "program")

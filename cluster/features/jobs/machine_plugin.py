@@ -15,6 +15,10 @@ PLUGIN: Final = MachinePlugin(
         "group.ack": lambda payload: 24 * len(payload) * (b"job." in payload),
     },
     txn_items={"job.submit": operations.submit},
-    owner_columns=(("job_workers", "owner"), ("job_definitions", "owner")),
+    owner_columns=(
+        ("job_workers", "owner"),
+        ("job_definitions", "owner"),
+        ("job_schedules", "owner"),
+    ),
     views={"moved jobs": tables.moved_to},
 )

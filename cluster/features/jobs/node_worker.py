@@ -69,6 +69,8 @@ class LocalRequests(Requesting):
             return consumption.describe_group(
                 self._replica.machine.connection, self._replica.open_index, *args
             )
+        if name == "job.schedule_problems":
+            return {}  # Apply has logged them on this node.
         if name == "job.define" and self._replica.machine.entry_version < job_definitions.SINCE:
             raise Rejected("unknown_operation", "the upgrade is not confirmed")
         try:

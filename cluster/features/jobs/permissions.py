@@ -48,6 +48,12 @@ def _submit(args: Args, connection: apsw.Connection) -> Needs:
     return Need("jobs.submit", as_text(args.queue)), *needs_for_content_type(args.content_type)
 
 
+def _declare_schedules(args: Args, connection: apsw.Connection) -> Needs:
+    """A function's schedule submits jobs on behalf of its worker."""
+    if any(isinstance(each, dict) and each.get("schedules") for each in as_list(args.functions)):
+        yield Need("jobs.submit", as_text(args.queue))
+
+
 def _define_queue(args: Args, connection: apsw.Connection) -> Needs:
     """A worker may create its queue, but not set any option."""
     alternative = "" if args.options else "jobs.work"
@@ -111,6 +117,7 @@ RULES: Final = AccessRules(
         "moved jobs": lambda args, state: _current_queues(
             "jobs.manage", args.queue, args.ids, state
         ),
+        "job schedules": _declare_schedules,
         "job filter": _job_filter,
     },
     targets={

@@ -55,6 +55,19 @@ def definitions(context: ReadContext, queue: str) -> object:
     ]
 
 
+def schedule_problems(context: ReadContext, queue: str) -> object:
+    """`job.schedule_problems` -> the reasons by name, or nil while the leader checks any."""
+    connection = context.machine.connection
+    group = group_tables.load_group(connection, QUEUE_PREFIX + queue)
+    if group is None:
+        return job_queues.unknown_queue(connection, queue)
+    query = "SELECT name, problem, is_pending FROM job_schedules WHERE group_id = ? ORDER BY name"
+    rows = connection.execute(query, (group.id,)).fetchall()
+    if any(is_pending for _, _, is_pending in rows):
+        return None
+    return {name: problem for name, problem, _ in rows if problem}
+
+
 def history(context: ReadContext, queue: str) -> object:
     """`queue.history` -> the attempts of the last hours."""
     machine = context.machine

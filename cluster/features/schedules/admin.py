@@ -176,7 +176,11 @@ def page(
 
 
 def show(context: ReadContext, name: str) -> dict[str, Any]:
-    """`schedule.show` -> a map, with the nodes whose files have it."""
+    """`schedule.show` -> a map, with the nodes whose files have it, or its function."""
     connection = context.machine.connection
     found = _require_schedule(context.node, name)
-    return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}
+    return {
+        **found._asdict(),
+        "files": list(schedule_state.in_files(connection, name)),
+        "function": schedule_state.declaring_job(connection, name),
+    }

@@ -6,6 +6,7 @@ If the files of several nodes differ, apply decides which one is active.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,9 +16,10 @@ from cluster.core.node.local_client import LocalClient
 from cluster.core.node.replica import Replica
 from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
+from cluster.features.jobs.definitions import must_withdraw
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
-from hooks.schedules import file_state
+from hooks.schedules import file_state, periodic
 from hooks.schedules.file_state import Change
 from hooks.schedules.firing import next_times
 from hooks.schedules.timing import parse
@@ -53,11 +55,14 @@ class ScheduleFileSync:
         self._requested.set()
 
     def findings(self) -> Iterator[Finding]:
-        """Yield the schedules in this node's files that are not active."""
+        """Yield the schedules in this node's files, and of job functions, that are not active."""
         if self.replica.storage is None:
             return
         for name, reason in sorted(self._refused.items()):
             yield Finding("schedules", "problem", f"{name} was refused: {reason}", _REMEDY)
+        for name, reason in periodic.problems(self.replica.machine.connection):
+            remedy = "Correct `schedule` in the function's decorator, and deploy it."
+            yield Finding("schedules", "problem", f"{name} was refused: {reason}", remedy)
         for name, node in file_state.differing(self.replica.machine.connection):
             if node == self.replica.name:
                 text = f"the file of {node} differs from the active schedule {name}"
@@ -69,11 +74,24 @@ class ScheduleFileSync:
             self._requested = trio.Event()
             for change in self._changes():
                 await self._propose(change)
-            has_any = self.runtime.schedules or file_state.has_any(
-                self.replica.machine.connection, self.replica.name
+            has_withdrawn = await self._withdraw_from_queues()
+            has_any = (
+                has_withdrawn
+                or self.runtime.schedules
+                or file_state.has_any(self.replica.machine.connection, self.replica.name)
             )
             with trio.move_on_after(POLL_INTERVAL_S if has_any else float("inf")):
                 await self._requested.wait()
+
+    async def _withdraw_from_queues(self) -> bool:
+        """End the schedules of queues whose last function was removed. Return whether any were."""
+        queues = self.runtime.queues
+        connection = self.replica.machine.connection
+        if queues is None or not must_withdraw(connection, self.client.principal, queues):
+            return False
+        with suppress(Unavailable):  # the next poll finds them again
+            await self.client.submit("job.withdraw", [queues])
+        return True
 
     def _changes(self) -> list[Change]:
         runtime, replica = self.runtime, self.replica

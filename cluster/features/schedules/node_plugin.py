@@ -17,7 +17,7 @@ from cluster.features.schedules.file_sync import ScheduleFileSync
 from cluster.features.schedules.permissions import RULES
 from cluster.features.schedules.slot_refresh import SlotRefresh
 from hooks import zone_data
-from hooks.schedules import firing
+from hooks.schedules import firing, periodic
 from hooks.schedules import state as schedule_state
 
 _METRICS: Final = {
@@ -66,7 +66,10 @@ def _install(node: Node) -> None:
 
 PLUGIN: Final = NodePlugin(
     access=RULES,
-    timers=[Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings)],
+    timers=[
+        Timer("schedule.install", periodic.next_due, True, plan=periodic.plan),
+        Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
+    ],
     metrics=_METRICS,
     collect=_collect,
     install=_install,

@@ -147,6 +147,8 @@ def may_apply(
         operations = OPERATIONS[name] - {Operation.RESPOND.value}
     if operations is None or active.operations.isdisjoint(operations):
         return False
+    if name == "job.define":
+        return _has_schedules(args)
     return name not in WITH_EFFECTS or _has_effects(args)
 
 
@@ -218,6 +220,11 @@ def _has_effects(args: list[Any]) -> bool:
     return len(args) > 3 and bool(args[3])
 
 
+def _has_schedules(args: list[Any]) -> bool:
+    functions = args[2] if len(args) > 2 and isinstance(args[2], list) else []
+    return any(isinstance(each, dict) and each.get("schedules") for each in functions)
+
+
 def is_for_handler(name: str, args: list[Any]) -> bool:
     """Return whether a request completes the events of a handler, which only a node may send."""
     group = args[0] if name in WITH_EFFECTS and args else None
@@ -229,7 +236,7 @@ def _is_from_handlers(apply: ApplyContext, name: str, args: list[Any]) -> bool:
 
     Such requests are exempt, because otherwise a rule could block its own fix.
     """
-    if name not in WITH_EFFECTS:
+    if name not in WITH_EFFECTS and name != "job.define":
         return False
     if (apply.actor or "").startswith(HOOKS_PRINCIPAL_PREFIX):
         return True

@@ -27,6 +27,8 @@ from tremula.events.event import (
     SYSTEM_TOPICS,
     Event,
 )
+from tremula.jobs.options import JSON
+from tremula.jobs.periodic import RegisteredSchedule
 from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
 from tremula.requests import REQUESTS
 from tremula.runtime.api.delivery import Delivery
@@ -100,6 +102,8 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
             for number, unit in enumerate(as_list(args[3])):
                 for item in effects_of(operations_of(unit), machine):
                     yield item._replace(unit=number)
+        elif name == "job.define":
+            yield from _scheduled_jobs(args)
         elif name == "lease.revoke":
             for key in lease_table.keys_of(machine.connection, _count(args[0])):
                 yield Item(Operation.DELETE.value, key, [key, None, args[0]], [])
@@ -117,6 +121,15 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
             yield from _items_of(name, args, machine)
     except (TypeError, ValueError, LookupError, AttributeError):
         raise Malformed(f"{name}: the arguments have the wrong shape") from None
+
+
+def _scheduled_jobs(args: list[Any]) -> Iterator[Item]:
+    """Yield the job that each schedule of a worker's functions would submit."""
+    queue, _member, functions, *_ = args
+    for function in as_list(functions):
+        for row in as_list(function.get("schedules") or []):
+            submission = [queue, function["name"], RegisteredSchedule(*row).payload, JSON]
+            yield Item(Operation.JOB.value, _text(queue), submission, as_list(row))
 
 
 def effects_of(effects: Any, machine: Machine) -> Iterator[Item]:

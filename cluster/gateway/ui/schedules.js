@@ -72,7 +72,7 @@ export function scheduleDetail(view, { schedule, next, problem }, onChange) {
       ["failed in a row", schedule.failures || null],
       ["skipped", schedule.skipped || null],
       ["last", formatTime(schedule.last_ms)],
-      ["defined in", schedule.files?.join(", ")],
+      ["defined in", schedule.function ?? schedule.files?.join(", ")],
     ]),
     schedule.error && errorText(schedule.error),
     inline(

@@ -6,6 +6,7 @@ from typing_extensions import TypedDict
 
 from tremula.requests.types.base import Count, Doc, Headers, Time, closed
 from tremula.requests.types.groups import FailedAttempt
+from tremula.requests.types.schedules import Timing
 
 Priority = Literal["critical", "high", "normal", "low"] | int
 State = Literal["scheduled", "ready", "held", "running", "completed", "dead", "cancelled"]
@@ -79,6 +80,12 @@ class JobFunction(TypedDict):
     ]
     options: JobDefaults
     concurrency: NotRequired[Annotated[Count, Doc("How many of its jobs this worker may lease.")]]
+    schedules: NotRequired[
+        Annotated[
+            list[tuple[str, Timing, bytes, Literal["latest", "all", "none"]]] | None,
+            Doc("Each is `[name or empty, timing, JSON payload, missed]`. Null changes none."),
+        ]
+    ]
 
 
 class JobDefinition(TypedDict):

@@ -66,3 +66,4 @@ class ScheduleDetails(Schedule):
     """A schedule, and where it is defined."""
 
     files: Annotated[list[str], Doc("The nodes whose configuration files define it.")]
+    function: Annotated[str | None, Doc("The name of the job whose function declares it.")]

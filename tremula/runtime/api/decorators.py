@@ -31,6 +31,7 @@ from tremula.jobs.arguments import Arguments
 from tremula.jobs.definition import JobDefinition
 from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
+from tremula.jobs.periodic import Schedules
 from tremula.runtime.api.hook_options import HookKeywords, Scope
 from tremula.runtime.api.marks import Mark, set_mark, with_attributes
 from tremula.runtime.tasks.callables import is_async, validate_callable
@@ -99,6 +100,7 @@ class JobSettings(JobOptions, total=False):
     """The options of `@job`: these, and all `JobOptions` as the defaults of its jobs."""
 
     name: str | None  # the job's name, by default the function's
+    schedule: Schedules | None  # a cron expression, an interval, a `Schedule` or a list of those
     loop: Loop | None  # "asyncio" or "trio", for an async function
     version: int | None  # on nodes: the version of the handler's policy
     scope: Scope | None  # on nodes: which of them run it (docs/guides/hooks.md)
@@ -189,6 +191,7 @@ def job(
             options=defaults,
             concurrency=for_handler.get("concurrency"),
             retry_on=retried,
+            schedule=options.get("schedule"),
         )
         setattr(function, DEFINITION, definition)
         if not hasattr(type(function), "using"):
@@ -215,7 +218,7 @@ def _split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
     defaults = {name: options[name] for name in options if name in JobOptions.__annotations__}
     if defaults.get("concurrency_key") is None:
         defaults.pop("concurrency", None)
-    only_for_jobs = defaults.keys() - {"timeout", "timeout_ms"}
+    only_for_jobs = {*defaults, "schedule"} - {"timeout", "timeout_ms"}
     return defaults, {name: options[name] for name in options if name not in only_for_jobs}
 
 

@@ -26,7 +26,7 @@ from tremula.client.api.jobs.function_limits import WAIT_S_MAX
 from tremula.client.api.jobs.handle import Job, log
 from tremula.client.api.jobs.large_results import LargeResults
 from tremula.client.api.jobs.lease_keeper import JobLeaseKeeper
-from tremula.client.api.jobs.registration import Registration
+from tremula.client.api.jobs.registration import Deployment, Registration
 from tremula.client.api.jobs.reruns import Reruns
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import RETRY_WINDOW_REASONS
@@ -577,10 +577,12 @@ class Jobs:
             job.output.add(f"{warning}\n")
         return job
 
-    def define(self, policies: Mapping[str | None, Policy]) -> None:
+    def define(
+        self, policies: Mapping[str | None, Policy], deployment: Deployment | None = None
+    ) -> None:
         """Register the worker's functions by job name or pattern, instead of any earlier ones."""
         registration = self._worker.registration
-        registration.set_functions(policies, self.concurrency)
+        registration.set_functions(policies, self.concurrency, deployment)
         if self.is_connected:  # its next fetch may be seconds away
             self._nursery.start_soon(registration.send_if_due)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tremula.client.api.groups.competing import BACKOFF_S
 from tremula.client.api.jobs.function_limits import FunctionLimits
@@ -17,6 +17,7 @@ from tremula.client.api.jobs.handle import log
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import is_permanent
 from tremula.errors import DiskFull, TremulaError
+from tremula.jobs.periodic import decode_schedules
 from tremula.lazy_imports import trio
 
 if TYPE_CHECKING:
@@ -24,7 +25,17 @@ if TYPE_CHECKING:
 
 RETRY_S: Final = 10.0
 """After a refusal, because an upgrade may be confirmed, or an owner may release its names."""
+_CHECK_POLL_S: Final = 0.05
+_CHECK_TIMEOUT_S: Final = 2.0
+_REFUSES_SCHEDULES: Final = ("forbidden", "vetoed", "limit_exceeded", "malformed")
 _TOO_OLD: Final = ("unknown_operation", "unknown_request")
+
+
+class Deployment(NamedTuple):
+    """Lets the cluster end the schedules of a queue whose last function was removed."""
+
+    program: str  # the same for all versions of a worker's code
+    queues: list[str]  # all that this version serves
 
 
 class Registration:
@@ -36,8 +47,11 @@ class Registration:
         self._requesting = requesting
         self._queue = queue
         self._member = member
-        self._options: dict[str, Any] = {}  # by name
-        self._functions: list[dict[str, Any]] = []
+        self._declared: list[dict[str, Any]] | None = None  # None: it registers nothing
+        self._functions: list[dict[str, Any]] = []  # the same, with their present limits
+        self._deployment: Deployment | None = None
+        self._is_new_code = False  # the cluster has not accepted it yet
+        self._schedule_problem: str | None = None
         self._due_at = inf
         self._reported: str | None = None
         self._sending = trio.Lock()
@@ -46,19 +60,26 @@ class Registration:
     def is_due(self) -> bool:
         return self._due_at <= trio.current_time() or self._sending.locked()
 
-    def set_functions(self, policies: Mapping[str | None, Policy], slots: int) -> None:
+    def set_functions(
+        self, policies: Mapping[str | None, Policy], slots: int, deployment: Deployment | None
+    ) -> None:
         self.limits.set_functions(policies, slots)
-        self._options = {
-            name: json.loads(each.defaults) for name, each in policies.items() if name is not None
-        }
+        if not policies and self._declared is None:
+            return  # A function without a decorator must not remove the definitions of others.
+        declared = [_function(name, each) for name, each in policies.items() if name is not None]
+        if (declared, deployment) != (self._declared, self._deployment):
+            self._declared = declared
+            self._deployment = deployment
+            self._is_new_code = True
+            self._due_at = -inf
         self.update()
 
     def update(self) -> bool:
         """Return whether a function or its limit has changed, which makes the registration due."""
         functions = []
-        for name, options in self._options.items():
-            function = {"name": name, "options": options}
-            if leases_max := self.limits.leases_max(name):
+        for declared in self._declared or ():
+            function = dict(declared)
+            if leases_max := self.limits.leases_max(function["name"]):
                 function["concurrency"] = leases_max
             functions.append(function)
         if functions == self._functions:
@@ -70,7 +91,7 @@ class Registration:
     def on_joined(self) -> None:
         """A registration ends with the member's session."""
         self.is_accepted = False
-        if self._functions:
+        if self._declared is not None:
             self._due_at = -inf
 
     async def send_if_due(self) -> None:
@@ -82,9 +103,9 @@ class Registration:
 
     async def _send(self) -> float:
         """Return the seconds after which it must be sent again."""
-        arguments = [self._queue, self._member, self._functions]
+        declared = self._declared
         try:
-            refused = await self._requesting.request("job.define", arguments)
+            refused = await self._define_all(self._functions)
         except TremulaError as error:
             if not (is_permanent(error) or isinstance(error, DiskFull)):  # work frees the disk
                 await trio.sleep(BACKOFF_S)
@@ -95,9 +116,10 @@ class Registration:
                 self._report(str(error))
             return RETRY_S
         self.is_accepted = True
+        self._is_new_code = self._declared is not declared
         if not refused:
             self._reported = None
-            return inf
+            return inf if self._schedule_problem is None else RETRY_S
         owners = ", ".join(f'"{name}" belongs to {owner}' for name, owner in refused.items())
         self._report(
             f"{owners}. Use another name or that identity, or stop its workers and run"
@@ -105,12 +127,65 @@ class Registration:
         )
         return RETRY_S
 
+    async def _define_all(self, functions: list[dict[str, Any]]) -> dict[str, str]:
+        """Return the names that belong to others. A refused schedule does not cost the options."""
+        if not any("schedules" in each for each in functions):
+            self._schedule_problem = None
+            return await self._define(functions)
+        try:
+            refused = await self._define(functions)
+        except TremulaError as error:
+            if error.code not in _REFUSES_SCHEDULES:
+                raise
+            self._report_schedules(str(error))
+            return await self._define([_keeping_schedules(each) for each in functions])
+        if self._is_new_code or self._schedule_problem:
+            await self._check_schedules()
+        return refused
+
+    async def _define(self, functions: list[dict[str, Any]]) -> dict[str, str]:
+        arguments: list[object] = [self._queue, self._member, functions]
+        if self._deployment is not None:
+            program, queues = self._deployment
+            # An old worker that registers again must not supersede a newer one.
+            arguments += [program, queues if self._is_new_code else None]
+        return dict(await self._requesting.request("job.define", arguments))
+
+    async def _check_schedules(self) -> None:
+        """Wait briefly for the leader's verdict. `cluster doctor` reports a later one."""
+        with trio.move_on_after(_CHECK_TIMEOUT_S):
+            problems = None
+            while problems is None:
+                await trio.sleep(_CHECK_POLL_S)
+                problems = await self._requesting.request("job.schedule_problems", [self._queue])
+            text = "; ".join(f"{name}: {problem}" for name, problem in problems.items())
+            self._report_schedules(text or None)
+
+    def _report_schedules(self, problem: str | None) -> None:
+        if problem not in (None, self._schedule_problem):
+            log.error("the cluster refuses schedules of the queue %s: %s", self._queue, problem)
+        self._schedule_problem = problem
+
     def _report_old_cluster(self) -> None:
-        if any(each["options"] for each in self._functions):
+        if any(each["options"] or "schedules" in each for each in self._functions):
             self._report("upgrade all members, and run `cluster upgrade confirm`")
 
     def _report(self, problem: str) -> None:
         if problem != self._reported:
             self._reported = problem
             text = "jobs submitted by name to %s may lack the options of their functions: %s"
+            if any("schedules" in each for each in self._functions):
+                text += ". Until then, their schedules are not registered either"
             log.warning(text, self._queue, problem)
+
+
+def _function(name: str, policy: Policy) -> dict[str, Any]:
+    function = {"name": name, "options": json.loads(policy.defaults)}
+    if schedules := decode_schedules(policy.schedules):
+        function["schedules"] = [list(each) for each in schedules]
+    return function
+
+
+def _keeping_schedules(function: dict[str, Any]) -> dict[str, Any]:
+    """Return a function that leaves its schedules as the cluster has them."""
+    return {**function, "schedules": None} if "schedules" in function else function

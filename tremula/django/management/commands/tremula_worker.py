@@ -8,6 +8,7 @@ from typing import Any
 
 import trio
 from django import db
+from django.conf import settings as django_settings
 from django.core.management.base import CommandError
 from django.utils.autoreload import get_child_arguments
 
@@ -84,9 +85,16 @@ class Command(ServiceCommand):
         from tremula.worker.worker_site import take_role
 
         command = [*map(str, get_child_arguments()), f"--worker-id={options['worker_id']}"]
-        selects_tasks = bool(options["queues"] or options["task"] or options["backend"])
+        selection = [options["queues"], options["task"], options["backend"]]
+        prefixes = sorted({each.queue_prefix for each in tremula_backends().values()})
+        selects_tasks = any(selection)
         program = program_of(
-            workers, command, options["task"], options["hook"], selects_tasks=selects_tasks
+            workers,
+            command,
+            options["task"],
+            options["hook"],
+            selects_tasks=selects_tasks,
+            identity=[django_settings.SETTINGS_MODULE, *prefixes, *selection],
         )
         try:
             take_role(program)

@@ -21,6 +21,7 @@ import trio
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import Job, log
 from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.registration import Deployment
 from tremula.client.api.jobs.stop_signals import on_stop_signal
 from tremula.client.api.jobs.work.attempt import (
     CANCELLED,
@@ -76,9 +77,9 @@ class Work:
         """Whether the worker is a member of its queue and is not shutting down."""
         return self._jobs.is_connected and self._stopped_at == inf
 
-    def define(self, policies: Mapping[str | None, Policy]) -> None:
+    def define(self, policies: Mapping[str | None, Policy], deployment: Deployment | None) -> None:
         """See `Jobs`."""
-        self._jobs.define(policies)
+        self._jobs.define(policies, deployment)
 
     async def run(
         self, stop: trio.Event, tasks: Iterable[Callable[[], Awaitable[None]]] = ()

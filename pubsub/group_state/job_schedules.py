@@ -1,0 +1,109 @@
+"""The schedules that a queue's definitions declare (docs/adr/0091-periodic-jobs.md).
+
+A new or changed row is pending until the leader has computed its first slot, and has installed it
+as an ordinary schedule (hooks/schedules/periodic.py). Deleting the row deletes that schedule.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS job_schedules(
+    name TEXT NOT NULL,
+    group_id INTEGER NOT NULL,
+    job TEXT NOT NULL,
+    owner TEXT NOT NULL,
+    program TEXT,                    -- of the worker that declares it
+    is_pending INTEGER NOT NULL DEFAULT 1,
+    is_installed INTEGER NOT NULL DEFAULT 0,  -- the schedule of this name belongs to this row
+    problem TEXT,                    -- why this definition was not installed
+    last_job_id INTEGER,
+    definition BLOB NOT NULL,        -- msgpack, as for a schedule, but the timing is unchecked
+    PRIMARY KEY(group_id, name)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS job_schedules_pending ON job_schedules(group_id, name) WHERE is_pending;
+CREATE INDEX IF NOT EXISTS job_schedules_installed ON job_schedules(name) WHERE is_installed;
+"""
+HAS_NO_WORKER: Final = """NOT EXISTS (SELECT 1 FROM job_workers AS worker
+    WHERE worker.group_id = job_schedules.group_id AND worker.owner = job_schedules.owner)"""
+
+
+class Declared(NamedTuple):
+    """The schedules of one function."""
+
+    owner: str
+    program: str | None
+    definitions: dict[str, bytes] | None  # by name; None if its worker may not change them
+
+
+def update(
+    connection: apsw.Connection, group_id: int, by_job: Mapping[str, Declared], running: set[str]
+) -> None:
+    """Store what a queue's workers declare. The rows of owners that are not `running` stay."""
+    query = "SELECT name, job, owner FROM job_schedules WHERE group_id = ? ORDER BY name"
+    rows: Iterable[Any] = connection.execute(query, (group_id,)).fetchall()
+    for name, job, owner in rows:
+        if job in by_job:
+            definitions = by_job[job].definitions
+            is_removed = definitions is not None and name not in definitions
+        else:
+            is_removed = owner in running
+        if is_removed:
+            query = "DELETE FROM job_schedules WHERE group_id = ? AND name = ?"
+            connection.execute(query, (group_id, name))
+    for job, declared in by_job.items():
+        for name, definition in (declared.definitions or {}).items():
+            connection.execute(
+                "INSERT INTO job_schedules(name, group_id, job, owner, program, definition)"
+                " VALUES(?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT DO UPDATE"
+                " SET is_pending = is_pending OR owner != ?4 OR definition != ?6,"
+                " owner = ?4, program = ?5, definition = ?6 WHERE job = ?3",
+                (name, group_id, job, declared.owner, declared.program, definition),
+            )
+
+
+def retry_refused(connection: apsw.Connection, group_id: int) -> None:
+    """Have the leader try again, because a name may have become free."""
+    query = "UPDATE job_schedules SET is_pending = 1 WHERE group_id = ? AND problem NOT NULL"
+    connection.execute(query, (group_id,))
+
+
+def prune(connection: apsw.Connection, group_id: int, owner: str | None = None) -> None:
+    """Delete the rows of one owner, or of all, unless it has a worker on the queue."""
+    connection.execute(
+        "DELETE FROM job_schedules WHERE group_id = ? AND owner = coalesce(?, owner)"
+        f" AND {HAS_NO_WORKER}",
+        (group_id, owner),
+    )
+
+
+def left_behind(
+    connection: apsw.Connection, owner: str, program: str, groups: Iterable[str]
+) -> list[int]:
+    """Return the queues, other than these groups, where a program has or may get schedules."""
+    rows: Iterable[Any] = connection.execute(
+        "SELECT id, name FROM consumer_groups WHERE id IN (SELECT group_id FROM job_schedules"
+        " WHERE owner = ?1 AND (program = ?2 OR group_id IN"
+        "  (SELECT group_id FROM job_workers WHERE owner = ?1 AND program = ?2))) ORDER BY id",
+        (owner, program),
+    )
+    kept = set(groups)
+    return [group_id for group_id, name in rows if name not in kept]
+
+
+def withdraw(connection: apsw.Connection, owner: str, program: str, groups: Iterable[str]) -> int:
+    """Note that a program now serves only these groups, and return how many others it has left.
+
+    Its schedules there end now, or when its earlier workers have stopped.
+    """
+    group_ids = left_behind(connection, owner, program, groups)
+    for group_id in group_ids:
+        connection.execute(
+            "UPDATE job_workers SET is_superseded = 1"
+            " WHERE group_id = ? AND owner = ? AND program = ?",
+            (group_id, owner, program),
+        )
+        prune(connection, group_id, owner)
+    return len(group_ids)
