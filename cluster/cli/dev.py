@@ -1,4 +1,4 @@
-"""`cluster dev`: a real three-node cluster on this machine, in one command."""
+"""`cluster dev`: a real cluster of three nodes, or one, on this machine, in one command."""
 
 import os
 import shlex
@@ -28,7 +28,7 @@ from cluster.features.support.diagnosis import named_problem
 from tremula.client import Client, ClientOptions, open_trio_client
 from tremula.net.tls import client_context
 
-READY_TIMEOUT_S = 30.0
+SLOW_START_S = 30.0  # between two reports on nodes that are not ready
 GATEWAY_TIMEOUT_S = 10.0  # keep running even if a gateway fails to start
 TRY_NEXT = """
 Try, in another terminal:
@@ -37,7 +37,6 @@ Try, in another terminal:
   {cluster} kv get greeting
   {cluster} kv watch
   {cluster} pub orders.created '{"id": 1}'
-  kill -9 {pid}  (the leader: the others keep running)
 """
 
 
@@ -71,9 +70,12 @@ def _dev(
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Delete the data of earlier runs first.")
     ] = False,
+    single: Annotated[
+        bool, typer.Option("--single", help="Run one node instead of three. Later runs keep that.")
+    ] = False,
     quiet: Annotated[bool, typer.Option("--quiet", help="Do not print events.")] = False,
 ) -> None:
-    """Run a local three-node cluster and print its events until Ctrl-C."""
+    """Run a local cluster, by default of three nodes, and print its events until Ctrl-C."""
     if command and shutil.which(command[0]) is None:
         raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
     dev_file = dev_file_path(os.environ)
@@ -82,7 +84,7 @@ def _dev(
             f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
             hint=f"Use it, or stop it: kill {running.pid}",
         )
-    nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh, etcd=etcd)
+    nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh, etcd=etcd, single=single)
     cluster = _describe(nodes, data.absolute())
     if command:
         raise typer.Exit(trio.run(_run_command, out, nodes, cluster, command))
@@ -189,20 +191,28 @@ async def _kill_on_signal(signals: AsyncIterator[int], nodes: list[DevNode]) -> 
 
 
 async def _start(out: Output, nodes: list[DevNode]) -> None:
-    out.note(f"starting {len(nodes)} nodes ...")
+    out.note(f"starting {len(nodes)} nodes ..." if len(nodes) > 1 else "starting the node ...")
     for node in nodes:
         await node.start()
-    with trio.move_on_after(READY_TIMEOUT_S) as deadline:
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                nursery.start_soon(node.wait_ready)
-    if deadline.cancelled_caught:
-        tails = "\n".join(f"{node.name}:\n{node.tail()}" for node in nodes)
-        raise Failure(f"the nodes were not ready within {READY_TIMEOUT_S:.0f} s\n{tails}")
-    with trio.move_on_after(GATEWAY_TIMEOUT_S):
+    began = trio.current_time()
+    await _wait_ready(out, nodes)
+    took_s = trio.current_time() - began
+    with trio.move_on_after(GATEWAY_TIMEOUT_S + 2 * took_s):  # longer on a busy machine
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(node.wait_gateway)
+
+
+async def _wait_ready(out: Output, nodes: list[DevNode]) -> None:
+    """Wait for as long as the nodes run, because no limit suits every machine."""
+    while True:
+        with trio.move_on_after(SLOW_START_S):
+            async with trio.open_nursery() as nursery:
+                for node in nodes:
+                    nursery.start_soon(node.wait_ready)
+            return
+        tails = "\n".join(f"{node.name}:\n{node.tail()}" for node in nodes)
+        out.note(f"still waiting for the nodes; Ctrl-C stops them\n{tails}")
 
 
 async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster) -> None:
@@ -226,7 +236,8 @@ async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster)
         columns = ("node", "clients", "metrics", "process", "leader")
         out.table(columns, [[detail[column] for column in columns] for detail in details])
         pid = next((detail["process"] for detail in details if detail["leader"]), "PID")
-        out.line(TRY_NEXT.replace("{pid}", str(pid)).replace("{cluster}", program()))
+        kill = f"  kill -9 {pid}  (the leader: the others keep running)\n" if len(nodes) > 1 else ""
+        out.line(TRY_NEXT.replace("{cluster}", program()) + kill)
         out.line(f"Dashboard: {nodes[0].dashboard}")
         if urls := _etcd_urls(nodes):
             out.line(f"etcd API:  {urls}")

@@ -1,4 +1,4 @@
-"""The three nodes of `cluster dev`: their directories, configuration, ports and processes."""
+"""The nodes of `cluster dev`: their directories, configuration, ports and processes."""
 
 import json
 import os
@@ -173,15 +173,22 @@ async def is_ready(address: Address, tls: ssl.SSLContext | None = None) -> bool:
 
 
 def prepare(
-    data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False, etcd: bool = False
+    data: Path,
+    *,
+    tls: bool,
+    hooks: Path | None,
+    fresh: bool = False,
+    etcd: bool = False,
+    single: bool = False,
 ) -> list[DevNode]:
     """Return the existing nodes under `data`, or create new ones.
 
     Nothing is deleted or written until all configuration has been validated.
     """
-    files = {name: data / f"{name}.toml" for name in NAMES}
+    names = _node_names(data, single=single, fresh=fresh)
+    files = {name: data / f"{name}.toml" for name in names}
     is_new = fresh or not all(file.exists() for file in files.values())
-    ports = _choose_ports() if is_new else {}
+    ports = _choose_ports(names) if is_new else {}
     texts = {
         name: _config_text(name, ports, tls=tls) if is_new else file.read_text()
         for name, file in files.items()
@@ -214,6 +221,16 @@ def prepare(
                     hint=f"Stop any leftover node, or change the port in {node.file}.",
                 )
     return nodes
+
+
+def _node_names(data: Path, *, single: bool, fresh: bool) -> tuple[str, ...]:
+    """An existing cluster keeps its size."""
+    existing = () if fresh else tuple(name for name in NAMES if (data / name).is_dir())
+    if single and len(existing) > 1:
+        hint = "Delete it with --fresh, or choose another directory with --data."
+        raise Failure(f"the cluster in {data} has three nodes", hint=hint, code=Exit.USAGE)
+    was_single = existing == NAMES[:1] and not (data / "b.toml").exists()
+    return NAMES[:1] if single or was_single else NAMES
 
 
 def _add_etcd_ports(nodes: list[DevNode], texts: dict[str, str]) -> None:
@@ -264,7 +281,7 @@ _HOOKS_MARK: Final = "\n# From --hooks:\n"
 def _config_text(name: str, ports: dict[str, range], *, tls: bool) -> str:
     client, peer, http, gateway = ports[name]
     peers = "".join(
-        f'  {{ name = "{each}", address = "127.0.0.1:{ports[each][1]}" }},\n' for each in NAMES
+        f'  {{ name = "{each}", address = "127.0.0.1:{ports[each][1]}" }},\n' for each in ports
     )
     text = f"""\
 # Node {name} of `cluster dev`. Generated once; you may edit it.
@@ -315,7 +332,7 @@ def _make_certificates(directory: Path) -> None:
     issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=days, now=now)
 
 
-def _choose_ports() -> dict[str, range]:
+def _choose_ports(names: tuple[str, ...]) -> dict[str, range]:
     """Return the ports of configs/three-node, or the next free block with the same layout.
 
     Ephemeral ports are unsuitable: the kernel also uses them for outgoing connections, and the
@@ -323,7 +340,7 @@ def _choose_ports() -> dict[str, range]:
     """
     for block in range(PORT_BLOCKS):
         first = FIRST_PORT + block * 10 * len(NAMES)
-        starts = {name: first + 10 * number for number, name in enumerate(NAMES)}
+        starts = {name: first + 10 * number for number, name in enumerate(names)}
         chosen = {name: range(at, at + GATEWAY_PORT_OFFSET + 1) for name, at in starts.items()}
         if all(is_free(port) for ports in chosen.values() for port in ports):
             return chosen

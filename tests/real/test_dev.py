@@ -17,6 +17,7 @@ import trio
 
 from cluster.cli.dev_file import DevCluster, dev_file_path, read_dev_file
 from cluster.cli.dev_nodes import prepare
+from cluster.cli.outcome import Failure
 from tests.real.processes import live_processes
 from tests.waiting import until
 
@@ -213,3 +214,14 @@ async def test_nodes_stop_when_dev_is_killed(tmp_path: Path, terminal: tuple[str
             partial(_output_contains, tmp_path / "data" / f"{name}.log", " stopped"), "its end"
         )
     await until(partial(_is_gone, found.pid), "the end of `cluster dev`")
+
+
+def test_a_cluster_keeps_its_size(tmp_path: Path) -> None:
+    """Other peers in the files would not match the stored membership."""
+
+    def size(**options: bool) -> int:
+        return len(prepare(tmp_path / "dev", tls=False, hooks=None, **options))
+
+    assert [size(single=True), size(), size(fresh=True)] == [1, 1, 3]
+    with pytest.raises(Failure, match="has three nodes"):
+        size(single=True)
