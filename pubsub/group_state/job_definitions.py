@@ -147,7 +147,7 @@ def remove_worker(apply: Apply, group_id: int, member: str) -> None:
     for owner, is_superseded in removed:
         _elect(apply, group_id)
         if is_superseded:
-            job_schedules.prune(apply.connection, group_id, owner)
+            job_schedules.prune(apply, group_id, owner)
 
 
 def _elect(apply: Apply, group_id: int) -> None:
@@ -156,7 +156,7 @@ def _elect(apply: Apply, group_id: int) -> None:
     before = of_queue(apply.connection, group_id)
     declared, schedules = _declared(apply.connection, group_id)
     running = running_owners(apply.connection, group_id)
-    job_schedules.update(apply.connection, group_id, schedules, running)
+    job_schedules.update(apply, group_id, schedules, running)
     for name, old in before.items():
         if name not in declared and old.owner in running:
             execute("DELETE FROM job_definitions WHERE group_id = ? AND name = ?", (group_id, name))

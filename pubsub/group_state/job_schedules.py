@@ -9,6 +9,9 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from pubsub.apply import Apply
+from pubsub.group_state import deadlines
+
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_schedules(
     name TEXT NOT NULL,
@@ -38,21 +41,18 @@ class Declared(NamedTuple):
     definitions: dict[str, bytes] | None  # by name; None if its worker may not change them
 
 
-def update(
-    connection: apsw.Connection, group_id: int, by_job: Mapping[str, Declared], running: set[str]
-) -> None:
+def update(apply: Apply, group_id: int, by_job: Mapping[str, Declared], running: set[str]) -> None:
     """Store what a queue's workers declare. The rows of owners that are not `running` stay."""
+    connection = apply.connection
     query = "SELECT name, job, owner FROM job_schedules WHERE group_id = ? ORDER BY name"
     rows: Iterable[Any] = connection.execute(query, (group_id,)).fetchall()
     for name, job, owner in rows:
         if job in by_job:
             definitions = by_job[job].definitions
-            is_removed = definitions is not None and name not in definitions
-        else:
-            is_removed = owner in running
-        if is_removed:
-            query = "DELETE FROM job_schedules WHERE group_id = ? AND name = ?"
-            connection.execute(query, (group_id, name))
+            if definitions is not None and name not in definitions:
+                _delete(connection, group_id, name)
+        elif owner in running:
+            _delete_with_job(apply, group_id, name)
     for job, declared in by_job.items():
         for name, definition in (declared.definitions or {}).items():
             connection.execute(
@@ -70,13 +70,33 @@ def retry_refused(connection: apsw.Connection, group_id: int) -> None:
     connection.execute(query, (group_id,))
 
 
-def prune(connection: apsw.Connection, group_id: int, owner: str | None = None) -> None:
+def prune(apply: Apply, group_id: int, owner: str | None = None) -> None:
     """Delete the rows of one owner, or of all, unless it has a worker on the queue."""
-    connection.execute(
-        "DELETE FROM job_schedules WHERE group_id = ? AND owner = coalesce(?, owner)"
-        f" AND {HAS_NO_WORKER}",
+    rows: Iterable[Any] = apply.connection.execute(
+        "SELECT name FROM job_schedules WHERE group_id = ? AND owner = coalesce(?, owner)"
+        f" AND {HAS_NO_WORKER} ORDER BY name",
         (group_id, owner),
-    )
+    ).fetchall()
+    for (name,) in rows:
+        _delete_with_job(apply, group_id, name)
+
+
+def _delete(connection: apsw.Connection, group_id: int, name: str) -> None:
+    query = "DELETE FROM job_schedules WHERE group_id = ? AND name = ?"
+    connection.execute(query, (group_id, name))
+
+
+def _delete_with_job(apply: Apply, group_id: int, name: str) -> None:
+    """The function is gone, so the job that was submitted during the deploy would wait forever."""
+    job_id = apply.connection.execute(
+        "SELECT id FROM jobs WHERE group_id = ?1 AND started_ms IS NULL AND ended_ms IS NULL"
+        " AND id = (SELECT last_job_id FROM job_schedules WHERE group_id = ?1 AND name = ?2)",
+        (group_id, name),
+    ).get
+    if job_id is not None:
+        deadlines.remove_expiry(apply, job_id)
+        deadlines.set_expiry(apply, job_id, delay_ms=0, duration_ms=0)
+    _delete(apply.connection, group_id, name)
 
 
 def left_behind(
@@ -93,17 +113,17 @@ def left_behind(
     return [group_id for group_id, name in rows if name not in kept]
 
 
-def withdraw(connection: apsw.Connection, owner: str, program: str, groups: Iterable[str]) -> int:
+def withdraw(apply: Apply, owner: str, program: str, groups: Iterable[str]) -> int:
     """Note that a program now serves only these groups, and return how many others it has left.
 
     Its schedules there end now, or when its earlier workers have stopped.
     """
-    group_ids = left_behind(connection, owner, program, groups)
+    group_ids = left_behind(apply.connection, owner, program, groups)
     for group_id in group_ids:
-        connection.execute(
+        apply.connection.execute(
             "UPDATE job_workers SET is_superseded = 1"
             " WHERE group_id = ? AND owner = ? AND program = ?",
             (group_id, owner, program),
         )
-        prune(connection, group_id, owner)
+        prune(apply, group_id, owner)
     return len(group_ids)

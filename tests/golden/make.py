@@ -20,8 +20,8 @@ Later formats add:
   an operation with a precondition, a token that was created again, and a waiting workflow run
 - 12: that run's status, fingerprints and order, its child's origin, and jobs with timed options
 - 13: a worker's hook, a hook on keys with a failing key, a key change among the dead letters,
-  a reserved key, a result above 64 KiB, a debounced job behind its running version, and a timer
-  of that run
+  a reserved key, a result above 64 KiB, a debounced job behind its running version, a timer
+  of that run, and a function's schedule
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def define(
     )
     job_schedules.retry_refused(connection, found.id)
     if program is not None and queues is not None:
-        job_schedules.withdraw(connection, owner, program, _groups([queue, *queues]))
+        job_schedules.withdraw(apply, owner, program, _groups([queue, *queues]))
     backfill.advance(apply)  # so that a small backlog need not wait for the timer
     return {
         name: other
@@ -101,7 +101,7 @@ def withdraw(apply: ApplyContext, queues: Any) -> int | Rejection:
     node = expand_meta(apply.meta)[0] or NODES
     if problem := _validate_program(node, queues):
         return malformed(f"job.withdraw: {problem}")
-    return job_schedules.withdraw(apply.connection, NODES, node, _groups(queues or ()))
+    return job_schedules.withdraw(apply, NODES, node, _groups(queues or ()))
 
 
 def must_withdraw(connection: apsw.Connection, node: str, queues: list[str]) -> bool:
@@ -114,7 +114,7 @@ def prune(apply: ApplyContext, queue: Any) -> int | Rejection:
     found = queue_by_name(apply, queue)
     if isinstance(found, Rejection):
         return found
-    job_schedules.prune(apply.connection, found.id)
+    job_schedules.prune(apply, found.id)
     apply.connection.execute(
         "DELETE FROM job_definitions WHERE group_id = ?1"
         " AND owner NOT IN (SELECT owner FROM job_workers WHERE group_id = ?1)",

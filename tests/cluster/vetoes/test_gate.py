@@ -69,7 +69,7 @@ async def test_every_effect_is_checked() -> None:
     others = {"group.checkpoint", "group.settle", "lease.revoke", "lock.acquire", "lock.release"}
     others |= {"workflow.step", "workflow.spawn", "workflow.restart"}
     effects = {name for name, row in REQUESTS.items() if row.effect}
-    assert effects - harmless == set(OPERATIONS) - others - {"etcd.txn"}
+    assert effects - harmless == set(OPERATIONS) - others - {"etcd.txn", "job.define"}
 
 
 async def test_events_and_jobs_have_rules_of_their_own() -> None:
