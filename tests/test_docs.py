@@ -313,7 +313,7 @@ def test_the_django_reference_matches_the_source() -> None:
     page = (DOCS / "reference/python/django.md").read_text()
     module = ast.parse((ROOT / "tremula/django/options.py").read_text())
     nodes = [node for node in module.body if isinstance(node, ast.FunctionDef | ast.ClassDef)]
-    internal = {"options_of", "retry_on_of"}  # for the backend and the worker
+    internal = {"options_of", "retry_on_of", "schedules_of"}  # for the backend and the worker
     public = [node for node in nodes if node.name[0] != "_" and node.name not in internal]
     assert {node.name for node in public} == set(re.findall(r"## (?:Class )?`(\w+)`", page))
     for node in public:

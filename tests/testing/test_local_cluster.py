@@ -1,5 +1,6 @@
 """`LocalCluster` gives each test a new node. test_contract.py has more tests with one."""
 
+import sys
 import threading
 from datetime import date
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 
 import tremula
 from tests.simulation.test_plugin import run_pytest
+from tests.waiting import until_sync
 from tremula.testing import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -97,3 +99,16 @@ def test_workers_stop_before_other_fixtures_end(
         assert not worker.is_alive()
 
     request.addfinalizer(check)
+
+
+def test_a_separate_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It cannot import the application, so a worker runs the modules, and their schedules."""
+    (tmp_path / "ticks.py").write_text(
+        "from tremula import hook, job, publish, put\n"
+        "@hook('ticked')\ndef note(context): return [put('seen', 'yes')]\n"
+        "@job('ticks', schedule='1s')\ndef tick(job): return [publish('ticked', '')]\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("TREMULA_CLUSTER_PROGRAM", str(Path(sys.executable).with_name("cluster")))
+    with LocalCluster(hooks=["ticks"]) as cluster:
+        until_sync(lambda: cluster.client.get("seen"))

@@ -2,14 +2,14 @@
 
 A result's id is `QUEUE:KEY`, with the job's random unique key: a job in the outbox has no id yet.
 A job that was submitted in another way has the result `QUEUE:JOB_ID`. So does a task with a unique
-key of its own, except in the outbox. There KEY is `UNIQUE_KEY-RANDOM`, and is a tag of the job.
+key of its own, unless it waits for a commit. Then KEY is `UNIQUE_KEY-RANDOM`, a tag of the job.
 """
 
 import re
 import secrets
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from ssl import SSLContext
@@ -28,20 +28,28 @@ from tremula.django.framework import TASK_TYPES, BaseTaskBackend, exceptions, si
 from tremula.django.loading import load_task, missing_task
 from tremula.django.options import options_of
 from tremula.django.overrides import sign_override
-from tremula.effects import submit, without_defaults
+from tremula.effects import Effect, submit, without_defaults
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
 from tremula.jobs.definition import encode_defaults
 from tremula.jobs.options import as_json, merge_job_options, parse_job_options
-from tremula.outbox.rows import decode
+from tremula.outbox.rows import decode, encode
 from tremula.outbox.table import POSTPONED
 from tremula.outbox.transactions import commits_immediately, refuse_other_django_transaction
+from tremula.values import zoned_json
 
 ATTEMPTS: Final = 5  # without the option MAX_ATTEMPTS, for a task that is interrupted
 QUEUE_CHARACTERS_MAX: Final = 38  # Django promises result ids of fewer than 64 characters
 _CONNECTION_OPTIONS: Final = ("ENDPOINTS", "TLS", "TOKEN")
 _JOB_OPTIONS: Final = ("MAX_ATTEMPTS", "BACKOFF", "BACKOFF_MAX", "TIMEOUT")
-_OPTIONS: Final = (*_CONNECTION_OPTIONS, *_JOB_OPTIONS, "OUTBOX", "QUEUE_PREFIX")
+_OPTIONS: Final = (
+    *_CONNECTION_OPTIONS,
+    *_JOB_OPTIONS,
+    "OUTBOX",
+    "ON_COMMIT",
+    "QUEUE_PREFIX",
+    "EAGER_PROPAGATES",
+)
 _RESULT_ID: Final = re.compile(r"(.+):(?:([0-9a-f]{24}|[0-9a-f]{16}-[0-9a-f]{7})|([0-9]{1,18}))")
 
 # Django creates a backend for each thread or request. A client reopens itself after a fork.
@@ -100,7 +108,7 @@ class TremulaBackend(BaseTaskBackend):
         return list(dict.fromkeys(names))
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Submit a task, or write it to the outbox if that database is in a transaction."""
+        """Submit a task now, or with the transaction of the `OUTBOX` or `ON_COMMIT` database."""
         self.validate_task(task)
         key, priority = secrets.token_hex(12), int(task.priority)
         payload: dict[str, Any] = {
@@ -113,14 +121,12 @@ class TremulaBackend(BaseTaskBackend):
         result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
         payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
         sign_override(task, self.alias, payload)
-        alias = self.options.get("OUTBOX")
-        if alias:
-            refuse_other_django_transaction(connections[alias])
-        uses_outbox = alias and not commits_immediately(connections[alias])
+        outbox_connection = self._outbox_transaction()
+        awaited = self._awaited_transaction()
         options = self._submit_options(task, payload)
         if "unique_key" not in options:
             options["unique_key"] = key
-        elif uses_outbox:
+        elif outbox_connection or awaited:
             tag = f"{options['unique_key']}-{key[:7]}"
             options["tags"] = [*options.get("tags", ()), tag]
             payload["id"] = f"{task.queue_name}:{tag}"
@@ -133,14 +139,53 @@ class TremulaBackend(BaseTaskBackend):
         declared = getattr(sys.modules.get(module), name, None)
         if declared is not task and isinstance(declared, TASK_TYPES):
             effect = without_defaults(effect, encode_defaults(self.defaults_of(declared)))
-        if uses_outbox:
-            outbox.add(connections[alias], effect)
-            results.set_id(result, payload["id"])
-        else:
-            job_id, _ = self.client.request(*effect)
+
+        def announce(job_id: int | None = None) -> None:
             results.set_id(result, payload.get("id", f"{task.queue_name}:{job_id}"))
-        signals.task_enqueued.send(type(self), task_result=result)
+            signals.task_enqueued.send(type(self), task_result=result)
+
+        if outbox_connection:
+            outbox.add(outbox_connection, effect)
+            announce()
+        elif awaited:
+            encode(effect)  # An invalid job must fail before the commit.
+            results.set_id(result, payload["id"])
+            awaited.on_commit(lambda: self._submit(effect, result, announce))
+        else:
+            self._submit(effect, result, announce)
         return result
+
+    def _outbox(self) -> Any:
+        """Return the connection to the outbox's database, or None."""
+        alias = self.options.get("OUTBOX")
+        return connections[alias] if alias else None
+
+    def _outbox_transaction(self) -> Any:
+        """Return that connection if it is in a transaction, or None."""
+        connection = self._outbox()
+        if connection is None:
+            return None
+        refuse_other_django_transaction(connection)
+        return None if commits_immediately(connection) else connection
+
+    def _awaited_transaction(self) -> Any:
+        """Return the connection whose commit a task must wait for, or None."""
+        alias = self.options.get("ON_COMMIT")
+        return connections[alias] if alias and not commits_immediately(connections[alias]) else None
+
+    def _submit(self, effect: Effect, result: Any, announce: Callable[[int], None]) -> None:
+        job_id, _ = self._request(*effect)
+        announce(job_id)
+
+    def _request(self, name: str, arguments: Any) -> Any:
+        return self.client.request(name, arguments)
+
+    def job_info(self, job_queue: str, job_id: int) -> dict[str, Any]:
+        """Return the details of a task's job, with its result decoded."""
+        job = dict(self._request("job.show", [job_queue, job_id]))
+        if isinstance(job["result"], str):
+            job["result"] = zoned_json.loads(job["result"])
+        return job
 
     def job_options_of(self, task: Any) -> dict[str, Any]:
         """Combine the job options of the backend and the task."""
@@ -186,7 +231,7 @@ class TremulaBackend(BaseTaskBackend):
         """Look wherever a task may be. Its key is random, so no other project has the same."""
         own = self.job_queue(queue)
         result = self._from_cluster(queue, own, key)
-        if result is None and self.options.get("OUTBOX"):
+        if result is None and self._outbox():
             result = self._from_outbox(queue, key)
         if result is not None:
             return result
@@ -212,10 +257,10 @@ class TremulaBackend(BaseTaskBackend):
                 ids = [key_or_id]
             else:
                 field = "tag" if "-" in key_or_id else "unique_key"
-                ids = self.client.request("job.find", [job_queue, {field: key_or_id}])
+                ids = self._request("job.find", [job_queue, {field: key_or_id}])
             if not ids:
                 return None
-            job = self.client.job(job_queue, ids[-1]).info()
+            job = self.job_info(job_queue, ids[-1])
         except Rejected as error:
             if error.code not in ("unknown_queue", "unknown_job"):
                 raise
@@ -236,7 +281,7 @@ class TremulaBackend(BaseTaskBackend):
         return results.initial_result(task, alias, queue, job_id, payload)
 
     def _from_outbox(self, queue: str, key: str) -> Any:
-        with connections[self.options["OUTBOX"]].cursor() as cursor:
+        with self._outbox().cursor() as cursor:
             query = "SELECT effect, error FROM tremula_outbox WHERE effect LIKE %s"
             cursor.execute(query, [f'%"{key}"]%' if "-" in key else f'%"unique_key":"{key}"%'])
             effect, error = cursor.fetchone() or (None, None)
@@ -272,8 +317,11 @@ class TremulaBackend(BaseTaskBackend):
     def _problems(self) -> Iterator[str]:
         for name in self.options.keys() - _OPTIONS:
             yield f"there is no option {name!r}; there are {', '.join(_OPTIONS)}"
-        if (alias := self.options.get("OUTBOX")) and alias not in connections:
-            yield f'OUTBOX: expected an alias in DATABASES, such as "default", got {alias!r}'
+        for name in ("OUTBOX", "ON_COMMIT"):
+            if (alias := self.options.get(name)) and alias not in connections:
+                yield f'{name}: expected an alias in DATABASES, such as "default", got {alias!r}'
+        if self.options.get("OUTBOX") and self.options.get("ON_COMMIT"):
+            yield "set only one of OUTBOX and ON_COMMIT"
         if not isinstance(self.options.get("TLS"), SSLContext | None):
             yield "TLS: expected an SSLContext, as from tremula.client_context(...)"
         for queue in self.queues:

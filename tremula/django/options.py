@@ -1,6 +1,6 @@
 """Job options for Django's tasks: `@job_options(...)` and `with_options(task, ...)`.
 
-Other backends ignore them, so the same tasks run with Django's immediate backend in tests.
+Other backends ignore them. `enqueue_on_commit` works with any backend.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -10,6 +10,7 @@ from inspect import signature
 from typing import Any, TypeVar, Unpack, cast
 
 from django.conf import settings
+from django.db import transaction
 
 from tremula.django.framework import TASK_TYPES, base
 from tremula.jobs.options import JobOptions, check_default_options, merge_job_options
@@ -87,6 +88,15 @@ def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
             **copied, job_options=merged, retry_on=retry_on_of(task), schedules=schedules_of(task)
         ),
     )
+
+
+def enqueue_on_commit(task: Any, /, *args: object, **kwargs: object) -> None:
+    """Enqueue a task once the default database commits, or now if it is not in a transaction.
+
+    The arguments are copied now, so one that is not JSON raises `TypeError` before the commit.
+    """
+    enqueue = partial(task.enqueue, *base.normalize_json(args), **base.normalize_json(kwargs))
+    transaction.on_commit(enqueue)
 
 
 def options_of(task: object) -> Mapping[str, Any]:

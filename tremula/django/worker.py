@@ -9,6 +9,7 @@ import inspect
 import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import nullcontext
 from functools import partial
 from threading import Thread
 from typing import Any, Final, cast
@@ -39,7 +40,7 @@ from tremula.django.middleware import close_old_connections
 from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.django.project_hooks import imported_hooks
 from tremula.errors import TremulaError
-from tremula.jobs.definition import Policy, parse_policy
+from tremula.jobs.definition import Dispatcher, Policy, parse_policy
 from tremula.runtime.api.decorators import on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
@@ -62,8 +63,16 @@ class Worker:
     """Runs the tasks in one queue of one backend. `allowed` has the patterns of `--task`."""
 
     def __init__(
-        self, worker_id: str, backend: TremulaBackend, queue: str, allowed: Collection[str]
+        self,
+        worker_id: str,
+        backend: TremulaBackend,
+        queue: str,
+        allowed: Collection[str],
+        *,
+        is_inline: bool = False,
     ) -> None:
+        """An inline worker shares its caller's thread, database connections and transaction."""
+        self._is_inline = is_inline
         self.id = worker_id
         self.queue = queue
         self.job_queue = backend.job_queue(queue)
@@ -100,9 +109,9 @@ class Worker:
                 log.warning("%s gets only its time limit and retries: %s", job.name, _IMPORT_ADVICE)
         result = results.initial_result(task, alias, self.queue, job.id, payload)
         if job.attempt > 1:
-            results.add_attempts(result, self._backend.client.job(job.queue, job.id).info())
+            results.add_attempts(result, self._backend.job_info(job.queue, job.id))
         result.worker_ids[-1:] = [self.id]
-        if inspect.iscoroutinefunction(result.task.func):
+        if inspect.iscoroutinefunction(result.task.func) and not self._is_inline:
             return self._attempt_on_asyncio(result, job)
         return self._attempt(result, job, db.close_old_connections)
 
@@ -173,7 +182,7 @@ class Worker:
         context = [TaskContext(task_result=result, job=job)] if task.takes_context else []
         has_returned = False
         try:
-            with checked_connections():
+            with nullcontext() if self._is_inline else checked_connections():
                 signals.task_started.send(sender, task_result=result)
                 returned = task.call(*context, *result.args, **result.kwargs)
             has_returned = True  # its work is done, and must not be repeated
@@ -203,7 +212,8 @@ class Worker:
             signals.task_finished.send_robust(sender, task_result=result)
             return {"value": value, "worker": self.id}
         finally:
-            close()
+            if not self._is_inline:
+                close()
 
 
 def program_of(
@@ -248,7 +258,7 @@ async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
         endpoints, tls, options = worker.connection_settings()
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             await work(
-                client, worker.job_queue, worker.run_task, stop, how, policies=worker.policies()
+                client, worker.job_queue, Dispatcher(worker.run_task, worker.policies()), stop, how
             )
 
     with on_stop_signal(lambda: token.run_sync_soon(stop.set)):

@@ -37,6 +37,14 @@ class Policy(NamedTuple):
     schedules: str = NO_SCHEDULES  # JSON too; see `encode_schedules`
 
 
+@dataclass(frozen=True)
+class Dispatcher:
+    """A job function that runs others, such as Django's tasks, and their policies by job name."""
+
+    function: Callable[..., Any]
+    policies: Mapping[str | None, Policy]
+
+
 def encode_defaults(options: Mapping[str, Any]) -> str:
     """Return the options that the cluster gives to a function's jobs.
 

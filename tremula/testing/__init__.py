@@ -1,7 +1,7 @@
 """Three clusters for testing your own code, each with a pytest fixture (docs/guides/testing.md).
 
 `FakeCluster` records effects, `LocalCluster` is a real node, and `SimulatedCluster` injects faults
-on virtual time. The last two need the full distribution.
+on virtual time. The second needs a `cluster` program, and the last the full distribution.
 """
 
 from typing import TYPE_CHECKING, Final

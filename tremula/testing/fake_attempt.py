@@ -37,7 +37,7 @@ class FakeAttempt(ABC, Generic[R]):
     def __init__(
         self,
         state: FakeState,
-        client: BlockingClient,
+        client: Callable[[], BlockingClient],
         function: Callable[..., Any],
         context: HookContext,
     ) -> None:
@@ -109,10 +109,10 @@ class FakeAttempt(ABC, Generic[R]):
         return self._trio_client
 
     def of_asyncio(self, origin: Origin) -> AsyncioClient:
-        return AsyncioClient(self._client._lifetime, lambda client: client)
+        return AsyncioClient(self._client()._lifetime, lambda client: client)
 
     def of_sync(self, origin: Origin) -> BlockingClient:
-        return self._client
+        return self._client()
 
 
 def _is_caller_cancelled(error: BaseException) -> bool:

@@ -22,7 +22,7 @@ from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState
-from tremula.testing.fake_worker import JobAttempt, claim_jobs
+from tremula.testing.fake_worker import JobAttempt, claim_jobs, fire_schedules
 from tremula.testing.functions import as_runnable
 from tremula.testing.redirection import redirect_clients
 
@@ -70,6 +70,10 @@ class FakeCluster:
         matches = Pattern(name).matches
         with self._state.lock:
             return [job for job in self._state.jobs.by_id.values() if matches(job.name)]
+
+    def fire_schedules(self, *functions: Any) -> list[SubmittedJob]:
+        """Submit one job for each schedule of these functions or Django tasks, for `run_jobs`."""
+        return list(fire_schedules(self._state, functions))
 
     def run_jobs(
         self,
@@ -130,8 +134,9 @@ class FakeCluster:
     def _job_attempts(
         self, functions: Sequence[Any], queue: str | None, scheduled: bool
     ) -> Iterator[JobAttempt]:
-        for job, function in claim_jobs(self._state, functions, queue, scheduled):
-            yield JobAttempt(self._state, self.client, job, function)
+        for job, target in claim_jobs(self._state, functions, queue, scheduled):
+            function = as_runnable(target, is_inline=True).function
+            yield JobAttempt(self._state, lambda: self.client, job, target, function)
 
     def _run(
         self, attempts: Iterator[FakeAttempt[R]], async_method: str, *, raise_errors: bool

@@ -235,7 +235,7 @@ class HookAttempt(FakeAttempt[HookRun]):
         )
         error = hook.progress.filter_errors.get(revision)
         function = hook.function if error is None else partial(_refuse, error)
-        super().__init__(state, client, function, context)
+        super().__init__(state, lambda: client, function, context)
 
     def settle(self, outcome: Outcome, *, raise_errors: bool) -> HookRun:
         __tracebackhide__ = True

@@ -85,6 +85,15 @@ class FakeJobs:
         self.by_id[job_id] = replace(self.by_id[job_id], **changes)
         return self.by_id[job_id]
 
+    def start(self, job_id: int) -> SubmittedJob:
+        attempt = self.by_id[job_id].attempt + 1
+        return self.update(job_id, state="running", attempt=attempt, started_ms=now_ms(), log="")
+
+    def forget_finished(self, kept: int) -> None:
+        finished = [job.id for job in self.by_id.values() if job.ended_ms is not None]
+        for job_id in finished[:-kept]:
+            del self.by_id[job_id], self._given[job_id]
+
     def submit(
         self,
         job_id: int,
@@ -179,7 +188,10 @@ class FakeJobs:
         tag = filters.pop("tag", None)
         if others := filters.keys() - _FILTERS:
             raise unsupported(f'the filter "{min(others)}"')
-        rows = [_describe(job) for job in self._in(queue) if job.id > after]
+        jobs = self._in(queue)
+        if key := filters.get("unique_key"):  # Django's results; describing every job is slow
+            jobs = [job for job in jobs if job.options.get("unique_key") == key]
+        rows = [_describe(job) for job in jobs if job.id > after]
         rows = [row for row in rows if tag is None or tag in row["tags"]]
         return [row for row in rows if filters.items() <= row.items()][:limit]
 

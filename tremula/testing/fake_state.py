@@ -73,6 +73,11 @@ class FakeState:
             self.effects.append(effect)
             return result
 
+    def forget_history(self, jobs_kept: int) -> None:
+        """Limit the memory of a state that lasts as long as its process."""
+        self.effects.clear()
+        self.jobs.forget_finished(jobs_kept)
+
     def apply_atomically(self, items: Sequence[Sequence[Any]]) -> list[Any]:
         """Execute all items, each `[name, argument, ...]`, or none."""
         if len(items) > _BATCH_OPERATIONS_MAX:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
-from unittest.mock import patch
 
 from tremula.client.blocking import BlockingClient
+from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
+from tremula.jobs.options import JSON
+from tremula.jobs.periodic import decode_schedules
 from tremula.jobs.routes import Routes
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.context import JobContext
@@ -26,7 +27,7 @@ from tremula.testing.fake_jobs import (
     unsupported,
 )
 from tremula.testing.fake_state import FakeState, make_event
-from tremula.testing.functions import as_runnable, is_django_task
+from tremula.testing.functions import as_runnable
 
 CHAIN_JOBS_MAX: Final = 1_000
 """Jobs in a row that each submit the next. A job that submits itself would never end."""
@@ -36,9 +37,13 @@ class JobAttempt(FakeAttempt[SubmittedJob]):
     """One attempt of a claimed job."""
 
     def __init__(
-        self, state: FakeState, client: BlockingClient, job: SubmittedJob, target: Any
+        self,
+        state: FakeState,
+        client: Callable[[], BlockingClient],
+        job: SubmittedJob,
+        target: Any,
+        function: Callable[..., Any],
     ) -> None:
-        self._is_django_task = is_django_task(target)
         self._job = job
         options = {POLICY_PREFIX + name: str(value) for name, value in policy(job).items()}
         data = (job.payload, job.content_type, (job.headers or {}) | options)
@@ -54,17 +59,11 @@ class JobAttempt(FakeAttempt[SubmittedJob]):
             job=self,
             queue=job.queue,
         )
-        super().__init__(state, client, as_runnable(target).function, context)
+        super().__init__(state, client, function, context)
         self.target = target
 
-    def call(self) -> Outcome | Awaitable[Outcome]:
-        """Call a sync function."""
-        with ExitStack() as stack:
-            if self._is_django_task:
-                # Like Django's test client, keep the connection that has the test's transaction.
-                stack.enter_context(patch("django.db.close_old_connections"))
-                stack.enter_context(patch("tremula.django.worker.checked_connections", nullcontext))
-            return super().call()
+    def set_policy(self, policy: Policy) -> None:
+        """Do nothing: a Django task that was submitted by name has the registered options."""
 
     def put_back(self) -> None:
         with self._state.lock:  # a worker that stops returns its job too
@@ -102,12 +101,25 @@ def claim_jobs(
                     continue
                 if jobs.has_older_version(job):
                     continue
-                started = jobs.update(
-                    job.id, state="running", attempt=job.attempt + 1, started_ms=now_ms(), log=""
-                )
+                started = jobs.start(job.id)
             yield started, find(job)
         states = ("ready",)
     raise RuntimeError(f"{CHAIN_JOBS_MAX} jobs in a row have each submitted another: add a delay")
+
+
+def fire_schedules(state: FakeState, targets: Sequence[Any]) -> Iterator[SubmittedJob]:
+    """Submit the job of each of the targets' schedules, as a cluster would now."""
+    _register(state, targets, None)
+    for runnable in map(as_runnable, targets):
+        schedules = decode_schedules(runnable.policy.schedules)
+        if not schedules:
+            raise ValueError(f"{runnable.name} has no schedule")
+        for each in schedules:
+            name = each.full_name(runnable.queue, runnable.name)
+            headers = {"schedule": name, "slot-ms": str(now_ms())}
+            arguments = [runnable.queue, runnable.name, each.payload, JSON, headers, None]
+            job_id, _ = state.execute("job.submit", arguments)
+            yield state.jobs.by_id[job_id]
 
 
 def _register(
@@ -123,7 +135,9 @@ def _register(
             raise unsupported("running a workflow")
         runnable = as_runnable(target, queue)
         by_queue.setdefault(runnable.queue, []).append((runnable.name, target))
-        defaults.setdefault(runnable.queue, {})[runnable.name] = json.loads(runnable.defaults)
+        defaults.setdefault(runnable.queue, {})[runnable.name] = json.loads(
+            runnable.policy.defaults
+        )
     routes = {name: Routes(each) for name, each in by_queue.items()}
     with state.lock:
         for name, each in defaults.items():

@@ -1,9 +1,10 @@
 """The functions that a test runs in its own process: jobs, workflows and Django tasks."""
 
 from collections.abc import Callable
+from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
-from tremula.jobs.definition import encode_defaults
+from tremula.jobs.definition import Policy
 from tremula.runtime.loading.routes import checked_definition, policy_of
 
 
@@ -13,20 +14,26 @@ class Runnable(NamedTuple):
     queue: str
     name: str  # or a pattern of names
     function: Callable[..., Any]
-    defaults: str  # see `Policy`
+    policy: Policy
 
 
-def as_runnable(target: Any, queue: str | None = None) -> Runnable:
-    """`queue` overrides the one that the target declares. Raises TypeError or ValueError."""
+def as_runnable(target: Any, queue: str | None = None, *, is_inline: bool = False) -> Runnable:
+    """`queue` overrides the one that the target declares. Raises TypeError or ValueError.
+
+    With `is_inline`, a sync Django task keeps the connection that has the test's transaction.
+    """
     if not is_django_task(target):
         definition = checked_definition(target)
         policy = policy_of(target)  # a worker does not start with an invalid option
-        return Runnable(queue or definition.queue, definition.name, target, policy.defaults)
-    from tremula.django.worker import Worker  # Django is optional
+        return Runnable(queue or definition.queue, definition.name, target, policy)
+    from tremula.django.definitions import task_policy  # Django is optional
+    from tremula.django.worker import Worker
 
-    worker = Worker("test", target.get_backend(), queue or target.queue_name, ())
-    defaults = encode_defaults(target.get_backend().defaults_of(target))
-    return Runnable(worker.job_queue, target.module_path, worker.run_task, defaults)
+    backend = target.get_backend()
+    is_inline = is_inline and not iscoroutinefunction(target.func)
+    worker = Worker("test", backend, queue or target.queue_name, (), is_inline=is_inline)
+    policy = task_policy(target, backend, worker.queue)
+    return Runnable(worker.job_queue, target.module_path, worker.run_task, policy)
 
 
 def is_django_task(target: object) -> bool:

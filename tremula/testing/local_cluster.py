@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
@@ -24,10 +25,13 @@ from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
 from tremula.errors import Closed
+from tremula.jobs.definition import Dispatcher
+from tremula.runtime.api.decorators import LOOP_VARIABLE
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.loading.references import OWN_PACKAGES
-from tremula.shadowing import require_full_distribution
-from tremula.testing.functions import as_runnable, is_django_task
+from tremula.testing.functions import Runnable, as_runnable, is_django_task
+from tremula.testing.node_program import node_environment, separate_program
+from tremula.testing.orm_connections import closing_job_connections
 from tremula.testing.redirection import HOST, redirect_clients
 
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
@@ -40,7 +44,7 @@ class _Worker:
     """The only worker of a queue. A second one would postpone the jobs that it does not know."""
 
     functions: dict[str, Any] = field(default_factory=dict)  # by job name
-    run_task: Callable[..., Any] | None = None  # for a queue of Django tasks
+    run_task: Dispatcher | None = None  # for a queue of Django tasks
     concurrency: int = 0
     running: ExitStack = field(default_factory=ExitStack)
 
@@ -55,24 +59,30 @@ class LocalCluster:
         """Start the node, and wait until it is ready.
 
         - `hooks`: modules, or their names, whose handlers, jobs and workflows the node runs.
+          If the node was installed separately, a `tremula-worker` runs them in this environment.
         - `config`: the text of its configuration file, without its name, data and addresses.
         """
-        require_full_distribution("LocalCluster")
+        program = separate_program()
         if isinstance(hooks, ModuleType | str):
             raise TypeError("hooks: expected a list of modules or their names")
         self._workers: dict[str, _Worker] = {}  # by queue
         self._worker_errors: list[Exception] = []
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by what errors call them
+        self._orm_connections = ExitStack()
+        modules = [each if isinstance(each, str) else each.__name__ for each in hooks]
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="tremula-")))
             ports = {name: _reserve_port(stack) for name in ("client", "peer", "http")}
             self.endpoint: str = f"{HOST}:{ports['client']}"
             """The node's client address, which is also in `TREMULA_ENDPOINTS`."""
             stack.enter_context(redirect_clients(ports["client"]))
-            self._process = self._start_node(ports, hooks, config)
-            stack.callback(self._stop_node)
+            stack.callback(self._stop_processes)
+            self._start_node(program, ports, [] if program else modules, config)
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
+            if program and modules:
+                self._start_hook_worker(modules, config, _reserve_port(stack))
             self._wait_until(self._has_registered_handlers, "a handler")
             stack.callback(self._stop_workers)
             self._stack = stack.pop_all()
@@ -97,13 +107,15 @@ class LocalCluster:
         """
         if not functions:
             raise TypeError("expected the functions to run, as in start_worker(send_receipt)")
+        if not self._workers:
+            self._orm_connections.enter_context(closing_job_connections())
         queues: dict[str, _Worker] = {}
         groups: set[str] = set()  # of the events that start workflows
         for function in functions:
             runnable = as_runnable(function, queue)
             worker = queues[runnable.queue] = self._workers.setdefault(runnable.queue, _Worker())
             if is_django_task(function):
-                worker.run_task = runnable.function
+                worker.run_task = _with_policy(runnable, worker.run_task)
             else:
                 worker.functions[runnable.name] = function
             for starter in starters_of([function]):
@@ -119,6 +131,7 @@ class LocalCluster:
         while self._workers:
             _, worker = self._workers.popitem()
             worker.running.close()
+        self._orm_connections.close()
 
     def _restart(self, queue: str, worker: _Worker) -> None:
         worker.running.close()
@@ -138,25 +151,35 @@ class LocalCluster:
             self._worker_errors.append(error)
 
     def _start_node(
-        self, ports: dict[str, int], hooks: Sequence[ModuleType | str], config: str
-    ) -> subprocess.Popen[bytes]:
+        self, program: str | None, ports: dict[str, int], modules: list[str], config: str
+    ) -> None:
         file = self._folder / "node.toml"
         file.write_text(config)
         settings = {f"LISTEN__{name.upper()}": f"{HOST}:{port}" for name, port in ports.items()}
         settings |= {"NODE__NAME": "test", "NODE__DATA_DIR": str(self._folder / "data")}
-        if hooks:
-            names = [each if isinstance(each, str) else each.__name__ for each in hooks]
-            settings["HOOKS__MODULES"] = json.dumps(names)
-        # Inherited settings could make it join a real cluster.
-        variables = {
-            name: value for name, value in os.environ.items() if not name.startswith("TREMULA__")
-        }
+        if modules:
+            settings["HOOKS__MODULES"] = json.dumps(modules)
+        variables = node_environment()
         variables |= {f"TREMULA__{name}": value for name, value in settings.items()}
-        variables["PYTHONPATH"] = os.pathsep.join(self._import_path())
-        command = [sys.executable, "-P", "-m", "cluster.cli", "node", "start", "--until-eof"]
-        with (self._folder / "node.log").open("wb") as log:
-            return subprocess.Popen(
-                [*command, "--config", file],
+        if program is None:
+            variables["PYTHONPATH"] = os.pathsep.join(self._import_path())
+        command = [program] if program else [sys.executable, "-P", "-m", "cluster.cli"]
+        command += ["node", "start", "--until-eof", "--config", str(file)]
+        self._spawn("the node", command, variables)
+
+    def _start_hook_worker(self, modules: list[str], config: str, health_port: int) -> None:
+        variables = {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        if loop := tomllib.loads(config).get("hooks", {}).get("loop"):
+            variables[LOOP_VARIABLE] = loop
+        command = [sys.executable, "-P", "-m", "tremula.testing.worker_main", *modules]
+        command += ["--health", f"{HOST}:{health_port}", "--drain", "1s"]
+        self._spawn("the worker", command, variables)
+        self._wait_until(partial(_is_ready, health_port), "the worker")
+
+    def _spawn(self, name: str, command: list[str], variables: dict[str, str]) -> None:
+        with (self._folder / "node.log").open("ab") as log:
+            self._processes[name] = subprocess.Popen(
+                command,
                 stdin=subprocess.PIPE,  # closes even if the tests are killed
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -176,13 +199,14 @@ class LocalCluster:
                 path = [ours, *theirs]
         return path
 
-    def _stop_node(self) -> None:
-        with self._process as process:
-            process.terminate()
-            try:
-                process.wait(STOP_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
+    def _stop_processes(self) -> None:
+        for process in reversed(self._processes.values()):
+            with process:
+                process.terminate()
+                try:
+                    process.wait(STOP_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    process.kill()
 
     def _has_registered_handlers(self) -> bool:
         """A handler misses the events that precede its registration."""
@@ -198,11 +222,18 @@ class LocalCluster:
         while not is_ready():
             if self._worker_errors:
                 raise self._worker_errors.pop()
-            if self._process.poll() is not None:
-                raise RuntimeError(f"the node has exited:\n{self.log()}")
+            for name, process in self._processes.items():
+                if process.poll() is not None:
+                    raise RuntimeError(f"{name} has exited:\n{self.log()}")
             if now() > deadline:
                 raise TimeoutError(f"{what} was not ready in {START_TIMEOUT_S:g} s:\n{self.log()}")
             time.sleep(_POLL_S)
+
+
+def _with_policy(task: Runnable, earlier: Dispatcher | None) -> Dispatcher:
+    """Register only the tasks that the test has named, so that no other schedule fires."""
+    policies = earlier.policies if earlier else {}
+    return Dispatcher(task.function, {**policies, task.name: task.policy})
 
 
 def _reserve_port(stack: ExitStack) -> int:

@@ -10,17 +10,25 @@ from django.db import connection, transaction
 import tremula
 
 settings.configure(
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}},
+    DATABASES={
+        "default": {
+            "ENGINE": "django.db.backends.sqlite3",
+            "NAME": "db.sqlite3",
+            "CONN_MAX_AGE": None,
+        }
+    },
     TASKS={"default": {"BACKEND": "tremula.django.backend.TremulaBackend"}},
 )
 django.setup()
 tasks = pytest.importorskip("django.tasks" if django.VERSION >= (6,) else "django_tasks")
 asyncio_client = tremula.open_asyncio_client()
+used_connections = []
 
 
 @tasks.task
 def add(left, right):
     with connection.cursor() as cursor:
+        used_connections.append(cursor.db)
         return cursor.execute("SELECT %s + %s", [left, right]).fetchone()[0]
 
 
@@ -41,8 +49,13 @@ def test_a_handler_and_a_workflow(local_cluster):
     assert next(client.subscribe("orders.shipped", "earliest")).content() == "b"
 
 
-def test_a_task_in_a_worker(local_cluster):
-    """The backend finds the node without settings."""
+def test_a_task_in_a_worker(local_cluster, request):
+    """The backend finds the node without settings. The worker's database connection is closed."""
+
+    def check():
+        assert used_connections[-1].connection is None
+
+    request.addfinalizer(check)
     result = add.enqueue(1, 2)
     local_cluster.start_worker(add)
     (job_id,) = local_cluster.client.queue("default").find()

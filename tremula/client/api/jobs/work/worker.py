@@ -36,7 +36,7 @@ from tremula.client.api.jobs.work.starters import start_runs, starters_of
 from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.api.requesting import Requesting, in_ms
 from tremula.errors import TremulaError, unwrap_single
-from tremula.jobs.definition import Policy
+from tremula.jobs.definition import Dispatcher, Policy
 from tremula.jobs.states import STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -272,13 +272,16 @@ def _outcome_of_stop(attempt: Attempt) -> Outcome:
 async def work(
     client: Requesting,
     queue: str,
-    functions: Functions,
+    functions: Functions | Dispatcher,
     stop: trio.Event,
     how: Working,
     asyncio_access: AsyncioAccess | None = None,
-    policies: Mapping[str | None, Policy] | None = None,
 ) -> None:
-    """See `tremula.client.Client.work`. A function that runs others has their `policies`."""
+    """See `tremula.client.Client.work`."""
+    policies = None
+    if isinstance(functions, Dispatcher):
+        policies = functions.policies
+        functions = functions.function
     grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
     concurrency = how.get("concurrency", 1)
     with closing(ThreadExecutor(client, functions, asyncio_access)) as executor:

@@ -1,0 +1,116 @@
+"""The parts of the backend that need no node. test_inline.py runs them in their own process."""
+
+from importlib import import_module
+
+import django
+import pytest
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.db import connection, transaction
+from django.test import TestCase
+
+from tremula import Retry, Schedule, Snooze
+
+EAGER = "tremula.testing.eager.EagerBackend"
+REAL = "tremula.django.backend.TremulaBackend"
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    TIME_ZONE="Europe/Riga",
+    TASKS={
+        "default": {"BACKEND": EAGER},
+        "raising": {"BACKEND": EAGER, "OPTIONS": {"EAGER_PROPAGATES": True}},
+        "outbox": {"BACKEND": EAGER, "OPTIONS": {"OUTBOX": "default"}},
+        "real": {"BACKEND": REAL, "OPTIONS": {"ON_COMMIT": "default"}},
+    },
+)
+django.setup()
+task = import_module("tremula.django.framework").base.task
+options = import_module("tremula.django.options")
+
+
+@task
+def echo(value):
+    return value
+
+
+@options.job_options(retry_on=[OSError], max_attempts=3, backoff="1h")
+@task(takes_context=True)
+def flaky(context, failures, error="OSError"):
+    context.job.progress(50)
+    if context.attempt <= failures:
+        raise {"OSError": OSError(), "Retry": Retry("1h"), "Snooze": Snooze("1h")}[error]
+    return echo.enqueue(context.attempt).return_value
+
+
+@task
+async def is_in_transaction():
+    return await sync_to_async(lambda: connection.in_atomic_block)()
+
+
+@task
+def poll():
+    return options.with_options(poll, delay="1m").enqueue().status
+
+
+@options.job_options(schedule=Schedule("@daily", args=[7]))
+@task(backend="real")
+def nightly(days):
+    return days
+
+
+def test_eager_tasks_have_their_options():
+    """Retries follow at once, and only the last failure propagates."""
+    assert flaky.enqueue(2).return_value == flaky.enqueue(2, "Retry").return_value == 3
+    failed = flaky.get_result(flaky.enqueue(3).id)
+    assert (failed.status, failed.attempts) == ("FAILED", 3)
+    assert flaky.enqueue(1, "unlisted").errors[-1].exception_class is KeyError
+    assert flaky.using(backend="raising").enqueue(2).return_value == 3
+    with pytest.raises(KeyError):
+        flaky.using(backend="raising").enqueue(1, "unlisted")
+
+
+def test_eager_time_is_skipped():
+    """That must not make a loop endless."""
+    unique = options.with_options(echo, unique="1h", delay="1h")
+    assert unique.enqueue(1).id != unique.enqueue(1).id
+    assert unique.enqueue((1,)).return_value == [1]
+    assert poll.enqueue().return_value == "FAILED"
+    with pytest.raises(RuntimeError, match="has not ended"):
+        flaky.enqueue(1, "Snooze")
+
+
+class TestInATestCase(TestCase):
+    def test_tasks_share_its_transaction(self):
+        """They wait only for a transaction of the application."""
+        assert is_in_transaction.using(backend="outbox").enqueue().return_value
+        with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+            result = echo.using(backend="outbox").enqueue(1)
+            assert result.status == "READY"
+        assert result.return_value == 1
+
+
+def test_tasks_follow_the_commit(fake_cluster):
+    """A savepoint's rollback drops them, and their arguments are copied at the call."""
+    value = [1]
+    with transaction.atomic():
+        result = options.with_options(nightly, unique=True).enqueue(value)
+        options.enqueue_on_commit(nightly, value)
+        value.append(2)
+        with transaction.atomic():
+            nightly.enqueue(0)
+            transaction.set_rollback(True)
+        assert fake_cluster.jobs() == []
+    assert [job.content()["args"] for job in fake_cluster.run_jobs(nightly)] == [[[1]], [[1]]]
+    assert nightly.get_result(result.id).return_value == [1]
+
+
+def test_a_periodic_task(fake_cluster):
+    """It has the project's zone, and is scheduled only in its own queue."""
+    policy = import_module("tremula.django.definitions").task_policy
+    assert "Europe/Riga" in policy(nightly, nightly.get_backend(), "default").schedules
+    assert policy(nightly, nightly.get_backend(), "other").schedules == "[]"
+    (job,) = fake_cluster.fire_schedules(nightly)
+    fake_cluster.run_jobs(nightly)
+    assert nightly.get_result(f"default:{job.id}").return_value == 7
+    with pytest.raises(ValueError, match="value"):
+        options.job_options(schedule="1h")(echo)
