@@ -54,6 +54,7 @@ nav:
       - guides/forwarding.md
       - guides/erasure.md
       - guides/etcd.md
+      - guides/one-node.md
       - guides/django.md
       - guides/from-celery-or-cron.md
   - Operations:
@@ -68,6 +69,7 @@ nav:
   - Runbooks:
       - guides/troubleshooting.md
       - runbooks/set-up.md
+      - runbooks/grow-to-three.md
       - runbooks/upgrade.md
       - runbooks/back-up.md
       - runbooks/restore.md
