@@ -46,7 +46,7 @@ CLUSTER_IDS = {
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
-    "format-13": "ccd662a307cbc81abdf6881b96aed6bc",
+    "format-13": "542bc2d5500f7772948c405cdd62da48",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -86,6 +86,8 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     expected_schedules = [("declared", False), ("paused", True), ("yearly", False)]
     if machine.entry_version < 6:
         expected_schedules = []
+    if machine.entry_version >= 13:
+        expected_schedules.insert(1, ("defined:sweep", False))
     assert [(schedule.name, schedule.is_paused) for schedule in found] == expected_schedules
     if machine.entry_version >= 4:
         check_time_and_losses(machine)

@@ -188,7 +188,7 @@ export type Schedule = { name: string; definition: ScheduleDefinition; actor: st
 /** The timing, effects and options of a schedule. */
 export type ScheduleDefinition = { missed?: "all" | "latest" | "none" | null; times?: Integer | null; pause_after?: Integer | null; timing: Timing; effects: Array<Effect> };
 /** A schedule, and where it is defined. */
-export type ScheduleDetails = { name: string; definition: ScheduleDefinition; actor: string | null; slot_ms: Integer | null; due_ms: Integer | null; shown_ms: Integer | null; is_paused: boolean; fired: Integer; skipped: Integer; failures: Integer; last_ms: Integer | null; error: string | null; files: Array<string> };
+export type ScheduleDetails = { name: string; definition: ScheduleDefinition; actor: string | null; slot_ms: Integer | null; due_ms: Integer | null; shown_ms: Integer | null; is_paused: boolean; fired: Integer; skipped: Integer; failures: Integer; last_ms: Integer | null; error: string | null; files: Array<string>; function: string | null };
 /** Options of a schedule. */
 export type ScheduleOptions = { missed?: "all" | "latest" | "none" | null; times?: Integer | null; pause_after?: Integer | null };
 /** A request to a receiver, without credentials. */
