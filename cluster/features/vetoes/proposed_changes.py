@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
+from cluster.core.access.arguments import named
 from cluster.core.access.permissions import as_list
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import EACH
@@ -95,25 +96,28 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
     """
     try:
         if name == EACH:
-            for call in as_list(args[1]):
-                if item := _item(args[0], call, machine, call, 0, None):
+            repeated, calls, *_ = args
+            for call in as_list(calls):
+                if item := _item(repeated, call, machine, call, 0, None):
                     yield item
         elif name in WITH_EFFECTS:
-            for number, unit in enumerate(as_list(args[3])):
+            for number, unit in enumerate(as_list(named(name, args).effects)):
                 for item in effects_of(operations_of(unit), machine):
                     yield item._replace(unit=number)
         elif name == "job.define":
             yield from _scheduled_jobs(args)
         elif name == "lease.revoke":
-            for key in lease_table.keys_of(machine.connection, _count(args[0])):
-                yield Item(Operation.DELETE.value, key, [key, None, args[0]], [])
+            lease = _count(named(name, args).id)
+            for key in lease_table.keys_of(machine.connection, lease):
+                yield Item(Operation.DELETE.value, key, [key, None, lease], [])
         elif name == "etcd.txn":  # no item sees another: only one branch may change a key
             changes = etcd_vetoes.changes(args, machine.connection)
             for number, (kind, native, holder) in enumerate(changes):
                 if item := _item(kind, native, machine, holder, 1, (id(args), number)):
                     yield item
         elif name == "lock.acquire":  # a put with a lease, whose id no rule sees
-            if item := _item("put", [args[0], args[1], None, None, 1], machine, args, 0, None):
+            key, value, *_ = args
+            if item := _item("put", [key, value, None, None, 1], machine, args, 0, None):
                 yield item
         elif name == "lock.release":
             yield from _items_of("delete", args[:1], machine)
@@ -146,7 +150,7 @@ def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         return
     nests = REQUESTS[name].nests if name in REQUESTS else ""
     if nests == "events":
-        for arguments in as_list(args[0]):
+        for arguments in as_list(named(name, args).items):
             yield from _items_of("publish", arguments, machine)
     elif nests in ("items", "branches"):
         for number, calls in enumerate(args[:1] if nests == "items" else args[1:3]):
@@ -179,7 +183,8 @@ def _item(
 
 
 def _amount(args: list[Any]) -> int:
-    amount = 1 if len(args) < 2 or args[1] is None else args[1]
+    given = named("increment", args).amount
+    amount = 1 if given is None else given
     if not is_amount(amount):
         raise TypeError
     return amount
@@ -207,8 +212,9 @@ _Built = tuple[str, str | None, tuple[Any, ...]]
 
 
 def _put(item: Item, before: KeyState, now_ms: int) -> _Built:
-    args = item.args
-    value, ttl_ms = args[1] if len(args) > 1 else None, args[2] if len(args) > 2 else None
+    put = named("put", item.args)
+    value = put.get("value")
+    ttl_ms = put.ttl_ms
     if value.__class__ is not bytes:
         raise Malformed("put: the value must be bytes")
     if ttl_ms.__class__ is etcd_vetoes.KeptExpiry:
@@ -216,7 +222,7 @@ def _put(item: Item, before: KeyState, now_ms: int) -> _Built:
     elif ttl_ms is not None and not (is_count(ttl_ms) and ttl_ms <= TTL_MS_MAX):
         raise Malformed(f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
     expires_ms = None if ttl_ms is None else now_ms + ttl_ms
-    if len(args) > 4 and args[4] is not None:
+    if put.lease is not None:
         expires_ms = now_ms  # its lease may end at any time
     key_state = before.create_revision, before.version + 1, before.mod_revision
     return _WRITTEN, item.about, (value, *key_state, expires_ms)
@@ -230,18 +236,23 @@ def _delete(item: Item, before: KeyState, now_ms: int) -> _Built:
 
 def _publish(item: Item, before: KeyState, now_ms: int) -> _Built:
     """Build a publish's event. Rules do not see options such as message ids."""
-    return _user_event(item.about, *item.args[1:5])
+    event = named("publish", item.args)
+    return _user_event(
+        item.about, event.get("key"), event.get("payload"), event.content_type, event.headers
+    )
 
 
 def _respond(item: Item, before: KeyState, now_ms: int) -> _Built:
     """Build a reply's event as if it were published on the topic of its request."""
-    return _user_event(item.about, None, *item.args[1:4])
+    reply = named("respond", item.args)
+    return _user_event(item.about, None, reply.get("payload"), reply.content_type, reply.headers)
 
 
 def _job(item: Item, before: KeyState, now_ms: int) -> _Built:
     """Build a job's event. Its name is the topic, as for handlers, and its queue is the key."""
-    name = item.args[1] if len(item.args) > 1 else None
-    return _user_event(name, item.about, *item.args[2:5])
+    job = named("job.submit", item.args)
+    name = job.get("name")
+    return _user_event(name, item.about, job.get("payload"), job.content_type, job.headers)
 
 
 def _user_event(
@@ -259,7 +270,7 @@ def _user_event(
 
 
 def _member(item: Item, before: KeyState, now_ms: int) -> _Built:
-    return _ADDED, None, (item.about, item.args[1], "learner")
+    return _ADDED, None, (item.about, named("member.add", item.args).address, "learner")
 
 
 _EVENTS: Final[dict[str, Callable[[Item, KeyState, int], _Built]]] = {
