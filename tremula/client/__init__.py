@@ -44,7 +44,7 @@ def _load_job_forms() -> JobForms:
     return job_forms
 
 
-Requesting.load_job_forms = staticmethod(_load_job_forms)
+Requesting._load_job_forms = staticmethod(_load_job_forms)
 sys.meta_path.insert(0, FormerPaths())
 if not TYPE_CHECKING:
     __getattr__ = load_submodule  # hidden from type checkers, which would accept any name

@@ -95,7 +95,7 @@ class Requesting(ABC):
     settings: ConnectionSettings | None = None  # of a client with `open_another`
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""
-    load_job_forms: ClassVar[staticmethod[[], JobForms]]  # set by tremula/client/__init__.py
+    _load_job_forms: ClassVar[staticmethod[[], JobForms]]  # set by tremula/client/__init__.py
 
     @abstractmethod
     async def request(

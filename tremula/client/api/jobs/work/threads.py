@@ -70,7 +70,7 @@ class ThreadExecutor:
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
         project_loop()  # an invalid value must fail the worker, not its jobs
-        self._forms = client.load_job_forms()
+        self._forms = client._load_job_forms()
         self._clients = self._forms.WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
         self._scopes: dict[Attempt, trio.CancelScope] = {}
