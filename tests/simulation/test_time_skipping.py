@@ -122,3 +122,16 @@ def test_time_passes_for_crashed_programs_and_nodes() -> None:
         await cluster.eventually(lambda: cluster.events("later"))
 
     SimulatedCluster(0).run(scenario)
+
+
+def test_a_periodic_job_runs_once_for_all_nodes() -> None:
+    """Each of the three registers its schedule."""
+
+    @job("reports", schedule="@daily")
+    def report(context: HookContext) -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.advance("3d")
+        assert len(cluster.attempts("report")) == 3
+
+    SimulatedCluster(0).run(scenario, hooks=[report])
