@@ -11,7 +11,7 @@ from django.test import TestCase
 
 from tremula import Retry, Schedule, Snooze
 
-EAGER = "tremula.testing.eager.EagerBackend"
+EAGER = "tremula.django.eager.EagerBackend"
 REAL = "tremula.django.backend.TremulaBackend"
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},

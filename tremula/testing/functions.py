@@ -1,7 +1,7 @@
 """The functions that a test runs in its own process: jobs, workflows and Django tasks."""
 
 from collections.abc import Callable
-from inspect import iscoroutinefunction
+from importlib import import_module
 from typing import Any, NamedTuple
 
 from tremula.jobs.definition import Policy
@@ -26,14 +26,9 @@ def as_runnable(target: Any, queue: str | None = None, *, is_inline: bool = Fals
         definition = checked_definition(target)
         policy = policy_of(target)  # a worker does not start with an invalid option
         return Runnable(queue or definition.queue, definition.name, target, policy)
-    from tremula.django.definitions import task_policy  # Django is optional
-    from tremula.django.worker import Worker
-
-    backend = target.get_backend()
-    is_inline = is_inline and not iscoroutinefunction(target.func)
-    worker = Worker("test", backend, queue or target.queue_name, (), is_inline=is_inline)
-    policy = task_policy(target, backend, worker.queue)
-    return Runnable(worker.job_queue, target.module_path, worker.run_task, policy)
+    adapter = import_module("tremula.django.runnable")  # Django is optional
+    runnable: Runnable = adapter.runnable_task(target, queue, is_inline=is_inline)
+    return runnable
 
 
 def is_django_task(target: object) -> bool:

@@ -1,0 +1,17 @@
+"""Present a task to the clusters of `tremula.testing`, which load this only if they get one."""
+
+from inspect import iscoroutinefunction
+from typing import Any
+
+from tremula.django.definitions import task_policy
+from tremula.django.worker import Worker
+from tremula.testing.functions import Runnable
+
+
+def runnable_task(task: Any, queue: str | None, *, is_inline: bool) -> Runnable:
+    """See `as_runnable`."""
+    backend = task.get_backend()
+    is_inline = is_inline and not iscoroutinefunction(task.func)
+    worker = Worker("test", backend, queue or task.queue_name, (), is_inline=is_inline)
+    policy = task_policy(task, backend, worker.queue)
+    return Runnable(worker.job_queue, task.module_path, worker.run_task, policy)
