@@ -6,8 +6,9 @@ It passes the same tests as `raft.db`. A new process sees only what reached the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from cluster.core.raft.log import LogEntry, LogStore
+from cluster.core.raft.log import Change, LogEntry, LogStore
 
 FIRST_ENTRY = LogEntry(b"\x01", 1, 0)
 
@@ -34,7 +35,7 @@ class DurableLog:
 
 
 class SimulatedLog(LogStore):
-    """Buffers changes in `_unsynced`; `commit` writes them to the platter atomically."""
+    """A commit writes the changes to the platter atomically."""
 
     def __init__(
         self,
@@ -48,18 +49,18 @@ class SimulatedLog(LogStore):
         self._on_commit = on_commit
         self._on_append = on_append
         self._on_truncate = on_cut  # receives the entries that a truncation removes
-        self._unsynced: list[Callable[[DurableLog], None]] = []
+        self._unsynced: list[Change] = []  # left by a lying fsync
 
-    def _change(self, change: Callable[[DurableLog], None]) -> None:
-        self._unsynced.append(change)
-        self.dirty = True
+    def _change_disk(self, change: Callable[[DurableLog], None]) -> None:
+        self._change(partial(change, self._durable))
 
     def append(self, entry: LogEntry) -> None:
         self._on_append(entry)
         self._add(entry)
-        self._change(lambda platter: platter.entries.append(entry))
+        self._change_disk(lambda platter: platter.entries.append(entry))
 
     def truncate(self, index: int) -> None:
+        self.finish_commit()
         self._cut_from(index)
 
         def cut(platter: DurableLog) -> None:
@@ -67,7 +68,7 @@ class SimulatedLog(LogStore):
             self._on_truncate(platter.entries[position:])
             del platter.entries[position:]
 
-        self._change(cut)
+        self._change_disk(cut)
 
     def compact(self, index: int) -> None:
         self._cut_to(index)
@@ -75,16 +76,17 @@ class SimulatedLog(LogStore):
         def cut(platter: DurableLog) -> None:
             del platter.entries[: index - platter.entries[0].index]
 
-        self._change(cut)
+        self._change_disk(cut)
 
     def reset(self, base: LogEntry) -> None:
+        self.finish_commit()
         self._restart_at(base)
 
         def restart(platter: DurableLog) -> None:
             self._on_truncate([entry for entry in platter.entries if entry.index > base.index])
             platter.entries[:] = [base]
 
-        self._change(restart)
+        self._change_disk(restart)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         self.term, self.voted_for, self.term_dirty = term, voted_for, True
@@ -92,25 +94,24 @@ class SimulatedLog(LogStore):
         def vote(platter: DurableLog) -> None:
             platter.term, platter.voted_for = term, voted_for
 
-        self._change(vote)
+        self._change_disk(vote)
 
     def set_meta(self, name: str, value: str | int | None) -> None:
         def keep(platter: DurableLog) -> None:
             platter.notes[name] = value
 
-        self._change(keep)
+        self._change_disk(keep)
 
     def get_meta(self, name: str) -> str | int | None:
         return self._durable.notes.get(name)
 
-    def commit(self) -> None:
+    def _store(self, changes: list[Change]) -> None:
+        self._unsynced += changes
         # The hook may raise a simulated crash. False is the planted bug of a lying fsync.
-        if self._unsynced and self._on_commit():
+        if self._on_commit():
             for change in self._unsynced:
-                change(self._durable)
-            self._unsynced, self.dirty = [], False
-        self.term_dirty = False
-        self.persisted_index = self.last.index
+                change()
+            self._unsynced = []
 
     def close(self) -> None:
         """Nothing to close."""

@@ -14,7 +14,7 @@ from typing import Protocol
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.consensus import Timing
 from cluster.core.raft.core import Bounds, Core
-from cluster.core.raft.driver import BATCH_S_MAX, Driver
+from cluster.core.raft.driver import BATCH_S_MAX, BackgroundCommit, Driver
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello
@@ -85,6 +85,7 @@ class Process:
         self.step_cost = 0.0
         self._deadline = 0.0  # when the last step asked for the next one
         self._dying = False
+        self._synced_at = 0.0  # when the commit in a thread ends
         self.stepping = False
         self.loses_power = False  # if the current step crashes
         self.wipe(uid)
@@ -126,6 +127,7 @@ class Process:
         )
         world.responses.watch(core, lambda: self.core is core)
         self.driver = world.driver_class(core, CheckedState(self), self.send, self.monotonic)
+        self.driver.start_commit = self._start_commit
         self.incarnation += 1
         self.inbox.clear()
         self._deadline = world.now
@@ -148,11 +150,30 @@ class Process:
 
     def on_commit(self) -> bool:
         """Simulate the fsync: it takes time, and the node may crash before or after it."""
+        if self.core is None or self.core.log.running_commit is None:
+            self.step_cost += self._begin_fsync()
+        elif self.stepping:  # it waits for the thread
+            self.step_cost = max(self.step_cost, self._synced_at - self.world.now)
+        return self.world.is_fsync_reliable or self.world.random.random() < 0.5
+
+    def _begin_fsync(self) -> float:
         self.crash_point()
         self.world.faults.on_action(self.name, "commit", None)
         low, spread = self.fsync_s
-        self.step_cost += low + self.world.random.random() * spread
-        return self.world.is_fsync_reliable or self.world.random.random() < 0.5
+        return low + self.world.random.random() * spread
+
+    def _start_commit(self, background: BackgroundCommit) -> None:
+        """Simulate a commit in a thread. A crash before its end loses it."""
+        core, seconds = self.core, self._begin_fsync()
+        self._synced_at = self.monotonic() + seconds
+
+        def finish() -> None:
+            if self.core is core:
+                background.commit.write()
+                background.seconds = seconds
+                self.wake(0.0)
+
+        self.world.at(self._synced_at, finish)
 
     def crash_point(self) -> None:
         if self.crash_in is not None:
@@ -221,7 +242,7 @@ class Process:
         self.busy_until = world.now + self.step_cost
         self._deadline = self.busy_until if more else driver.deadline
         if (
-            core.applied_index < core.commit_index
+            core.applied_index < min(core.commit_index, core.log.persisted_index)
             and self._deadline > self.busy_until + BATCH_S_MAX
         ):
             raise Violation(f"{self.name} sleeps although it has committed entries to apply")

@@ -20,7 +20,7 @@ import trio
 from cluster.core.members.administration import Request
 from cluster.core.node.node import Node
 from cluster.core.raft.core import Core
-from cluster.core.raft.log import LogEntry
+from cluster.core.raft.log import Change, LogEntry
 from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
 from cluster.core.raft.sqlite_log import SqliteLog
@@ -308,7 +308,7 @@ class Observer:
             cuts(base.index + 1)
             reset(base)
 
-        append, commit = log.append, log.commit
+        append, store = log.append, log._store
 
         def watched_append(entry: LogEntry) -> None:
             if life.is_current:
@@ -316,19 +316,20 @@ class Observer:
                     self.invariants.check_before_append(life, entry)
             append(entry)
 
-        def watched_commit() -> None:  # a leader must not count its own copy before this
+        def watched_store(changes: list[Change]) -> None:
+            # A leader must not count its own copy before this.
             core = life.core
             leader = core if core is not None and core.is_leader and life.is_current else None
             if leader is not None and leader.commit_index > self.invariants.committed_index:
                 with self._recording_violations():
                     self.invariants.check_commit_advance(life)
-            commit()
+            store(changes)
             if life.is_current and life.machine.disk.has_unsynced_writes("data/raft.db-wal"):
                 with self._recording_violations():
                     raise Violation(f"{life.name} has not synced a commit of its log")
 
         log.append = watched_append  # type: ignore[method-assign]
-        log.commit = watched_commit  # type: ignore[method-assign]
+        log._store = watched_store  # type: ignore[method-assign]
         log.truncate = watched_truncate  # type: ignore[method-assign]
         log.reset = watched_reset  # type: ignore[method-assign]
 
@@ -348,7 +349,7 @@ class Observer:
         log = self._disks[life.uid].log
         life.end, life.persisted = log.last, log.persisted_index
         last = log.get(log.persisted_index)
-        if not log.dirty and last is not None:
+        if not log.dirty and log.running_commit is None and last is not None:
             self._persisted[life.uid] = PersistedState(log.persisted_term, last.index, last.term)
 
     def _check_applied(self, life: ObservedProcess, core: Core) -> None:

@@ -20,6 +20,7 @@ HEARTBEAT_S = 0.05
 
 class _Log:
     persisted_index = 7
+    persisted_term = 3
 
 
 class _Core:

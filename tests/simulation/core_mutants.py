@@ -204,6 +204,31 @@ class BatchesWithoutTimer(Driver):
         return has_work
 
 
+class AcknowledgesDuringCommit(Driver):
+    """Acknowledgements do not wait for a commit in a thread."""
+
+    def _send_independent(self, queue: list[tuple[str, Message]]) -> None:
+        if not self.core.log.term_dirty:
+            self._send_all(queue)
+
+
+class VotesDuringCommit(Driver):
+    """Votes do not wait for a commit in a thread."""
+
+    def _send_independent(self, queue: list[tuple[str, Message]]) -> None:
+        self._send_all([each for each in queue if each[1]["type"] == "response_vote"])
+        super()._send_independent(queue)
+
+
+class AcknowledgesWithEarlierCommit(Driver):
+    """A commit also releases the replies to entries that arrived while it was written."""
+
+    def _finish_commit(self, *arguments: Any) -> None:
+        super()._finish_commit(*arguments)
+        if self._background is None:
+            self._send_all(self.core.after_fsync)
+
+
 class _OwnClock(ClusterClock):
     def _median(self, now: float, voters: Sequence[str], clock: object) -> float | None:
         return self.wall_ms()
@@ -244,5 +269,11 @@ CORES: list[type[Core]] = [
     ACopyTrustsAnyLeader,
     CopiesNeverVote,
 ]
-DRIVERS: list[type[Driver]] = [NeverAppliesItsLastEntry, BatchesWithoutTimer]
+DRIVERS: list[type[Driver]] = [
+    NeverAppliesItsLastEntry,
+    BatchesWithoutTimer,
+    AcknowledgesDuringCommit,
+    VotesDuringCommit,
+    AcknowledgesWithEarlierCommit,
+]
 WORLDS: list[type[World]] = [ForgottenVotes, BelievesItsClock, AnybodyOfThatName]

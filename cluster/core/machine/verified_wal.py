@@ -74,6 +74,14 @@ def checkpoint(connection: apsw.Connection) -> tuple[int, int]:
     return connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
 
 
+def restart(connection: apsw.Connection) -> None:
+    """Make the first write after a checkpoint, which syncs the header of the write-ahead file.
+
+    A thread calls this to spare the event loop that fsync. It changes no data.
+    """
+    connection.pragma("user_version", connection.pragma("user_version"))
+
+
 def verify_frames(connection: apsw.Connection) -> None:
     """Verify the committed frames that no checkpoint has moved yet.
 

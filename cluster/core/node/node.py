@@ -325,6 +325,7 @@ class Node:
         self.timers = LeaderTimers(lambda: self.machine, self.clocks, self.client, self._log_lost)
         self.on_applied.append(self.timers.applied)
         self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
+        self.tasks[Stage.RAFT].append(partial(engine.run_commits, self.blocking))
         self.comparisons = install_comparisons(
             self.replica,
             self.peering,

@@ -40,6 +40,7 @@ from tremula.events.event import Event
 from tremula.runtime.tasks.callback_result import Done
 
 SHARED_TERMS_EVENTS_MIN = 8
+SLOW_DISK_S = 0.05  # as in the alert TremulaSlowDisk
 _NOT_OPEN = "the node does not belong to a cluster yet"
 _CHECKPOINT_FAILED = "a checkpoint of raft.db failed, so raft.db-wal grows until one succeeds"
 
@@ -130,6 +131,8 @@ class Replica:
             mark=self.directory.marker().write,
             observe_step=self._metrics.raft_tick_seconds.observe,
         )
+        self.storage.disk = driver.disk
+        self.storage.pause_apply = self.engine.pause_apply
         return self.storage, self.engine
 
     def start_index(self) -> EventIndex:
@@ -165,7 +168,7 @@ class Replica:
         """Record how far the Raft log goes, and close all databases."""
         assert self.storage is not None, _NOT_OPEN
         assert self.index is not None, _NOT_OPEN
-        self.directory.marker().write(raft_log.term, raft_log.persisted_index)
+        self.directory.marker().write(raft_log.persisted_term, raft_log.persisted_index)
         self.index.close()
         self.storage.close()
         raft_log.close()
@@ -207,7 +210,11 @@ class Replica:
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
 
     def findings(self) -> Iterator[Finding]:
-        """Report to `cluster doctor` an unconfirmed copy, and failing checkpoints of the log."""
+        """Report to `cluster doctor` an unconfirmed copy, a slow disk, and failing checkpoints."""
+        if self.storage is not None and (seconds := self.storage.disk.median_s) >= SLOW_DISK_S:
+            text = f"the disk is slow: an fsync of the Raft log takes {seconds * 1000:.0f} ms"
+            remedy = "Move the data directory to a faster disk, or other programs off this one."
+            yield Finding("disk", "warning", text, remedy)
         if self.directory.is_copy:
             yield Finding("state", "warning", UNCONFIRMED, UNCONFIRMED_REMEDY)
         if self._checkpoint_error is not None:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from cluster.core.raft.batch_delay import BatchDelay
 from cluster.core.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR
+from cluster.core.raft.disk_latency import STALL_REMEMBERED_S
 from cluster.core.raft.entry_format import seal
 from cluster.core.raft.leader import Replicator
 from cluster.core.raft.log import LogEntry
@@ -35,8 +36,6 @@ STEP_BYTES_MAX = 4 << 20
 """The leader appends at most this much per step, since one fsync must write it all."""
 CORRECTED_SINCE = 4
 """The first entry version that can correct the wall clock."""
-STALL_REMEMBERED_S = 10.0
-"""How long a slow fsync keeps extending the peers' timeouts."""
 
 
 class Bounds(NamedTuple):
@@ -182,6 +181,7 @@ class Core(Replicator):
             and (count := len(proposals.pending)) < self._batch_delay.expected
             and count < bounds.entry_operations_max
             and proposals.pending_bytes < bounds.entry_bytes_max
+            and self.log.running_commit is None
             and self._batch_delay.should_wait(now, count)
         )
 
@@ -200,6 +200,10 @@ class Core(Replicator):
         if seconds >= self._stall or self._now > self._stall_until:
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
+
+    def term_persisted(self, now: float) -> None:
+        """Record that a thread has stored a term or a vote. The election only starts now."""
+        self._restart_election_timer(now)
 
     def take_committed(self, count: int, bytes_max: int) -> list[LogEntry]:
         """Return the next committed entries to apply, in order."""
@@ -228,7 +232,7 @@ class Core(Replicator):
 
     def has_work(self, now: float) -> bool:
         """Return whether the next step has work that needs neither a peer nor a timer."""
-        if self.needs_tick or self.after_fsync:
+        if self.needs_tick:
             return True
         if not (self.new_reads or self.proposals.pending):
             return False
@@ -254,6 +258,8 @@ class Core(Replicator):
         """Run the timers that are due."""
         self._now = now
         self._run_periodic(now)
+        if self.log.term_dirty and self.log.running_commit is not None:
+            self._restart_election_timer(now)  # its peers have not heard of this term or vote yet
         if not self.is_leader and self._election_deadline <= now:
             self._set_leader(None, now)
             if self._can_campaign():
@@ -325,6 +331,7 @@ class Core(Replicator):
     def _may_append(self, now: float) -> bool:
         return (
             self._transfer is None
+            and self.log.running_commit is None  # meanwhile, proposals gather for one entry
             and self.log.last.index - self.applied_index < UNAPPLIED_ENTRIES_MAX
             and self.clock.is_settled(now, self.members.voters)
         )

@@ -11,18 +11,20 @@ messages, proposals and reads synchronously and gets callbacks, so no request ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import repeat
 from math import inf
 
 import trio
 
 from cluster.core.raft.core import Core, ReadDone
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import BackgroundCommit, Driver
 from cluster.core.raft.log import ForgottenEntries
 from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
 from cluster.core.raft.snapshot import Snapshots
+from cluster.core.system.blocking import Blocking
 
 MARK_EVERY_S = 0.5
 SOON_S = 0.002
@@ -163,10 +165,35 @@ class Engine:
             raise self._failure
         except ForgottenEntries as forgotten:
             # Lets the next start detect the loss without a leader, and not vote.
-            self._mark(self.core.term, forgotten.acknowledged)
+            self._mark(self.core.log.persisted_term, forgotten.acknowledged)
             raise
         finally:
             self._end()
+
+    async def run_commits(self, blocking: Blocking) -> None:
+        """Write the commits of a slow disk in a thread, until cancelled. Raises StorageFailed."""
+        # The driver has one commit at a time.
+        started, commits = trio.open_memory_channel[BackgroundCommit](inf)
+        self._driver.start_commit = started.send_nowait
+        async for background in commits:
+            background.seconds = await blocking(self._write, background)
+            if self._is_running:
+                self._step(())
+
+    def _write(self, background: BackgroundCommit) -> float:
+        began = self._now()
+        background.commit.write()
+        return self._now() - began
+
+    @contextmanager
+    def pause_apply(self) -> Iterator[None]:
+        """Apply no entries during the block. Replication and reads continue."""
+        self._driver.apply_pauses += 1
+        try:
+            yield
+        finally:
+            self._driver.apply_pauses -= 1
+            self.wake()
 
     def _step(self, arrived: Iterable[tuple[str, Message]]) -> None:
         """Run a step in the caller's task. Its exception is raised in the engine's. Hot path."""
@@ -186,7 +213,7 @@ class Engine:
             self._after_step()
             if now - self._marked_at >= MARK_EVERY_S:
                 self._marked_at = now
-                self._mark(self.core.term, self.core.log.persisted_index)
+                self._mark(self.core.log.persisted_term, self.core.log.persisted_index)
         except Exception as failure:
             self._failure = failure
             self._end()

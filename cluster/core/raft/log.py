@@ -1,16 +1,21 @@
 """The interface of the Raft log and (term, vote), its in-memory part, and its errors.
 
-Everything between two `commit()` calls is one transaction and one fsync. No message that depends on
+Everything between two commits is one transaction and one fsync. No message that depends on
 it may leave the node earlier (Raft §5.1, Fig. 2, "persistent state"). The whole log is also in
 memory, bounded by compaction. sqlite_log.py stores it on disk.
 """
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 MetaValue = str | int | None
+Change = Callable[[], None]
+"""Makes one change on the disk, as a part of a commit."""
 
 LOCKED = "another program keeps it locked: end that program, and start the node again"
 
@@ -60,7 +65,7 @@ class MemoryTail:
     def __init__(self, entries: list[LogEntry], term: int, voted_for: str | None) -> None:
         self._entries = entries
         self.last = entries[-1]
-        self.term = term
+        self.term = self.persisted_term = term
         self.voted_for = voted_for
         self.persisted_index = entries[-1].index
         self.kept_bytes = sum(len(entry.command) for entry in entries)
@@ -130,15 +135,77 @@ class MemoryTail:
         self.persisted_index = base.index
 
 
+class Commit:
+    """A transaction of the log that another thread may write."""
+
+    def __init__(self, write: Callable[[], None], index: int, term: int, vote: str | None) -> None:
+        self.index = index  # with `term` and `vote`: what the disk has afterwards
+        self.term = term
+        self.vote = vote
+        self._write = write
+        self._is_written = False
+        self._lock = threading.Lock()
+
+    def write(self) -> None:
+        """Write and sync it, or wait for the thread that does. Raises StorageFailed."""
+        with self._lock:
+            if not self._is_written:
+                self._write()
+                self._is_written = True
+
+
 class LogStore(MemoryTail, ABC):
     """The log interface for consensus. `first` is the base entry, whose command may be empty.
 
     `append`, `truncate`, `compact`, `reset` and `set_term` change memory immediately and the disk
-    with the next `commit`.
+    with the next commit. `truncate` and `reset` first wait for a running one, which would otherwise
+    report the removed entries as persisted.
     """
 
-    dirty = False  # there is something to commit
-    term_dirty = False
+    def __init__(self, entries: list[LogEntry], term: int, voted_for: str | None) -> None:
+        super().__init__(entries, term, voted_for)
+        self.dirty = False  # there is something for the next commit
+        self.term_dirty = False  # the term or the vote is not on disk yet
+        self.running_commit: Commit | None = None
+        self._changes: list[Change] = []
+
+    def commit(self) -> None:
+        """Commit with one fsync. Raises StorageFailed, after which nothing may be sent."""
+        if self.running_commit is not None:
+            self.finish_commit()
+        if self.dirty:
+            self._store(self._changes)
+            self._changes = []
+            self.dirty = self.term_dirty = False
+            self.persisted_term = self.term
+            self.persisted_index = self.last.index
+
+    def begin_commit(self) -> Commit:
+        """Return the changes so far, for a thread to write. Later ones go into the next commit."""
+        assert self.running_commit is None, "one at a time"
+        write = partial(self._store, self._changes)
+        self._changes = []
+        self.dirty = False
+        self.running_commit = Commit(write, self.last.index, self.term, self.voted_for)
+        return self.running_commit
+
+    def finish_commit(self) -> None:
+        """Wait for the running commit, if any, and record it. Raises like `commit`."""
+        commit = self.running_commit
+        if commit is not None:
+            commit.write()
+            self.running_commit = None
+            self.term_dirty = (commit.term, commit.vote) != (self.term, self.voted_for)
+            self.persisted_term = commit.term
+            self.persisted_index = commit.index
+
+    def _change(self, change: Change) -> None:
+        self._changes.append(change)
+        self.dirty = True
+
+    @abstractmethod
+    def _store(self, changes: list[Change]) -> None:
+        """Make the changes in one transaction, and sync it. Any one thread may call this."""
 
     @abstractmethod
     def append(self, entry: LogEntry) -> None: ...
@@ -154,5 +221,3 @@ class LogStore(MemoryTail, ABC):
     def get_meta(self, name: str) -> MetaValue: ...
     @abstractmethod
     def set_meta(self, name: str, value: MetaValue) -> None: ...
-    @abstractmethod
-    def commit(self) -> None: ...

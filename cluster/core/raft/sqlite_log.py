@@ -12,20 +12,29 @@ import struct
 import zlib
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import apsw
 import msgpack
 
-from cluster.core.raft.log import LOCKED, CorruptLog, LogEntry, LogStore, MetaValue, StorageFailed
+from cluster.core.raft.log import (
+    LOCKED,
+    Change,
+    CorruptLog,
+    LogEntry,
+    LogStore,
+    MetaValue,
+    StorageFailed,
+)
 from cluster.core.raft.wal_format import FRAME_HEADER_BYTES
 from cluster.core.raft.wal_tail import check_tail
 from cluster.core.system.private_files import create_private_database, open_private
 
 FORMAT = 1
 BUSY_MS = 5_000  # a program that inspects a stopped node's file may be about to close it
-CHECKPOINT_PAGES = 1000  # an inline checkpoint every few MiB keeps each stall short
+CHECKPOINT_PAGES = 1000  # a checkpoint every few MiB delays its commit only a little
 _HEADER = struct.Struct("<QQ")
 _DISK_ERRORS = (
     apsw.FullError,
@@ -49,7 +58,7 @@ class _WalSize:
 
 
 class SqliteLog(LogStore):
-    """`raft.db`. Not thread-safe; used by the engine's task only."""
+    """`raft.db`. Only `_store` and the changes that it calls may run outside the event loop."""
 
     def __init__(self, connection: apsw.Connection, path: str) -> None:
         self._connection = connection
@@ -82,13 +91,11 @@ class SqliteLog(LogStore):
             raise CorruptLog(path, "it has no entry at all")
         vote = self._meta["voted_for"]
         super().__init__(entries, int(self._meta["term"] or 0), None if vote is None else str(vote))
-        self.persisted_term = self.term
+        # These describe the file, so only a commit changes them:
+        self._stored_meta = dict(self._meta)
         self._chain = chain
-        self._open = False  # whether a transaction is open
+        self._first_row: int = connection.execute("SELECT min(idx) FROM entries").get
         self._failure: str | None = None  # of the first write that failed
-        # Appended entries are written at commit, so that a leader can send them first.
-        self._unwritten: list[tuple[int, int, bytes, int]] = []
-        self._meta_dirty = False
 
     @classmethod
     def create(cls, path: Path) -> None:
@@ -146,59 +153,43 @@ class SqliteLog(LogStore):
 
     def set_meta(self, name: str, value: MetaValue) -> None:
         """Store a small value in the same transaction as the log."""
-        self._begin()
-        self._set(name, value)
+        self._meta[name] = value
+        self._change(partial(self._store_meta, name, value))
 
     def get_meta(self, name: str) -> MetaValue:
         return self._meta.get(name)
 
     def append(self, entry: LogEntry) -> None:
         self._add(entry)
-        self.dirty = True
-        self._chain = _chain(self._chain, entry.index, entry.term, entry.command)
-        self._unwritten.append((entry.index, entry.term, entry.command, self._chain))
+        self._change(partial(self._insert, entry))
 
     def truncate(self, index: int) -> None:
+        self.finish_commit()
         self._cut_from(index)
-        self.on_truncate(self.persisted_term, index - 1)
-        self._begin()
-        self._write("DELETE FROM entries WHERE idx >= ?", (index,))
-        self._chain = self._chain_at(index - 1)
+        self.on_truncate(self.persisted_term, self.persisted_index)
+        self._change(partial(self._delete_from, index))
 
     def compact(self, index: int) -> None:
         """Make `index` the base. `sweep` deletes the older rows in slices, to avoid a stall."""
-        if index == self.first.index:
-            return
-        self._cut_to(index)
-        self._begin()
-        self._set("chain_before", self._chain_at(index - 1))
-        self._set("base", index)
+        if index != self.first.index:
+            self._cut_to(index)
+            self._change(lambda: self._store_meta("chain_before", self._chain_at(index - 1)))
+            self.set_meta("base", index)
 
     def sweep(self, rows_max: int, bytes_max: int = 1 << 20) -> bool:
-        """Delete some rows below the base; True while there are more."""
-        base = self.first.index
-        rows: Any = self._connection.execute(
-            "SELECT idx, length(command) FROM entries WHERE idx < ? ORDER BY idx LIMIT ?",
-            (base, rows_max),
-        ).fetchall()
-        if not rows:
+        """Have the next commit delete some rows below the base. Return False if there are none."""
+        if self._first_row >= self.first.index:
             return False
-        until, size = 0, 0
-        for index, length in rows:
-            size += length
-            if until and size > bytes_max:
-                break
-            until = index + 1
-        self._begin()
-        self._write("DELETE FROM entries WHERE idx < ?", (until,))
-        return until < base
+        self._change(partial(self._delete_before, self.first.index, rows_max, bytes_max))
+        return True
 
     def scrub(self) -> None:
         """Rewrite the file from its rows and empty the WAL, so that neither has deleted entries.
 
         It blocks for as long as writing the whole log takes, so compact and sweep it first.
         """
-        assert not self.dirty, "VACUUM cannot run inside a transaction"
+        assert not self.dirty, "the deletions must be in the file"
+        self.finish_commit()
         self._write("PRAGMA temp_store = MEMORY; VACUUM", ())
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
@@ -206,39 +197,29 @@ class SqliteLog(LogStore):
             raise StorageFailed(self._path, str(error)) from error
 
     def reset(self, base: LogEntry) -> None:
+        self.finish_commit()
         if base.index < self.last.index:
-            self.on_truncate(self.persisted_term, base.index)
+            self.on_truncate(self.persisted_term, min(base.index, self.persisted_index))
         self._restart_at(base)
-        self._begin()
-        self._write("DELETE FROM entries", ())
-        self._chain = _chain(0, base.index, base.term, base.command)
-        self._write(_INSERT, (base.index, base.term, base.command, self._chain))
-        self._set("chain_before", 0)
-        self._set("base", base.index)
+        self._change(partial(self._replace_all, base))
+        self.set_meta("chain_before", 0)
+        self.set_meta("base", base.index)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         self.term = term
         self.voted_for = voted_for
         self.term_dirty = True
-        self._begin()
-        self._set("term", term)
-        self._set("voted_for", voted_for)
+        self.set_meta("term", term)
+        self.set_meta("voted_for", voted_for)
 
-    def commit(self) -> None:
-        """Commit with one fsync. Raises StorageFailed, after which nothing may be sent."""
-        if not self.dirty:
-            return
-        if not self._open and len(self._unwritten) == 1:
-            self._write(_INSERT, self._unwritten[0])  # a statement is its own transaction
-            self._unwritten.clear()
+    def _store(self, changes: list[Change]) -> None:
+        if len(changes) == 1:
+            changes[0]()  # it has one statement, which is its own transaction
         else:
-            self._begin()
-            if self._meta_dirty:
-                self._write(_SET_META, ("check", _meta_checksum(self._meta)))
+            self._write("BEGIN IMMEDIATE", ())
+            for change in changes:
+                change()
             self._write("COMMIT", ())
-        self._open = self.dirty = self.term_dirty = self._meta_dirty = False
-        self.persisted_term = self.term
-        self.persisted_index = self.last.index
         if self._wal.pages >= self._checkpoint_at:
             self._checkpoint()
 
@@ -260,32 +241,50 @@ class SqliteLog(LogStore):
         has_frames, self._wal.pages = self._wal.pages > 0, 0
         try:
             with closing(self._connection):  # which would checkpoint too, and discard the error
-                if has_frames and not self._open and self._failure is None:
+                if has_frames and self._failure is None:
                     self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 
-    def _set(self, name: str, value: MetaValue) -> None:
-        self._meta[name] = value
-        self._meta_dirty = True
-        self._write(_SET_META, (name, value))
+    def _store_meta(self, name: str, value: MetaValue) -> None:
+        self._stored_meta[name] = value
+        self._write(_SET_META, (name, value, _meta_checksum(self._stored_meta)))
+
+    def _insert(self, entry: LogEntry) -> None:
+        command, index, term = entry
+        self._chain = _chain(self._chain, index, term, command)
+        self._write(_INSERT, (index, term, command, self._chain))
+
+    def _delete_from(self, index: int) -> None:
+        self._write("DELETE FROM entries WHERE idx >= ?", (index,))
+        self._chain = self._chain_at(index - 1)
+
+    def _delete_before(self, base: int, rows_max: int, bytes_max: int) -> None:
+        rows: Any = self._connection.execute(
+            "SELECT idx, length(command) FROM entries WHERE idx < ? ORDER BY idx LIMIT ?",
+            (base, rows_max),
+        ).fetchall()
+        until, size = 0, 0
+        for index, length in rows:
+            size += length
+            if until and size > bytes_max:
+                break
+            until = index + 1
+        self._write("DELETE FROM entries WHERE idx < ?", (until,))
+        self._first_row = until or base
+
+    def _replace_all(self, base: LogEntry) -> None:
+        self._write("DELETE FROM entries", ())
+        self._chain = 0
+        self._first_row = base.index
+        self._insert(base)
 
     def _chain_at(self, index: int) -> int:
-        assert not self._unwritten, "what is asked for may not be written yet"
         row: Any = self._connection.execute(
             "SELECT chain FROM entries WHERE idx = ?", (index,)
         ).fetchone()
         assert row is not None, "an entry of the log, or the one before its base, is on the disk"
         return int(row[0])
-
-    def _begin(self) -> None:
-        """Open a transaction and write the appended entries, before any other write."""
-        if not self._open:
-            self._write("BEGIN IMMEDIATE", ())
-            self._open = self.dirty = True
-        for row in self._unwritten:
-            self._write(_INSERT, row)
-        self._unwritten.clear()  # only now: after a failure, no commit may succeed without them
 
     def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         # A failure may have ended the transaction, so a later statement would commit on its own.
@@ -299,7 +298,7 @@ class SqliteLog(LogStore):
 
 
 _INSERT = "INSERT INTO entries VALUES(?, ?, ?, ?)"
-_SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?)"
+_SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?), ('check', ?)"
 
 
 def _read_meta(connection: apsw.Connection, path: str) -> dict[str, MetaValue]:

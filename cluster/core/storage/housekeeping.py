@@ -57,14 +57,22 @@ class Housekeeping:
             await trio.sleep(CHECKPOINT_EVERY_S)
             if self.storage.machine.applied_index == checkpointed:
                 continue
+            if not (self._is_log_full() or self.storage.is_checkpoint_due()):
+                continue
             durable = await self.storage.checkpoint()
             if durable is not None:
                 checkpointed = durable
                 await self._compact(durable)
 
+    def _bytes_max(self) -> int:
+        return int(min(self.log_bytes_max, self.disk_bytes_max()))
+
+    def _is_log_full(self) -> bool:
+        return len(self.log) > self.log_entries_max or self.log.kept_bytes > self._bytes_max()
+
     async def _compact(self, durable: int) -> None:
-        log, bound_bytes = self.log, int(min(self.log_bytes_max, self.disk_bytes_max()))
-        if len(log) <= self.log_entries_max and log.kept_bytes <= bound_bytes:
+        log, bound_bytes = self.log, self._bytes_max()
+        if not self._is_log_full():
             return
         index = min(durable, log.persisted_index)
         # keep half of the limit, so that a peer needs no snapshot after a short absence

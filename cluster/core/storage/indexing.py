@@ -483,3 +483,4 @@ def _checkpoint(path: Path) -> None:
     # If a reader blocks it, it is left to the next checkpoint.
     with closing(_connect(path)) as connection, suppress(apsw.BusyError):
         verified_wal.checkpoint(connection)
+        verified_wal.restart(connection)

@@ -14,7 +14,9 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Protocol
 
@@ -29,6 +31,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION
 from cluster.core.machine.results import Applied, OnResults
 from cluster.core.net import descriptors
+from cluster.core.raft.disk_latency import DiskLatency
 from cluster.core.raft.log import StorageFailed
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
@@ -49,6 +52,8 @@ LOOP_PAGES_MAX = 1_500
 CHECKPOINT_ROUNDS_MAX = 16
 """If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
 That slows the writers down, and keeps the write-ahead file bounded."""
+CHECKPOINT_EVERY_FSYNCS = 100
+"""A checkpoint delays writes by up to four fsyncs, so on a very slow disk it is less frequent."""
 NO_SPACE_BACKOFF_S = 1.0
 INCOMING_SYNC_BYTES = 8 << 20
 """A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
@@ -121,12 +126,16 @@ class Storage:
         self._nursery: trio.Nursery | None = None
         self._creating = trio.Lock()
         self._snapshot_count = 0
+        self._checkpointed_at = -inf
+        self._checkpointed_pages = 0
         self._recorded: deque[tuple[int, int, bytes]] | None = None
         self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
         self.is_closed = False  # replacing the file failed, so the node must stop
         self.on_installed: Callable[[], None] = lambda: None
         self.on_results: OnResults | None = None  # see `Machine.apply`
         self.has_space_for = has_space_for
+        self.disk = DiskLatency()  # a running node sets these two to those of its Raft engine
+        self.pause_apply: Callable[[], AbstractContextManager[None]] = nullcontext
         # Runs Work, and compares its hash with those of the peers (comparison.py).
         self.compare: Callable[[Work, bool], Awaitable[Verdict]] = self.read_alone
         self.report_damage: Callable[[CorruptState], None] = _stop_node  # found by a check
@@ -217,13 +226,22 @@ class Storage:
         """See `Driver`."""
         return bool(self.machine.deferred.by_revision) and _write_deferred(self.machine)
 
+    def is_checkpoint_due(self) -> bool:
+        """Return whether enough time has passed or enough was written to pay for a checkpoint."""
+        due = self._checkpointed_at + CHECKPOINT_EVERY_FSYNCS * self.disk.median_s
+        pages = state.pages_written(self.machine.connection) - self._checkpointed_pages
+        return trio.current_time() >= due or pages * state.PAGE_BYTES >= state.CACHE_BYTES // 2
+
     async def checkpoint(self) -> int | None:
         """Make the applied state durable, and return the index up to which the log may be cut.
 
         Only a checkpoint between two writes empties the write-ahead file, so the last one runs in
-        the event loop. Checkpoints in a thread go first, until little is left for it.
+        the event loop. Checkpoints in a thread go first, until little is left for it. On a
+        slow disk the last one also runs in a thread, while no entries are applied.
         """
         await commit_in_steps(self)
+        self._checkpointed_at = trio.current_time()
+        self._checkpointed_pages = state.pages_written(self.machine.connection)
         for _ in range(CHECKPOINT_ROUNDS_MAX):
             self._limit_truncation()
             written = state.pages_written(self.machine.connection)
@@ -234,7 +252,11 @@ class Storage:
             await commit_in_steps(self)
             if state.pages_written(self.machine.connection) - written <= LOOP_PAGES_MAX:
                 break
-        return state.checkpoint(self.machine.connection).applied_index
+        if not self.disk.is_slow:
+            return state.checkpoint(self.machine.connection).applied_index
+        with self.pause_apply():
+            done = await self._blocking(partial(self._checkpoint_in_thread, restarts_wal=True))
+        return None if done is None else done.applied_index
 
     def _limit_truncation(self) -> None:
         """Shrink a large write-ahead file in steps. The first commit after a complete checkpoint
@@ -244,12 +266,15 @@ class Storage:
             size = Path(connection.filename_wal).stat().st_size
             connection.pragma("journal_size_limit", max(step, size - step))
 
-    def _checkpoint_in_thread(self) -> state.Checkpoint | None:
+    def _checkpoint_in_thread(self, restarts_wal: bool = False) -> state.Checkpoint | None:
         """Return None if no more files can be opened: the log keeps its entries until then."""
         try:
             path = self._directory.state_path
             with self._lock, state.connected(path, is_secondary=True) as connection:
-                return state.checkpoint(connection)
+                done = state.checkpoint(connection)
+                if restarts_wal and done.applied_index is not None:
+                    verified_wal.restart(connection)
+                return done
         except StorageFailed as failed:
             if isinstance(failed.__cause__, apsw.CantOpenError):
                 return None

@@ -26,6 +26,9 @@ class CheckpointedStorage:
         self.machine = _Machine()
         self.durable: int | None = None
 
+    def is_checkpoint_due(self) -> bool:
+        return True
+
     async def checkpoint(self) -> int | None:
         await trio.lowlevel.checkpoint()
         return self.durable
