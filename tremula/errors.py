@@ -110,6 +110,10 @@ class NoMajority(DefiniteError):
     _template = "no majority of the cluster answered within {timeout_ms} ms; nothing was sent"
 
 
+WRITE_QUEUE = "the node's queue of writes"
+"""The `queue` of Overloaded if a write would wait too long. Clients then send fewer at a time."""
+
+
 @dataclass(eq=False)
 class Overloaded(DefiniteError):
     """A bounded queue is full; the request was not started."""

@@ -28,6 +28,10 @@ _ROWS: Final = REQUESTS.values()
 
 PROPOSED: Final = frozenset(row.name for row in _ROWS if row.kind is Kind.MUTATION)
 """Requests that a node proposes as soon as it receives them."""
+URGENT: Final = frozenset(
+    name for name in PROPOSED if REQUESTS[name].is_urgent or REQUESTS[name].is_administration
+)
+"""Those that do not wait behind a client's other writes. They have limits of their own."""
 GUARDED: Final = frozenset(row.name for row in _ROWS if row.guard or row.nests)
 """Requests that the client port inspects before it proposes them."""
 CHECKED_ON_CURRENT_STATE: Final = frozenset(

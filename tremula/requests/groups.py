@@ -83,6 +83,7 @@ def group_remove(group: str) -> Done:
     guard="group",
     also="session",
     arguments_since=(13,),
+    is_urgent=True,
 )
 def group_join(
     group: str,
@@ -105,6 +106,7 @@ def group_join(
     BOUNDED,
     revocable=True,
     guard="member",
+    is_urgent=True,
 )
 def group_keepalive(member: str) -> t.Deadline:
     """Extend a member's session. After `fenced` or `unknown_member`, join again."""
@@ -118,6 +120,7 @@ def group_keepalive(member: str) -> t.Deadline:
     BOUNDED,
     since=10,
     guard="member",
+    is_urgent=True,
 )
 def group_renew(members: list[str]) -> list[str]:
     """Extend the sessions of several members. Return those that have none."""
@@ -181,6 +184,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     also="named events",
     halve="cluster.core.server.splitting:halve_checkpoint",
     arguments_since=(13,),
+    is_urgent=True,
 )
 def group_checkpoint(
     group: str,
@@ -233,6 +237,7 @@ def group_fetch(
     vetoed=ALL_EFFECTS,
     wakes_fetches=True,
     halve="cluster.core.server.splitting:halve_settle",
+    is_urgent=True,
 )
 def group_settle(
     group: str,
@@ -252,6 +257,7 @@ def group_settle(
     since=10,
     guard="group",
     wakes_fetches=True,
+    is_urgent=True,
 )
 def group_ack(group: str, member: str, leases: list[t.LeaseAcks]) -> list[t.Refusal]:
     """Acknowledge leased events without effects. It is a compact form of `group.settle`. It takes

@@ -160,7 +160,13 @@ def job_move(queue: str, ids: list[Count], to: str) -> int:
 
 
 @Request(
-    "job.note", MUTATION, "pubsub.jobs.changes:report_progress", "jobs.work queue", GROWS, since=7
+    "job.note",
+    MUTATION,
+    "pubsub.jobs.changes:report_progress",
+    "jobs.work queue",
+    GROWS,
+    since=7,
+    is_urgent=True,
 )
 def job_note(
     queue: str, member: str, id: Count, token: Count, progress: Count | None, text: str

@@ -34,6 +34,7 @@ def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
     BOUNDED,
     since=10,
     is_idempotent=True,
+    is_urgent=True,
 )
 def lease_renew(ids: list[LeaseId]) -> list[LeaseId]:
     """Restart the TTL of leases. Return the ids of those that are gone. It needs no session, and

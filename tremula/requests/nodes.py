@@ -23,7 +23,12 @@ if TYPE_CHECKING:
 
 
 @Request(
-    "session.open", MUTATION, "cluster.core.machine.session_operations:open_session", "", BOUNDED
+    "session.open",
+    MUTATION,
+    "cluster.core.machine.session_operations:open_session",
+    "",
+    BOUNDED,
+    is_urgent=True,
 )
 def session_open() -> int:
     """Open a session, in which retried mutations apply once. Return its client id."""

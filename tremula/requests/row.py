@@ -96,6 +96,7 @@ class _Columns(NamedTuple):
     in_series: bool = False  # a client may send several as one `series`
     is_idempotent: bool = False  # a mutation that clients send and retry without a session
     is_sent_once: bool = False  # a workflow may not repeat it if its task was cancelled meanwhile
+    is_urgent: bool = False  # keeps accepted work alive or completes it, so it passes new work
     in_txn: bool = False  # a read that a transaction may contain
     also: str = ""  # further grants that depend on the state (cluster/core/access/permissions.py)
     # how a webhook's owner may send it (cluster/features/webhooks/owner_permissions.py)

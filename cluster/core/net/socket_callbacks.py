@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import select
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 import trio
@@ -22,6 +23,8 @@ if hasattr(select, "epoll"):
     from trio._core._run import GLOBAL_RUN_CONTEXT
 
 WAIT_S_MAX = 3600.0  # there may be no deadline, but epoll needs a finite number
+TURN_S = 0.01
+"""After reading clients for this long, the loop serves peers, timers and tasks again."""
 
 Feed = Callable[[bytes], bool]
 """Handles a chunk, and returns whether it accepts more."""
@@ -37,10 +40,10 @@ def install() -> None:
         _poller.set(runner.io_manager)
 
 
-async def receive_while(session: Session, feed: Feed) -> bool:
+async def receive_while(session: Session, feed: Feed, *, is_peer: bool = False) -> bool:
     """Pass each chunk to `feed`. Return True once it declines more, or False at the session's end.
 
-    Raises what `feed` raises.
+    Raises what `feed` raises. While many sockets are ready, those of peers go first.
     """
     if (poller := _poller.get()) is None or session.closed:
         while chunk := await session.receive():
@@ -48,13 +51,17 @@ async def receive_while(session: Session, feed: Feed) -> bool:
                 return True
         return False
     assert isinstance(session, TcpSession | TlsSession), "only real nodes install the poller"
-    return await _Reader(poller, session, feed).run()
+    return await _Reader(poller, session, feed, is_peer).run()
 
 
 class _Reader:
     """One call of `receive_while`, whose task sleeps meanwhile."""
 
-    def __init__(self, poller: _Poller, session: TcpSession | TlsSession, feed: Feed) -> None:
+    def __init__(
+        self, poller: _Poller, session: TcpSession | TlsSession, feed: Feed, is_peer: bool
+    ) -> None:
+        self.is_peer = is_peer
+        self.turn_at = -1.0 if is_peer else 0.0  # of the ready sockets, the earliest is read first
         self._poller, self._session, self._feed = poller, session, feed
         self._tcp = session.tcp if isinstance(session, TlsSession) else session
         self._task = trio.lowlevel.current_task()
@@ -121,6 +128,8 @@ class _Poller:
         runner, readers = self._runner, self.readers
         while events := self.epoll.poll(timeout, len(readers) + 1):
             is_manager_ready = False
+            if len(events) > 2:
+                events = self._serve_in_turns(events)
             for descriptor, _ in events:
                 if (reader := readers.get(descriptor)) is not None:
                     reader.on_readable()
@@ -133,3 +142,27 @@ class _Poller:
             if runner.runq or timeout <= 0:
                 break
         return []
+
+    def _serve_in_turns(self, events: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Serve the peers, and then clients for TURN_S. Return the events that are no reader's.
+
+        A client's next turn is later the longer its last one took. epoll reports the rest again.
+        """
+        readers = self.readers
+        others = [event for event in events if event[0] not in readers]
+        ready = sorted(
+            (readers[number].turn_at, number) for number, _ in events if number in readers
+        )
+        left_s = TURN_S
+        for _, descriptor in ready:
+            if (reader := readers.get(descriptor)) is None:
+                continue  # an earlier one has closed it
+            began = monotonic()
+            reader.on_readable()
+            if not reader.is_peer:
+                spent_s = monotonic() - began
+                reader.turn_at = began + spent_s * len(ready)
+                left_s -= spent_s
+                if left_s <= 0:
+                    break
+        return others

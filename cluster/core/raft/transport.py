@@ -246,7 +246,7 @@ class Transport:
 
         try:
             if feed(b""):  # what arrived together with the handshake
-                await receive_while(session, feed)
+                await receive_while(session, feed, is_peer=True)
         except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
             self._host.on_unauthenticated("peer", f"bytes from {sender} that are not msgpack")
 

@@ -16,11 +16,11 @@ from cluster.core.access.redaction import without_foreign_hint
 from cluster.core.config.server_limits import ServerLimits
 from cluster.core.server.admission import Credentials, Rights
 from cluster.core.server.authorizer import Authorizer
-from cluster.core.server.counters import Counters
+from cluster.core.server.counters import LIMIT, Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.key_rows import without_leases
 from cluster.core.server.series import Series
-from tremula.errors import Rejected, Timeout, TremulaError
+from tremula.errors import Overloaded, Rejected, Timeout, TremulaError
 from tremula.jobs.validation import upgrade_advice
 from tremula.net.dialer import Session
 from tremula.protocol import ERROR, OK, RESULTS, EncodedList
@@ -179,6 +179,13 @@ class Caller:
             return
         for request_id, result in zip(series.ids, results, strict=True):
             self.respond(request_id, result, series.name)
+
+    def refuse(self, request_ids: range, error: Overloaded) -> None:
+        """Respond to requests that were not started, at little cost for each."""
+        self._callers.counters.add(LIMIT + error.queue, len(request_ids))
+        encoded = error.to_wire()
+        for request_id in request_ids:
+            self.send(request_id, ERROR, encoded)
 
     def send(self, request_id: int, status: int, value: object) -> None:
         """Queue a message, such as a response of a stream, for the next flush."""

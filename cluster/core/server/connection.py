@@ -27,7 +27,14 @@ from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import GET, Read, ReadScheduler
 from cluster.core.server.series import Series
 from tremula import protocol
-from tremula.errors import Malformed, Stopping, TremulaError, UnknownRequest
+from tremula.errors import (
+    WRITE_QUEUE,
+    Malformed,
+    Overloaded,
+    Stopping,
+    TremulaError,
+    UnknownRequest,
+)
 from tremula.protocol import (
     ERROR,
     IDEMPOTENT,
@@ -138,6 +145,7 @@ class Connection:
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
         untraced = authorizer.meta_of(None)
         is_behind = untraced is None and self._is_behind()
+        has_backlog = self._proposer.has_backlog
         timeout_ms: int | None = None
         due = caller.deadline(now, None)
         following = iter(requests)
@@ -169,6 +177,8 @@ class Connection:
                 key = None
                 if name == IDEMPOTENT:
                     key, name, args = unwrap(caller, self._callers.limits, args)
+                if has_backlog and name in PROPOSED and self._proposer.is_full(caller, name, now):
+                    raise Overloaded(WRITE_QUEUE)
                 is_get = name == GET and args and type(args[0]) is str
                 if not is_get and not SCALARS.issuperset(map(type, args)):
                     check_counts(name, args, self._callers.limits.batch_operations_max)
@@ -232,6 +242,10 @@ class Connection:
         except Malformed as error:  # The number of ids that it uses is unknown.
             raise ProtocolViolation(error) from None
         caller = self._caller
+        if self._proposer.has_backlog and self._proposer.is_full(caller, series.name, now):
+            self._last_id = series.ids[-1]
+            caller.refuse(series.ids, Overloaded(WRITE_QUEUE))
+            return
         if (
             self._proposer.is_overloaded
             or self._dispatcher.is_stopping

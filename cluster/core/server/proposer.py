@@ -6,12 +6,15 @@ path.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import apsw
+import msgpack
 
 from cluster.core.access.targets import targeted
+from cluster.core.machine.operations import EACH
 from cluster.core.machine.operations import pack as pack_operation
 from cluster.core.server.admission import Rights
 from cluster.core.server.authorizer import LoggedMeta
@@ -19,23 +22,27 @@ from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.cost import check_replaced_bytes
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.fetching import Fetches
-from cluster.core.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submit
 from cluster.core.server.node import ServedNode
 from cluster.core.server.series import Series
 from cluster.core.server.splitting import SplitRequest
 from cluster.core.server.write_delays import WriteDelays
+from cluster.core.server.write_queue import Submit, WriteQueue
+from cluster.core.server.write_window import AdaptiveWindow, WriteWindow
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from tremula.errors import Overloaded, Rejected, TremulaError
 from tremula.limits.events import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
 from tremula.limits.keys import KEY_BYTES_MAX
 from tremula.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
-from tremula.requests import GUARDED, REQUESTS
+from tremula.requests import GUARDED, REQUESTS, URGENT
 from tremula.runtime.tasks.callback_result import Done
 from tremula.runtime.tasks.tracing import Span
 from tremula.values.rejection import Rejection
 from tremula.values.traceparent import normalized
 
+LARGE_BYTES: Final = 64 * 1024
+"""A larger operation gets a log entry of its own (`Bounds` in cluster/core/raft/core.py), and takes
+as long as hundreds of small ones. It has a separate queue, so that those can pass."""
 _TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 
 
@@ -49,6 +56,7 @@ class Proposer:
         gate: WriteGate,
         fetches: Fetches,
         delays: WriteDelays,
+        start_task: Callable[..., None],
     ) -> None:
         self._delays = delays
         self._fetches = fetches
@@ -57,7 +65,18 @@ class Proposer:
         self._gate = gate
         self._targeted = targeted()
         self._inflight_bytes_max = callers.limits.inflight_bytes_max
-        self._large = LargeWriteQueue(callers.limits.large_bytes_max)
+        large_window = WriteWindow(callers.limits.large_bytes_max)
+        self._large = WriteQueue(large_window, self._resume, start_task, callers.flush)
+        self._small = WriteQueue(AdaptiveWindow(), self._resume, start_task, callers.flush)
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._small.flows or self._large.flows)
+
+    def is_full(self, caller: Caller, name: str, now: float) -> bool:
+        """Return whether to refuse a write, before any time is spent on it."""
+        is_urgent = name in URGENT
+        return any(queue.is_full(caller, is_urgent, now) for queue in (self._small, self._large))
 
     @property
     def is_overloaded(self) -> bool:
@@ -116,30 +135,35 @@ class Proposer:
         if span is not None:
             done = partial(_end_span, span, done)
         if row.halve and not (row.nests and caller.splits_outcomes):
-            propose_part = partial(self._propose_part, caller, request_id, name, meta, submit)
+            propose_part = partial(self._propose_part, caller, request_id, name, meta)
             done = SplitRequest(row, args, propose_part, done).on_result
         if must_wait:
-            resume = partial(self._resume, caller, request_id, name, operation, done)
+            resume = partial(self._propose_later, caller, request_id, name, operation, done)
             self._delays.delay(caller, request_id, name, args, resume)
-        elif size > LARGE_BYTES:
-            self._large.submit(caller, request_id, operation, done, submit)
-        else:
-            submit(operation, done)
-            if name == "job.submit" and not self._gate.is_on:  # the gate may hold it back
-                self._fetches.follow_submission(args)
+            return
+        queue = self._large if size > LARGE_BYTES else self._small
+        has_started = queue.submit(caller, request_id, operation, done, submit, name in URGENT)
+        if name == "job.submit" and has_started and not self._gate.is_on:  # it may hold it back
+            self._fetches.follow_submission(args)
 
-    def _resume(
+    def _resume(self, caller: Caller, operation: bytes, done: Done) -> None:
+        """Submit an operation that waited. The write gate may have been switched on meanwhile."""
+        try:
+            self.submit_for(caller.authorizer.admitted)(operation, done)
+        except Exception as error:
+            _, _, name, args, *_ = msgpack.unpackb(operation, strict_map_key=False)
+            done(self._callers.contain_fault(args[0] if name == EACH else name, error))
+
+    def _propose_later(
         self, caller: Caller, request_id: int, name: str, operation: bytes, done: Done
     ) -> None:
-        """Propose a delayed operation. The write gate may have been switched on meanwhile."""
-        submit = self.submit_for(caller.authorizer.admitted)
-        try:
-            if len(operation) > LARGE_BYTES:
-                self._large.submit(caller, request_id, operation, done, submit)
-            else:
-                submit(operation, done)
-        except Exception as error:
-            done(self._callers.contain_fault(name, error))
+        """Propose an operation, unless its request has timed out or its client has left."""
+        if not caller.is_pending(request_id):
+            done(None)
+            return
+        queue = self._large if len(operation) > LARGE_BYTES else self._small
+        submit = partial(self._resume, caller)
+        queue.submit(caller, request_id, operation, done, submit, name in URGENT)
 
     def _propose_part(
         self,
@@ -147,13 +171,12 @@ class Proposer:
         request_id: int,
         name: str,
         meta: LoggedMeta,
-        submit: Submit,
         args: list[Any],
         done: Done,
     ) -> None:
-        """Propose one part of a `SplitRequest`, unless the request has timed out."""
+        """Propose one part of a `SplitRequest`."""
         operation = pack_operation(0, 0, name, args, caller.principal, meta)
-        self._large.submit(caller, request_id, operation, done, submit)
+        self._propose_later(caller, request_id, name, operation, done)
 
     def propose_series(self, caller: Caller, series: Series) -> None:
         """Propose a series of mutations in as few operations as the write gate allows."""
@@ -170,7 +193,7 @@ class Proposer:
             caller.pending_bytes += size
             done = partial(self._finish_series, caller, part, size, meta)
             try:
-                submit(operation, done)
+                self._small.submit(caller, part.ids[0], operation, done, submit, False)
             except Exception as error:
                 done(self._callers.contain_fault(series.name, error))
 

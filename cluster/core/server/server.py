@@ -92,7 +92,9 @@ class Server:
         self.components = Components()
         for plugin in load_plugins("node_plugin"):
             plugin.extend_server(self)
-        self._proposer = Proposer(node, self.callers, self.gate, self.fetches, self.delays)
+        self._proposer = Proposer(
+            node, self.callers, self.gate, self.fetches, self.delays, start_task
+        )
         self._handshake = Handshake(node, self.admission, limits, self.counts, contain)
         self._listener: Listener | None = None
         self._nursery: trio.Nursery | None = None

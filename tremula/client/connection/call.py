@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from math import inf
 from typing import Any
 
 from tremula.errors import (
@@ -93,6 +94,10 @@ class Call:
         self.attempts = 0  # failed attempts
         self.maybe_happened = False  # an attempt with an unknown outcome was sent
         self.last_error: TremulaError | None = None
+
+    def give_up(self) -> None:
+        """Keep a call whose caller was cancelled from being sent, or sent again."""
+        self.deadline = -inf
 
     def renew(self) -> None:
         """Allow a new (client_id, seq). Only valid if no attempt was applied."""

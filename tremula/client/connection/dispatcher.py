@@ -10,9 +10,11 @@ sent. Its error is definite if no attempt can have been applied, and OutcomeUnkn
 from __future__ import annotations
 
 import heapq
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from tremula.client.connection import forks
@@ -27,11 +29,13 @@ from tremula.client.connection.call import (
     NextStep,
     after_error,
 )
+from tremula.client.connection.congestion import Congestion
 from tremula.client.connection.connector import Connector
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
+    WRITE_QUEUE,
     Closed,
     ConnectionLost,
     DefiniteError,
@@ -47,6 +51,7 @@ from tremula.errors import (
     Unreachable,
     from_wire,
 )
+from tremula.requests import URGENT
 
 IDLE_S: Final = 30.0
 """A link that was unused for this long must answer a ping before it carries a request.
@@ -54,6 +59,11 @@ IDLE_S: Final = 30.0
 A firewall may have dropped it. A request that is lost there has an unknown outcome, which even a
 mutation cannot resolve if its session has expired in the meantime.
 """
+
+WAIT_STEP_MS: Final = 50
+"""The time that a call has waited is rounded down to this, so that calls still form a series."""
+EXPIRY_S_PER_1000_CALLS: Final = 0.005
+"""Finding the expired calls takes a pass over all of them, so with many it is done less often."""
 
 UPLOAD_BACKOFF: Final = 4
 """The factor by which large requests get more time after a link stays silent during their upload.
@@ -106,7 +116,9 @@ class Dispatcher:
         self._sequenced: deque[Call] = deque()
         self._queued: deque[Call] = deque()
         self._queued_mutations: deque[Call] = deque()
-        self._queues = (self._sequenced, self._queued, self._queued_mutations)
+        self._urgent: deque[Call] = deque()  # mutations, which pass all others
+        self._queues = (self._urgent, self._sequenced, self._queued, self._queued_mutations)
+        self._congestion = Congestion(options.mutations_in_flight_max)
         self._backoff_heap: list[
             tuple[float, int, Call]
         ] = []  # a heap by the time of the next attempt
@@ -145,9 +157,10 @@ class Dispatcher:
         link = self.link
         call = Call(name, args, done, timeout_ms, inf, trace)
         waiting = len(self._sequenced) + len(self._queued) + len(self._queued_mutations)
+        waiting += len(self._urgent)
         if self.is_closed or forks.depth() != self._depth:
             done(Closed(self.problem if self.is_closed else forks.FORKED))
-        elif waiting >= self.options.requests_waiting_max:
+        elif waiting >= self.options.requests_waiting_max * (2 if name in URGENT else 1):
             done(Overloaded("queue of the client", self.options.requests_waiting_max))
         else:
             # While a chunk is processed, its arrival time is accurate enough and costs nothing.
@@ -161,15 +174,23 @@ class Dispatcher:
                 call.client_id, call.seq = identity
             if link is not None and now - link.received_at > IDLE_S:
                 self.check_link()
-            if waiting or link is None or not self._send(link, call):
-                self._queue_of(call).append(call)
+            if (
+                waiting
+                or link is None
+                or self._congestion.limit < inf
+                or not self._send(link, call)
+            ):
+                if name in URGENT and call.kind is READ:
+                    self._queued.appendleft(call)
+                else:
+                    self._queue_of(call).append(call)
                 self._send_queued()
         return call
 
     def abandon(self, calls: list[Call]) -> None:
         """End calls whose caller has left, so that they are not sent later."""
         for call in calls:
-            call.deadline = -inf
+            call.give_up()
         self._expire_calls(self.now())
         self._send_queued()
 
@@ -250,6 +271,7 @@ class Dispatcher:
         """Resume subscriptions and queued calls on a new link."""
         self.link = link
         self.connector.link_up()
+        self._congestion = Congestion(self.options.mutations_in_flight_max)
         if link.cluster_id not in (None, self._cluster_id):
             # In a new cluster at the same address, the session's number may be another client's.
             if self._cluster_id is not None:
@@ -318,10 +340,12 @@ class Dispatcher:
         """Handle a result. Hot path."""
         if call.kind is MUTATION:  # `_finish`, inlined
             self._window.release(call)
+            if self._congestion.sent:
+                self._congestion.record_result(self.now(), call)
         call.done(value)
         if call.attempts and self.link is not None:
             self.link.refusing_since = None
-        if self._queued_mutations or self._queued or self._sequenced:
+        if self._queued_mutations or self._queued or self._sequenced or self._urgent:
             self._send_queued()
 
     def on_error(self, call: Call, error: list[Any]) -> None:
@@ -332,13 +356,17 @@ class Dispatcher:
     def _finish(self, call: Call, result: Any) -> None:
         if call.kind is MUTATION:
             self._window.release(call)
+            self._congestion.sent.pop(call, None)
         call.done(result)
 
     def _on_attempt_failed(self, call: Call, error: TremulaError) -> None:
         """Finish or retry a call whose attempt failed."""
         then, error = after_error(call, error)
+        self._congestion.sent.pop(call, None)
         if then is NextStep.FINISH:
             self._finish(call, error)
+        elif isinstance(error, Overloaded) and error.queue == WRITE_QUEUE and _is_new_work(call):
+            self._slow_down(call, error)
         elif then is NextStep.RETRY:
             call.last_error = error
             call.maybe_happened |= isinstance(error, OutcomeUnknown)
@@ -350,6 +378,21 @@ class Dispatcher:
             self._window.release(call)
             call.renew()
             self._requeue([call])
+
+    def _slow_down(self, call: Call, error: Overloaded) -> None:
+        """Pause all writes after the node has refused one, and then resend it in its order."""
+        link, now = self.link, self.now()
+        assert link is not None, "it has just responded"
+        call.attempts += 1
+        call.last_error = error
+        in_flight = filter(_is_new_work, link.pending.values())
+        self._congestion.record_refusal(now, self.connector.backoff_s(call.attempts), in_flight)
+        self._wake(self._congestion.resume_at)
+        insort(self._sequenced, call, key=attrgetter("seq"))
+        if self._congestion.sent or now < link.written_at + self.options.silence_s_max:
+            self._refused_at, self._refusal = now, error  # another node has the same leader
+        else:
+            self._maybe_switch_endpoint(error)
 
     def _schedule_retry(self, call: Call) -> None:
         call.attempts += 1
@@ -375,6 +418,9 @@ class Dispatcher:
     def _queue_of(self, call: Call) -> deque[Call]:
         if call.kind is not MUTATION:
             return self._queued
+        # Calls that only wait for a link or a session keep their order.
+        if call.name in URGENT and self.link is not None and self._window.client_id:
+            return self._urgent
         return self._sequenced if call.seq else self._queued_mutations
 
     def _requeue(self, calls: list[Call]) -> None:
@@ -387,16 +433,38 @@ class Dispatcher:
         link = self.link
         if link is None:
             return
+        now, congestion = self.now(), self._congestion
+        late: list[Call] = []
         for queued in self._queues:
+            is_new_work = queued is self._sequenced or queued is self._queued_mutations
             while queued:
                 call = queued.popleft()
-                if not self._send(link, call):
+                if call.deadline < now or (is_new_work and congestion.should_shed(now, call)):
+                    late.append(call)
+                elif not self._send_waiting(link, call, now, is_new_work):
                     queued.appendleft(call)
                     break
-        if self._queued_mutations and not self._window.client_id:
+        if (self._queued_mutations or self._urgent) and not self._window.client_id:
             self._open_session(link)
+        for call in late:  # Last, because a callback may start new calls.
+            self._finish(call, self._deadline_error(call, now))
 
-    def _send(self, link: Link, call: Call) -> bool:
+    def _send_waiting(self, link: Link, call: Call, now: float, is_new_work: bool) -> bool:
+        """Send a call from a queue, with the time that it has left."""
+        waited_ms = int(max(0, call.timeout_ms - (call.deadline - now) * 1000))
+        waited_ms -= waited_ms % WAIT_STEP_MS
+        if not is_new_work:
+            return self._send(link, call, waited_ms)
+        congestion = self._congestion
+        if not congestion.may_send(now):
+            return False
+        congestion.sent[call] = now  # first, because sending may fail it
+        if self._send(link, call, waited_ms):
+            return True
+        del congestion.sent[call]
+        return False
+
+    def _send(self, link: Link, call: Call, waited_ms: int = 0) -> bool:
         """Send one attempt.
 
         Return False if it must wait for capacity, a session or a link. Hot path.
@@ -411,7 +479,7 @@ class Dispatcher:
         if not pending:
             self._start_silence_timer(link)
         timeout_ms = self._attempt_timeout_ms
-        left_ms: float = call.timeout_ms
+        left_ms: float = call.timeout_ms - waited_ms or 1
         if call.attempts:
             left_ms = max(1, (call.deadline - self.now()) * 1000)
         if left_ms < timeout_ms or call.kind is OTHER:
@@ -438,7 +506,10 @@ class Dispatcher:
         else:
             # Without a session, none of the waiting mutations was sent, so the error applies as it
             # is.
-            waiting = list(self._queued_mutations)
+            waiting = [call for call in self._urgent if not call.seq]
+            for call in waiting:
+                self._urgent.remove(call)
+            waiting += self._queued_mutations
             self._queued_mutations.clear()
             for call in waiting:
                 self._finish(call, result)
@@ -469,6 +540,8 @@ class Dispatcher:
         self._check_silence(now)
         self._send_queued()
         self._wake(self._next_time())
+        if self._congestion.resume_at > now:
+            self._wake(self._congestion.resume_at)
 
     def _expire_calls(self, now: float) -> None:
         """Fail every call whose deadline has passed."""
@@ -478,6 +551,8 @@ class Dispatcher:
             for request_id in [key for key, call in pending.items() if call.deadline <= now]:
                 call = pending.pop(request_id)
                 self.link.forget(request_id)
+                if call.kind is READ:
+                    self.link.cancel(request_id)
                 ended.append((call, Timeout(call.timeout_ms)))
             if ended and not self.link.is_active:
                 # Otherwise calls with short timeouts would never find out that the link is dead.
@@ -495,7 +570,9 @@ class Dispatcher:
         ]
         self._backoff_heap = [pause for pause in pauses if pause[2].deadline > now]
         heapq.heapify(self._backoff_heap)
-        self._next_deadline = min((call.deadline for call in self._calls()), default=inf)
+        deadlines = [call.deadline for call in self._calls()]
+        earliest = now + len(deadlines) // 1000 * EXPIRY_S_PER_1000_CALLS
+        self._next_deadline = max(min(deadlines, default=inf), earliest)
         for call, error in ended:  # Last, because a callback may start new calls.
             self._finish(call, error)
 
@@ -588,3 +665,7 @@ class Dispatcher:
             )
         for subscription in list(self._subscriptions):
             subscription.client_closed()
+
+
+def _is_new_work(call: Call) -> bool:
+    return call.kind is MUTATION and call.name not in URGENT

@@ -254,7 +254,11 @@ class Link:
     def close_sink(self, request_id: int) -> None:
         """End a subscription; nothing more reaches its sink."""
         if self.sinks.pop(request_id, None) is not None:
-            self._queue(_pack((NO_REQUEST, "cancel", (request_id,), None)))
+            self.cancel(request_id)
+
+    def cancel(self, request_id: int) -> None:
+        """Tell the node to end a stream or a long read."""
+        self._queue(_pack((NO_REQUEST, "cancel", (request_id,), None)))
 
     def feed(self, chunk: bytes, now: float) -> None:
         """Dispatch the responses that a received chunk completes."""

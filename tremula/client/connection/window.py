@@ -8,6 +8,7 @@ number in flight. It sends nothing, and never renumbers a call.
 from __future__ import annotations
 
 from tremula.client.connection.call import Call
+from tremula.requests import URGENT
 
 
 class SequenceWindow:
@@ -30,7 +31,11 @@ class SequenceWindow:
         client_id, seq = self.client_id, self._next_seq
         if seq >= self._end:
             self._end = next(iter(self._in_flight), seq) + self._distance_max
-        if seq >= self._end or not client_id:
+            # An urgent call may go further, or new writes could keep it from being sent.
+            reserve = self._distance_max // 4 if call.name in URGENT else 0
+            if seq >= self._end + reserve:
+                return False
+        if not client_id:
             return False
         self._next_seq = seq + 1
         self._in_flight[seq] = call

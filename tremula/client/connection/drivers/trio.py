@@ -63,12 +63,13 @@ class TrioDriver:
         def abandon(_: object) -> trio.lowlevel.Abort:
             nonlocal is_waiting
             is_waiting = False  # Cancelled: discard the response.
+            call.give_up()
             return trio.lowlevel.Abort.SUCCEEDED
 
         if self._connector.redirection is not None:
             self.dispatcher.follow_redirection()
         name, args, timeout_ms, trace, identity = request
-        self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
+        call = self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
         if results:
             return results[0]
         is_waiting = True
@@ -79,10 +80,18 @@ class TrioDriver:
         if self._connector.redirection is not None:
             self.dispatcher.follow_redirection()
         results: list[CallbackResult[object]] = []
+        calls = []
         for name, args, timeout_ms, trace, identity in requests:
             results.append(CallbackResult())
-            self.dispatcher.start(name, args, results[-1].set, timeout_ms, trace, identity)
-        return [await result.wait() for result in results]
+            calls.append(
+                self.dispatcher.start(name, args, results[-1].set, timeout_ms, trace, identity)
+            )
+        try:
+            return [await result.wait() for result in results]
+        except trio.Cancelled:
+            for call in calls:
+                call.give_up()
+            raise
 
     async def sleep(self, seconds: float) -> None:
         """See `Driver`."""

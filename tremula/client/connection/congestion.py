@@ -1,0 +1,68 @@
+"""Slow a client's writes down while the cluster is overloaded (ADR 0088). No I/O.
+
+A backlog is cheapest in the client: there a write is encoded once, keeps its order, and can still
+fail definitely.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from tremula.client.connection.call import Call
+
+GROWTH: Final = 0.125  # of the limit, for each result; so one write in nine is refused
+FAST_S: Final = 0.25  # a result within this time has hardly waited, and raises the limit by one
+RESPONSE_TIMES_MIN: Final = 3  # a write is not sent with less time left
+SHED_SHARE: Final = 1 / 4
+"""Once writes expire in the queue, the others wait for only this share of their timeout. Otherwise
+each would take its whole timeout, and the backlog would outlast its cause for as long."""
+SHED_S: Final = 1.0  # that lasts for this long after the last expiry
+
+
+class Congestion:
+    """The congestion control of one link. It only sees the writes that had to wait."""
+
+    def __init__(self, limit_max: int) -> None:
+        self.limit = inf  # of writes in flight
+        self.resume_at = -inf
+        self.sent: dict[Call, float] = {}  # in flight, with their times
+        self._limit_max = limit_max
+        self._response_s = 0.0
+        self._shed_until = -inf
+        self._shed_timeout_ms = 0  # calls with a longer timeout have not expired yet
+
+    def may_send(self, now: float) -> bool:
+        return len(self.sent) < self.limit and now >= self.resume_at
+
+    def record_refusal(self, now: float, backoff_s: float, in_flight: Iterable[Call]) -> None:
+        """Pause, and then keep only as many writes in flight as the node has accepted."""
+        if self.limit == inf:
+            self.sent = {call: self.sent.get(call, now) for call in in_flight}
+        self.limit = max(1, len(self.sent))
+        self.resume_at = max(self.resume_at, now + backoff_s)
+
+    def record_result(self, now: float, call: Call) -> None:
+        sent_at = self.sent.pop(call, None)
+        if sent_at is None:
+            return
+        self._response_s = max(now - sent_at, 0.9 * self._response_s)
+        self.limit += 1 if now - sent_at < FAST_S else GROWTH
+        if self.limit > self._limit_max:
+            self.limit = inf
+
+    def should_shed(self, now: float, call: Call) -> bool:
+        """Return whether a write has waited too long to be sent."""
+        if not self.sent:
+            return False  # it has waited for a link or a leader, not behind other writes
+        timeout_s = call.timeout_ms / 1000
+        if now < self._shed_until and call.timeout_ms <= self._shed_timeout_ms:
+            needed_s = timeout_s * (1 - SHED_SHARE)
+        else:
+            needed_s = min(RESPONSE_TIMES_MIN * self._response_s, timeout_s * SHED_SHARE)
+        if call.deadline - now >= needed_s:
+            return False
+        self._shed_until = now + SHED_S
+        self._shed_timeout_ms = call.timeout_ms
+        return True
