@@ -82,6 +82,8 @@ NODE_LIMITS: Choices = {
     # comparisons of the stored rows
     "cluster.core.storage.comparison:PASS_EVERY_S": (4,),
     "cluster.core.storage.comparison:SLICE_BYTES": (5_000,),
+    # admission: only a few writes fit into the window
+    "cluster.core.server.write_queue:OPERATION_BYTES": (30_000,),
 }
 
 

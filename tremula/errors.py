@@ -110,7 +110,7 @@ class NoMajority(DefiniteError):
     _template = "no majority of the cluster answered within {timeout_ms} ms; nothing was sent"
 
 
-WRITE_QUEUE = "the node's queue of writes"
+WRITE_QUEUE = "write queue"
 """The `queue` of Overloaded if a write would wait too long. Clients then send fewer at a time."""
 
 

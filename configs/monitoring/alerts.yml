@@ -28,6 +28,22 @@ groups:
           summary: "{{ $labels.instance }} saw more than 5 leader changes in 15 minutes"
           description: "The usual cause is a slow disk or network. Check tremula_raft_fsync_seconds."
           runbook: "cluster docs runbooks/slow-node"
+      - alert: TremulaSlowDisk
+        expr: rate(tremula_raft_fsync_seconds_sum[5m]) / rate(tremula_raft_fsync_seconds_count[5m]) >= 0.05
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is slow: an fsync takes {{ $value | humanizeDuration }}"
+          description: "Every write waits for the disks of the leader and of a majority."
+          runbook: "cluster docs runbooks/slow-node"
+      - alert: TremulaOverloaded
+        expr: rate(tremula_limit_hits_total{limit="write queue"}[5m]) > 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes, because they arrive faster than the cluster applies them"
+          description: "The clients that send the most are slowed down. Their writes fail if they wait too long."
+          runbook: "cluster docs runbooks/slow-node"
       - alert: TremulaCertificateEnds
         expr: tremula_certificate_ends_seconds - time() < 14 * 86400
         labels: {severity: ticket}

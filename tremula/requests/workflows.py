@@ -38,6 +38,7 @@ def _from_worker(
         vetoed=vetoed,
         also=also,
         is_sent_once=is_sent_once,
+        is_urgent=True,
     )
 
 

@@ -214,7 +214,7 @@ class Replica:
         if self.storage is not None and (seconds := self.storage.disk.median_s) >= SLOW_DISK_S:
             text = f"the disk is slow: an fsync of the Raft log takes {seconds * 1000:.0f} ms"
             remedy = "Move the data directory to a faster disk, or other programs off this one."
-            yield Finding("disk", "warning", text, remedy)
+            yield Finding("fsync", "warning", text, remedy)
         if self.directory.is_copy:
             yield Finding("state", "warning", UNCONFIRMED, UNCONFIRMED_REMEDY)
         if self._checkpoint_error is not None:

@@ -34,6 +34,22 @@ tests:
           - labels: 'ALERTS{alertname="TremulaNodeDown", alertstate="firing", severity="ticket", job="tremula", instance="a"}'
             value: 1
 
+  - name: one disk is slow, and another node refuses writes
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x20"}
+      - {series: 'tremula_raft_fsync_seconds_count{instance="a"}', values: "0+100x20"}
+      - {series: 'tremula_raft_fsync_seconds_sum{instance="a"}', values: "0+20x20"}
+      - {series: 'tremula_raft_fsync_seconds_count{instance="b"}', values: "0+100x20"}
+      - {series: 'tremula_raft_fsync_seconds_sum{instance="b"}', values: "0+1x20"}
+      - {series: 'tremula_limit_hits_total{instance="b", limit="write queue"}', values: "0+600x20"}
+    promql_expr_test:
+      - expr: "ALERTS"
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaSlowDisk", alertstate="firing", severity="ticket", instance="a"}', value: 1}
+          - {labels: 'ALERTS{alertname="TremulaOverloaded", alertstate="firing", severity="ticket", instance="b", limit="write queue"}', value: 1}
+
   - name: nobody leads
     interval: 15s
     input_series:

@@ -37,11 +37,12 @@ class Congestion:
         return len(self.sent) < self.limit and now >= self.resume_at
 
     def record_refusal(self, now: float, backoff_s: float, in_flight: Iterable[Call]) -> None:
-        """Pause, and then keep only as many writes in flight as the node has accepted."""
+        """Keep only as many writes in flight as the node has accepted. If that is none, pause."""
         if self.limit == inf:
             self.sent = {call: self.sent.get(call, now) for call in in_flight}
         self.limit = max(1, len(self.sent))
-        self.resume_at = max(self.resume_at, now + backoff_s)
+        if not self.sent:
+            self.resume_at = now + backoff_s
 
     def record_result(self, now: float, call: Call) -> None:
         sent_at = self.sent.pop(call, None)

@@ -380,14 +380,15 @@ class Dispatcher:
             self._requeue([call])
 
     def _slow_down(self, call: Call, error: Overloaded) -> None:
-        """Pause all writes after the node has refused one, and then resend it in its order."""
+        """Send fewer writes after the node has refused one, and resend it in its order."""
         link, now = self.link, self.now()
         assert link is not None, "it has just responded"
         call.attempts += 1
         call.last_error = error
         in_flight = filter(_is_new_work, link.pending.values())
         self._congestion.record_refusal(now, self.connector.backoff_s(call.attempts), in_flight)
-        self._wake(self._congestion.resume_at)
+        if not self._congestion.sent:
+            self._wake(self._congestion.resume_at)
         insort(self._sequenced, call, key=attrgetter("seq"))
         if self._congestion.sent or now < link.written_at + self.options.silence_s_max:
             self._refused_at, self._refusal = now, error  # another node has the same leader

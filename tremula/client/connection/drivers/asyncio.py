@@ -57,6 +57,10 @@ class AsyncioDriver:
         try:
             connection.run(connection.start, exchange)
             await exchange.finished
+        except asyncio.CancelledError:
+            for call in exchange.unfinished():
+                call.give_up()
+            raise
         finally:
             connection.exchanges.pop(exchange, None)
         return exchange.results

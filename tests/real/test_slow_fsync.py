@@ -1,0 +1,37 @@
+"""Real nodes whose fsync is delayed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.real.processes import RealCluster
+from tests.real.slow_disk import SlowDisk
+
+
+@pytest.mark.slow
+async def test_a_node_with_a_slow_disk_responds_and_reports_it(tmp_path: Path) -> None:
+    """Reads finish while a write waits for its fsync. The writes survive kill -9."""
+    disk, cluster = SlowDisk(tmp_path), RealCluster(tmp_path, ["a"])
+    cluster.nodes["a"].wrapper = disk.wrapper
+    async with cluster, cluster.client() as client:
+        disk.set_delay(0.2)
+        for number in range(6):
+            await client.put(f"k{number}", b"v")
+        findings = await client.request("doctor.node")
+        assert "the disk is slow" in str(findings)
+
+        disk.set_delay(1)
+        old_reads = 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(client.put, "last", b"v")
+            while await client.get("last") is None:
+                old_reads += 1
+        assert old_reads > 4  # an inline fsync would allow one or two
+
+        disk.set_delay(0)
+        await cluster.kill("a")
+        await cluster.start("a")
+        assert await client.get("last", timeout="60s") is not None
