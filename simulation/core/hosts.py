@@ -24,6 +24,7 @@ from simulation.options import Options
 from simulation.responses import Responses
 from simulation.trace import Trace, kind_of
 from simulation.true_time import EPOCH_MS, TrueTime
+from simulation.violation import Violation
 
 REDIAL_S = 0.05
 
@@ -149,6 +150,9 @@ class Hosts:
             return
         if core.is_leader:
             self.invariants.check_leader(process)
+            for name, peer in core.progress().items():
+                if peer.match == core.log.last.index and peer.in_flight_bytes:
+                    raise Violation(f"{name} has all entries, but its window is not empty")
         self.invariants.check_append(process)
         self.invariants.check_clocks(process, *process.state.stamps()[:2])
         if core.members is not self._members.get(process.name):

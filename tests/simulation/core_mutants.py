@@ -82,7 +82,7 @@ class _ForgetfulLog(SimulatedLog):
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         super().set_term(term, voted_for)
-        self._unsynced.append(lambda platter: setattr(platter, "voted_for", None))
+        self._change_disk(lambda platter: setattr(platter, "voted_for", None))
 
 
 class ForgottenVotes(World):

@@ -34,13 +34,13 @@ BEGIN = {
     "AnyTermsAnswer": 14,
     "BelievesItsClock": 15,
     "ForgottenVotes": 25,
-    "IdsStartAnew": 26,
-    "ReadsWithoutRounds": 6,
-    "CommitsUnverified": 6,
+    "IdsStartAnew": 13,
+    "ReadsWithoutRounds": 8,
+    "CommitsUnverified": 7,
+    "NoTrimming": 7,
     "a_bundle_is_split": 26,
     "a_failed_transfer_gets_no_response": 11,
     "a_full_leader_drops_a_bundle": 5,
-    "the_window_never_reopens": 12,
 }
 """Seeds that caught these bugs. They are tried first, only to save time."""
 

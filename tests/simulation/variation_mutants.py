@@ -31,7 +31,7 @@ def a_rollback_keeps_the_cache(patch: pytest.MonkeyPatch) -> None:
 RAFT_MUTANTS = [
     # limits and backlogs
     Mutant(edit("the_window_never_reopens", Progress.acknowledged,
-                "self.in_flight_bytes -= ", ""), "not live|never applies"),
+                "self.in_flight_bytes -= ", ""), "window is not empty"),
     Mutant(edit("a_bundle_is_split", Proposals.take,
                 "head.origin is not taken[-1].origin", "True"), "out of range|is missing"),
     Mutant(edit("a_full_leader_drops_a_bundle", Core._receive_forward,

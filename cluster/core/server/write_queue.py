@@ -41,6 +41,7 @@ MODEST_REQUESTS_MAX: Final = 8  # pending on its connection
 _NO_SESSION: Final = pack(0, 0, "", [], None)[:2]  # such operations may be equal by chance
 
 Submit = Callable[[bytes, Done], None]
+_Attempt = tuple[Caller, bytes]  # equal for a write and its retries on one connection
 
 
 class _Write(NamedTuple):
@@ -104,7 +105,7 @@ class WriteQueue:
         self._start_task = start_task
         self._flush = flush
         self._inflight_bytes = 0
-        self._retries: dict[bytes, list[Done]] = {}  # that wait for each operation in flight
+        self._retries: dict[_Attempt, list[Done]] = {}  # that wait for each write in flight
         self._reserved_bytes = 0
         self._is_measuring = False  # the latency of one write at a time
         # Weighted fair queueing: a heap of flows by the virtual time at which their first write is
@@ -134,12 +135,13 @@ class WriteQueue:
         A retry, which has the same session, number and content, waits for its original's result.
         `done` gets None if the request has timed out or its client has left before its turn.
         """
-        if operation in self._retries and not operation.startswith(_NO_SESSION):
-            self._retries[operation].append(done)
+        attempt = caller, operation
+        if attempt in self._retries and not operation.startswith(_NO_SESSION):
+            self._retries[attempt].append(done)
             return False
         size = weigh(operation) + OPERATION_BYTES
         if not self.flows and self._fits(size):
-            self._start(submit, operation, done, size)
+            self._start(submit, attempt, done, size)
             return True
         if self._may_use_reserve(caller, size, is_urgent):
             submit(operation, partial(self._finish_reserved, size, done))
@@ -163,24 +165,25 @@ class WriteQueue:
             and (caller, is_urgent) not in self.flows
         )
 
-    def _start(self, submit: Submit, operation: bytes, done: Done, size: int) -> None:
+    def _start(self, submit: Submit, attempt: _Attempt, done: Done, size: int) -> None:
+        _, operation = attempt
         started_at = None if self._is_measuring else trio.current_time()
         self._is_measuring = True
         self._inflight_bytes += size
-        self._retries.setdefault(operation, [])
+        self._retries.setdefault(attempt, [])
         try:
-            submit(operation, partial(self._finish, operation, size, started_at, done))
+            submit(operation, partial(self._finish, attempt, size, started_at, done))
         except Exception:  # the caller responds
             self._is_measuring = False
             self._inflight_bytes -= size
-            self._retries.pop(operation, None)
+            self._retries.pop(attempt, None)
             raise
 
     def _finish(
-        self, operation: bytes, size: int, started_at: float | None, done: Done, result: object
+        self, attempt: _Attempt, size: int, started_at: float | None, done: Done, result: object
     ) -> None:
         self._inflight_bytes -= size
-        retries = self._retries.pop(operation, ())
+        retries = self._retries.pop(attempt, ())
         done(result)
         for retry in retries:
             retry(result)
@@ -248,7 +251,7 @@ class WriteQueue:
                 flow.record_start(now, write.size)
                 self._virtual_time += write.size / len(self._shares)
                 submit = partial(self._resume, flow.caller)
-                self._start(submit, write.operation, write.done, write.size)
+                self._start(submit, (flow.caller, write.operation), write.done, write.size)
             if flow.writes:
                 self._schedule(flow, flow.writes[0].size)
             else:

@@ -348,7 +348,7 @@ async def test_an_attempt_that_takes_too_long_is_repeated(driver: str) -> None:
         cluster.node.held = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.put, "k", b"1")
-            await until(lambda: cluster.node.waiting == 2)
+            await until(lambda: cluster.servers[0].counts.get("timeouts"))
             cluster.node.release()
         assert cluster.node.machine.revision == 2
 

@@ -9,14 +9,13 @@ from random import Random
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from cluster.core.server import Server
 from tests.cluster.fake_node import FakeNode
 from tests.raft.memory_network import MemoryNetwork
 from tremula.client import Client, open_client
 from tremula.errors import Overloaded
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 RATE = 50  # operations per second
 VALUE = bytes(20_000)
@@ -74,7 +73,9 @@ async def seconds_of(call: Awaitable[object]) -> float:
 
 
 @pytest.mark.parametrize("count", [1, 5])
-async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(count: int) -> None:
+async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(
+    autojump_clock: MockClock, count: int
+) -> None:
     async with connected(count) as (node, _, clients):
         results: list[object] = []
         for client in clients:
@@ -86,7 +87,9 @@ async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(count:
 
 @pytest.mark.parametrize("times", [3, 10])
 @pytest.mark.parametrize("count", [1, 8])
-async def test_overload_keeps_the_rate_and_fails_definitely(times: int, count: int) -> None:
+async def test_overload_keeps_the_rate_and_fails_definitely(
+    autojump_clock: MockClock, times: int, count: int
+) -> None:
     """Nothing is applied without being acknowledged, and the backlog ends soon after the load."""
     async with connected(count) as (node, server, clients):
         results: list[object] = []
@@ -99,7 +102,7 @@ async def test_overload_keeps_the_rate_and_fails_definitely(times: int, count: i
         assert server.callers.inflight_bytes == 0
 
 
-async def test_other_clients_and_urgent_requests_pass_a_flood() -> None:
+async def test_other_clients_and_urgent_requests_pass_a_flood(autojump_clock: MockClock) -> None:
     """That includes the urgent requests of the flooding client itself."""
     async with connected(2) as (_, _, (heavy, light)), trio.open_nursery() as nursery:
         lease = await heavy.leases.grant("1h")
@@ -114,7 +117,7 @@ async def test_other_clients_and_urgent_requests_pass_a_flood() -> None:
             assert await seconds_of(heavy.request("group.pause", ["g"])) < 0.5
 
 
-async def test_urgent_requests_are_no_way_around_the_limit() -> None:
+async def test_urgent_requests_are_no_way_around_the_limit(autojump_clock: MockClock) -> None:
     async with connected(2) as (_, server, (heavy, light)):
         for _ in range(500):
             heavy.request_nowait("group.settle", ["g", "m", [], [VALUE]], lambda result: None)
@@ -123,7 +126,7 @@ async def test_urgent_requests_are_no_way_around_the_limit() -> None:
         assert server.counts["limit_write queue"]
 
 
-async def test_more_connections_give_a_principal_no_larger_share() -> None:
+async def test_more_connections_give_a_principal_no_larger_share(autojump_clock: MockClock) -> None:
     async with connected(7) as (_, _, (alone, *many)):
         results: list[object] = []
         async with trio.open_nursery() as nursery:
@@ -132,7 +135,7 @@ async def test_more_connections_give_a_principal_no_larger_share() -> None:
         assert Counter(map(type, results))[int] > 0.4 * 5 * RATE
 
 
-async def test_a_retry_joins_its_original() -> None:
+async def test_a_retry_joins_its_original(autojump_clock: MockClock) -> None:
     async with connected(1) as (node, server, (client,)):
         results: list[object] = []
         node.held = True
@@ -144,7 +147,9 @@ async def test_a_retry_joins_its_original() -> None:
         assert (results, node.operations) == ([2], 1)
 
 
-async def test_queued_writes_do_not_start_after_their_caller_has_left() -> None:
+async def test_queued_writes_do_not_start_after_their_caller_has_left(
+    autojump_clock: MockClock,
+) -> None:
     """They wait in the client or in the node."""
     async with connected(1) as (node, _, (client,)):
         node.held = True
