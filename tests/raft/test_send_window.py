@@ -11,7 +11,9 @@ CHUNK_BYTES = 256 << 10
 TOTAL_BYTES = 80_000_000
 
 
-def transfer(bytes_per_s: float, round_trip_s: float, empty_bytes: int = 0) -> tuple[float, float, int]:
+def transfer(
+    bytes_per_s: float, round_trip_s: float, empty_bytes: int = 0
+) -> tuple[float, float, int]:
     """Return the duration, the longest wait of a heartbeat, and the most bytes in flight."""
     window = SendWindow()
     replies: deque[tuple[float, int]] = deque()

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from cluster.core.raft.compression import compress, decompress
 from cluster.core.raft.core import Bounds
 from cluster.core.raft.membership import Membership
-from cluster.core.raft.compression import compress, decompress
 from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import RESEND_S, Snapshots, SnapshotSink, SnapshotSource
 from simulation.core import toy
