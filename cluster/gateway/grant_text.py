@@ -14,6 +14,7 @@ _GRANTS: Final = {
     "txn()": "keys.read and keys.write for the keys of both branches",
     "read_set()": "keys.read for each key, or keys.write where a revision is expected",
     "etcd.txn()": "keys.read and keys.write for the ranges of all branches",
+    "etcd.get()": "keys.read:PREFIX",
     "etcd.range()": "keys.read:PREFIX",
     "all_keys()": "keys.write:",
     "lease()": "leases.use for one's own lease or else leases.manage, and keys.write for its keys",

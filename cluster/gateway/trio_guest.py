@@ -16,6 +16,7 @@ from typing import Any
 import outcome
 import trio
 
+from tremula.client.api.client import Client
 from tremula.client.api.requesting import in_ms
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.connection.dispatcher import Dispatcher
@@ -34,8 +35,17 @@ class SameThreadClient(AsyncioClient):
 
     @property
     def dispatcher(self) -> Dispatcher:
-        """The core of the client, for streams whose callbacks run in this thread."""
-        return self._resolve()[1].dispatcher
+        """The core of the client, for calls and streams whose callbacks run in this thread."""
+        return self._client().dispatcher
+
+    def _client(self) -> Client:
+        client: Client = self._resolve()[1]
+        link = client.dispatcher.link
+        if link is not None and link is not self._link:
+            self._link = link
+            loop = asyncio.get_running_loop()
+            link.flush_soon = partial(loop.call_soon, link.flush)  # sooner than trio's next turn
+        return client
 
     async def request(
         self,
@@ -55,11 +65,7 @@ class SameThreadClient(AsyncioClient):
             if not future.done():  # otherwise the caller was cancelled
                 future.set_result(result)
 
-        _, client = self._resolve()
-        link = client.dispatcher.link
-        if link is not None and link is not self._link:
-            self._link = link
-            link.flush_soon = partial(loop.call_soon, link.flush)  # sooner than trio's next turn
+        client = self._client()
         timeout_ms = in_ms("timeout", timeout, timeout_ms)
         client.request_nowait(
             name, list(args), done, timeout_ms=timeout_ms, trace=trace, identity=identity

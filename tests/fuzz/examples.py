@@ -87,6 +87,7 @@ EXAMPLES: dict[str, list[Any]] = {
         ],
         [["put", b"app/k", None, None, False]],
     ],
+    "etcd.get": [[b"app/a", b"app/b"], "local"],
     "etcd.range": [b"app/", b"app0", {"limit": 2, "descending": True, "min_mod": 1}, "local"],
     "etcd.compact": [1],
     "etcd.hash": [0, "local"],

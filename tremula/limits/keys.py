@@ -39,6 +39,8 @@ LEASE_RENEW_IDS_MAX: Final = 1_000  # leases in one lease.renew
 # Reads. A page is read without yielding to the event loop.
 RANGE_ROWS_MAX: Final = 10_000  # rows in one page
 RANGE_BYTES_MAX: Final = 4 * MIB  # keys and values of one page, unless its first row is larger
+ETCD_GET_KEYS_MAX: Final = 32  # keys in one etcd.get
+ETCD_GET_BYTES_MAX: Final = 256 * KIB  # its values, before the last
 TXN_RESULT_BYTES_MAX: Final = 4 * MIB  # keys and values that the reads of one transaction return
 
 # Reads in transactions. A row that is not cached takes about 6 microseconds, so they scan little

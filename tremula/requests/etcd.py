@@ -46,6 +46,11 @@ def etcd_range(
     """Read a page of a range, at the current revision or a past one."""
 
 
+@Request("etcd.get", READ, "cluster.features.etcd.queries:get", "etcd.get()")
+def etcd_get(keys: list[bytes]) -> t.EtcdKeys:
+    """Read several keys at the current revision."""
+
+
 @Request(
     "etcd.compact",
     MUTATION,

@@ -11,7 +11,7 @@ from cluster.core.machine.access.grants import Need
 from cluster.core.machine.key_history.keys import NO_END
 from cluster.features.etcd import items
 from cluster.features.leases import permissions as lease_permissions
-from tremula.limits.keys import INTEGER_MAX, KEY_BYTES_MAX
+from tremula.limits.keys import ETCD_GET_KEYS_MAX, INTEGER_MAX, KEY_BYTES_MAX
 from tremula.protocol import prefix_range
 
 
@@ -62,6 +62,11 @@ def needs_for_stored_data(args: list[Any]) -> Iterator[Need]:
                 yield need_for_range("keys.read", key, end)
 
 
+def _needs_for_keys(keys: list[bytes]) -> list[Need]:
+    """Return the needs of `etcd.get`, which refuses longer lists. An empty one has a need too."""
+    return [need_for_range("keys.read", key, None) for key in keys[:ETCD_GET_KEYS_MAX] or [b""]]
+
+
 def _valid_start(bound: bytes) -> str:
     """Return the text with which a bound begins."""
     bound = bound[: KEY_BYTES_MAX + 4]
@@ -75,6 +80,7 @@ RULES: Final = AccessRules(
     needs={
         "etcd.txn()": lambda args, connection: needs_for_txn(list(args)),
         "etcd.range()": lambda args, connection: (need_for_range("keys.read", args.key, args.end),),
+        "etcd.get()": lambda args, connection: _needs_for_keys(args[0]),
         "all_keys()": lambda args, connection: (Need("keys.write", *ALL_KEYS),),
     },
 )

@@ -12,14 +12,32 @@ from cluster.core.machine import state
 from cluster.core.machine.key_history import history
 from cluster.core.server.context import Postponed, ReadContext
 from cluster.features.etcd import items, ranges
-from tremula.errors import Rejected
-from tremula.limits.keys import INTEGER_MAX
+from tremula.errors import LimitExceeded, Rejected
+from tremula.limits.keys import ETCD_GET_BYTES_MAX, ETCD_GET_KEYS_MAX, INTEGER_MAX
 from tremula.requests import Kind
 from tremula.values.rejection import Rejection
 
 PASSED_ROWS_MAX: Final = 5_000
 COUNTED_KEYS_MAX: Final = 50_000
 """A page that scans more rows, or counts more keys in the index, is read in a thread."""
+
+
+def get(context: ReadContext, keys: list[bytes]) -> object:
+    """Serve `etcd.get`. Hot path."""
+    if len(keys) > ETCD_GET_KEYS_MAX:
+        raise LimitExceeded("etcd_get_keys", len(keys), ETCD_GET_KEYS_MAX)
+    machine = context.machine
+    if (bounds := machine.history_bounds) is None:
+        return history.OFF
+    rows = []
+    size = 0
+    for key in keys:
+        row = ranges.get(machine.connection, key)
+        rows.append(row)
+        size += len(row.value) if row else 0
+        if size > ETCD_GET_BYTES_MAX:
+            break
+    return bounds.head, machine.applied_term, rows
 
 
 def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:

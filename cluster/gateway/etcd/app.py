@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import parse_qs, unquote
 
 from starlette.routing import Router
@@ -20,6 +20,7 @@ from cluster.features.etcd.view import ClusterView
 from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
+from cluster.gateway.etcd.deadlines import Deadlines
 from cluster.gateway.etcd.errors import Code, EtcdError
 from cluster.gateway.etcd.exchanges import (
     UNCOUNTED_BYTES_MAX,
@@ -35,6 +36,7 @@ from cluster.gateway.headers import ENDS_AT_EOF
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.gateway.serving import hosting_clients
+from cluster.gateway.trio_guest import SameThreadClient
 from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"
@@ -64,6 +66,7 @@ class Application:
         self._nodes = nodes
         self._view = view
         self._calls = 0
+        self._deadlines = Deadlines()
 
     def start_http2(
         self, peer: Peer, stream: Stream, headers: dict[bytes, bytes]
@@ -72,7 +75,8 @@ class Application:
         call, path = Call(self._service, self._view, peer), headers[b":path"]
         stream.on_reset = call.end
         if headers[b":method"] == b"POST" and _GRPC_TYPE.match(headers.get(b"content-type", b"")):
-            return self._serve(_GRPC_METHODS.get(path), path, GrpcExchange(call, stream), headers)
+            exchange = GrpcExchange(call, stream, self._deadlines)
+            return self._serve(_GRPC_METHODS.get(path), path, exchange, headers)
         return self._serve_plain_http2(call, stream, headers)
 
     async def _serve_plain_http2(
@@ -140,7 +144,8 @@ class Application:
         except EtcdError as error:
             failure = error
         except TremulaError as error:
-            failure = errors.etcd_error(error)
+            is_late = call.deadline <= monotonic()
+            failure = EtcdError(*errors.DEADLINE_EXCEEDED) if is_late else errors.etcd_error(error)
         except ConnectionResetError:
             raise
         except Exception as error:
@@ -180,7 +185,7 @@ class Application:
                 return await exchange.respond(await method.handler(call, request))
         try:
             async with call.lease(token) as call.caller:
-                call.client = call.caller.client
+                call.client = cast(SameThreadClient, call.caller.client)
                 if method.is_stream:
                     return await self._run_stream(method, exchange)
                 response = await method.handler(call, await exchange.read(method.request))

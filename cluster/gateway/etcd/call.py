@@ -5,19 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from time import monotonic
 from typing import Any, Final
 
 from cluster.features.etcd.view import ClusterView
 from cluster.gateway.callers import Caller, CallerLease, Certificate
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.errors import NO_LEADER, STOPPED, Code
+from cluster.gateway.etcd.errors import DEADLINE_EXCEEDED, NO_LEADER, STOPPED, Code, EtcdError
 from cluster.gateway.service import Service
-from tremula.client.asyncio import AsyncioClient
+from cluster.gateway.trio_guest import SameThreadClient
+from tremula.client.connection.call import Call as Request
+from tremula.errors import TremulaError
 from tremula.protocol import LOCAL
 
 LONG_READ_MS_MAX: Final = 600_000
 """The timeout of a scan whose caller has no earlier deadline."""
 PROBE_INTERVAL_S: Final = 1.0
+TIMEOUT_STEP_MS: Final = 50
+"""Timeouts are rounded up to this, because only puts with the same timeout form a series."""
 
 
 @dataclass(eq=False, slots=True)
@@ -42,12 +49,13 @@ class Call:
     """One unary or streaming call. A method that needs no credentials has no caller or client."""
 
     caller: Caller
-    client: AsyncioClient
+    client: SameThreadClient
     scope: asyncio.Timeout | None = None  # in which the handler of a stream runs
     end_reason: tuple[Code, str] | None = None
     requires_leader = False
     reserved_bytes = 0
-    timeout_ms = LONG_READ_MS_MAX  # the caller's own
+    deadline = inf  # the caller's own, in `monotonic` time
+    _request: Request | None = None  # the newest
 
     def __init__(self, service: Service, view: ClusterView, peer: Peer) -> None:
         self.service = service
@@ -58,25 +66,37 @@ class Call:
         """Lease the client for a token and the peer's certificate."""
         return self.service.lease(token, self.peer.address, self.peer.certificate)
 
+    def request(self, name: str, arguments: list[Any], timeout_ms: int = 0) -> asyncio.Future[Any]:
+        """Send a request to the cluster, unless the caller gives up first. Hot path."""
+        left_ms = (self.deadline - monotonic()) * 1000
+        if self.end_reason is not None or left_ms <= 0:
+            raise EtcdError(*(self.end_reason or DEADLINE_EXCEEDED))
+        dispatcher = self.client.dispatcher
+        timeout_ms = timeout_ms or dispatcher.options.timeout_ms
+        if left_ms < timeout_ms:
+            timeout_ms = (int(left_ms) // TIMEOUT_STEP_MS + 1) * TIMEOUT_STEP_MS
+        result: asyncio.Future[Any] = asyncio.Future()
+        self._request = dispatcher.start(name, arguments, partial(_resolve, result), timeout_ms)
+        return result
+
     async def read_long(self, name: str, arguments: list[Any], level: str) -> Any:
         """Send a read whose cost grows with the store. It may take until the caller's deadline,
         as long as a short read at the same consistency level succeeds in the usual time."""
         is_available = level == LOCAL or self.view.leader is not None
-        # With a margin, so that the caller gets DEADLINE_EXCEEDED instead of this timeout.
-        timeout_ms = min(self.timeout_ms + 1_000, LONG_READ_MS_MAX) if is_available else None
-        request = self.client.request(name, [*arguments, level], timeout_ms=timeout_ms)
-        read = asyncio.ensure_future(request)
+        read = self.request(name, [*arguments, level], LONG_READ_MS_MAX if is_available else 0)
         try:
             while not (await asyncio.wait([read], timeout=PROBE_INTERVAL_S))[0]:
-                await self.client.request("etcd.status", [level])
+                await self.request("etcd.status", [level])
             return read.result()
         finally:
             read.cancel()
 
     def end(self, reason: tuple[Code, str] = STOPPED) -> None:
-        """Cancel the handler of a stream, and fail it. A unary call runs to its end."""
+        """Cancel the handler of a stream, and fail it. A unary call sends no more requests."""
         if self.end_reason is None:
             self.end_reason = reason
+            if self._request is not None:
+                self._request.give_up()
             if self.scope is not None:
                 self.scope.reschedule(0)
 
@@ -98,3 +118,12 @@ class Call:
         """Count memory that the call holds until it ends. Raises Overloaded."""
         self.service.reserve_body_bytes(size)
         self.reserved_bytes += size
+
+
+def _resolve(future: asyncio.Future[Any], result: Any) -> None:
+    if future.cancelled():
+        return
+    if isinstance(result, TremulaError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)

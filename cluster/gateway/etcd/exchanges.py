@@ -8,6 +8,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus
+from time import monotonic
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
@@ -18,6 +19,7 @@ from starlette.types import Send
 from cluster.gateway.call import decode_body
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.deadlines import Deadlines
 from cluster.gateway.etcd.errors import (
     DEADLINE_EXCEEDED,
     REQUEST_TOO_LARGE,
@@ -46,7 +48,6 @@ _PREFIX_BYTES: Final = 5  # of a gRPC message: a flag for compression, and the l
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S: Final = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
-_TIMEOUT_S_MIN: Final = 0.001  # the resolution of the loop's timers
 _HTTP_STATUSES: Final = {
     Code.INVALID_ARGUMENT: 400, Code.NOT_FOUND: 404, Code.PERMISSION_DENIED: 403,
     Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 400, Code.OUT_OF_RANGE: 400,
@@ -150,11 +151,11 @@ class GrpcExchange(Exchange):
     """Length-prefixed protobuf messages, with the status in the trailers."""
 
     body_bytes_max = _PREFIX_BYTES + MESSAGE_BYTES_MAX
-    _deadline: asyncio.TimerHandle | None = None
     _encoding = b"identity"
 
-    def __init__(self, call: Call, stream: Stream) -> None:
+    def __init__(self, call: Call, stream: Stream, deadlines: Deadlines) -> None:
         super().__init__(call, stream.receive)
+        self._deadlines = deadlines
         self._stream = stream
 
     def begin(self, headers: dict[bytes, bytes]) -> None:
@@ -164,15 +165,14 @@ class GrpcExchange(Exchange):
             return
         if (match := _TIMEOUT.fullmatch(timeout)) is None:
             raise EtcdError(Code.INTERNAL, "malformed grpc-timeout: expected a value such as 500m")
-        if (seconds := int(match[1]) * _UNITS_S[match[2]]) < _TIMEOUT_S_MIN:
+        self.call.deadline = self._stream.arrived_at + int(match[1]) * _UNITS_S[match[2]]
+        if self.call.deadline <= monotonic():
             raise EtcdError(*DEADLINE_EXCEEDED)
-        self.call.timeout_ms = int(seconds * 1000)
-        self._deadline = asyncio.get_running_loop().call_later(seconds, self._expire)
+        self._deadlines.add(self._expire, self.call.deadline)
 
     def close(self) -> None:
         super().close()
-        if self._deadline is not None:
-            self._deadline.cancel()
+        self._deadlines.remove(self._expire)
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
@@ -204,7 +204,7 @@ class GrpcExchange(Exchange):
         self._send_status(error)
 
     def _expire(self) -> None:
-        """End the call now. As after a reset, a unary request still runs to its end."""
+        """End the call now. As after a reset, a request that was sent still runs to its end."""
         with suppress(ConnectionResetError):
             self._send_status(EtcdError(*DEADLINE_EXCEEDED))
         self._stream.reset(ErrorCodes.CANCEL)  # it sends nothing after a status

@@ -1,7 +1,7 @@
 """The server side of an HTTP/2 connection, on jh2's state machine (docs/adr/0051).
 
-jh2 parses and validates. This module does the I/O and the flow control, and bounds what one client
-can make the process hold or do:
+http2_state.py validates the frames. This module does the I/O and the flow control, and bounds what
+one client can make the process hold or do:
 
 - A call counts until its task ends, even if the client resets it (CVE-2023-44487).
 - Input is parsed in turns, and not at all while the client does not read the output.
@@ -14,34 +14,54 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from http import HTTPStatus
+from time import monotonic
 from typing import Any, Final
 
 from jh2 import events
 from jh2.errors import ErrorCodes
-from jh2.exceptions import H2Error
+from jh2.exceptions import FrameTooLargeError, H2Error
 from starlette.types import Message
 
 from cluster.core.config.gateway_limits import GatewayLimits
-from cluster.gateway.etcd.http2_headers import Headers, are_trailers_valid, parse_request
-from cluster.gateway.etcd.http2_state import CONNECTION_CALLS_MAX, WINDOW_BYTES, StateMachine
+from cluster.gateway.etcd.http2_headers import Fields, Headers, are_trailers_valid, parse_request
+from cluster.gateway.etcd.http2_state import (
+    CONNECTION_CALLS_MAX,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FRAME,
+    HEADERS,
+    WINDOW_UPDATE,
+    StateMachine,
+)
 from cluster.gateway.framing import LINGER_S
 
 TURN_BYTES: Final = 1_024
 """Input that one connection parses before other work runs: up to some 20 calls, which the node
-serves while the next ones are parsed. Inside a large frame, a turn takes four times as much."""
+serves while the next ones are parsed. A turn ends with a whole frame."""
 _BUFFER_BYTES: Final = 64 * 1024  # of input before reading pauses, and of output before a write
-_FIELD_BYTES: Final = 32  # added to the size of each header (RFC 9113, section 6.5.2)
+_PREFACE_BYTES: Final = 24
 
 
 class Stream:
     """One call. Its methods raise ConnectionResetError once the client has abandoned it."""
 
-    __slots__ = ("_connection", "_waiter", "chunks", "id", "is_ended", "is_reset", "on_reset")
+    __slots__ = (
+        "_connection",
+        "_waiter",
+        "arrived_at",
+        "chunks",
+        "id",
+        "is_ended",
+        "is_reset",
+        "on_reset",
+    )
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self._connection = connection
         self._waiter: asyncio.Future[None] | None = None
         self.id = stream_id
+        self.arrived_at = connection.received_at  # or earlier
         self.chunks = bytearray()  # received, and not yet consumed
         self.is_ended = False  # the client has sent everything
         self.is_reset = False
@@ -151,6 +171,7 @@ class Http2Connection:
         self.h2 = StateMachine(limits.head_bytes_max)
         self.is_paused = False  # the transport's buffer is full
         self.may_send = asyncio.Event()  # pulsed when a window opens, or the buffer drains
+        self.received_at = 0.0  # when the newest input arrived
         self._transport = transport
         self._serve = serve
         self._head_bytes_max = limits.head_bytes_max
@@ -162,10 +183,11 @@ class Http2Connection:
         self._is_reading = True
         self._output_bytes = 0
         self._consumed_bytes = 0  # that the connection's window has not been reopened for
-        self._eventless_bytes = 0  # jh2 buffers a frame of up to 16 MiB before it checks the size
+        self._has_preface = False
         self._greeting_timer = self._loop.call_later(limits.head_ms_max / 1000, transport.abort)
 
     def data_received(self, data: bytes) -> None:
+        self.received_at = monotonic()
         self._input += data
         if not self._is_parse_due:
             self._parse()
@@ -248,40 +270,82 @@ class Http2Connection:
         self._is_parse_due = False
         if self.is_paused or self._transport.is_closing():
             return
-        piece = self._input[: 4 * TURN_BYTES if self._eventless_bytes else TURN_BYTES]
-        del self._input[: len(piece)]
         try:
-            found = self.h2.receive_data(piece)
+            parsed_bytes = self._parse_frames() if self._take_preface() else 0
         except Exception:  # not only H2Error: malformed input also trips jh2's assertions
-            return self._close()  # it has queued GOAWAY with the reason
-        self._eventless_bytes = 0 if found else self._eventless_bytes + len(piece)
-        if self._eventless_bytes > 2 * WINDOW_BYTES:
-            self.h2.go_away(ErrorCodes.FRAME_SIZE_ERROR)
-            return self._close()
-        for event in found:
-            self._handle(event)
+            return self._close()  # GOAWAY with the reason is queued
+        del self._input[:parsed_bytes]
         self.flush_soon()
-        if self._input:
+        if parsed_bytes >= TURN_BYTES:
             self._parse_soon()
         elif not (self._is_reading or self._transport.is_closing()):
             self._is_reading = True
             self._transport.resume_reading()
 
+    def _take_preface(self) -> bool:
+        if not self._has_preface and len(self._input) >= _PREFACE_BYTES:
+            self._has_preface = True
+            self.h2.receive_data(self._input[:_PREFACE_BYTES])
+            del self._input[:_PREFACE_BYTES]
+        return self._has_preface
+
+    def _parse_frames(self) -> int:
+        """Handle the complete frames of one turn, and return their size. Hot path."""
+        data, h2 = self._input, self.h2
+        allows_shortcuts = h2.allows_shortcuts
+        start = 0
+        while start < TURN_BYTES and start + FRAME.size <= len(data):
+            size_and_kind, flags, stream_id = FRAME.unpack_from(data, start)
+            size = size_and_kind >> 8
+            if size > h2.max_inbound_frame_size:  # jh2 would buffer up to 16 MiB first
+                h2.go_away(ErrorCodes.FRAME_SIZE_ERROR)
+                raise FrameTooLargeError
+            end = start + FRAME.size + size
+            if end > len(data):
+                break
+            payload = bytes(data[end - size : end])
+            kind = size_and_kind & 0xFF
+            if not (allows_shortcuts and self._take_shortcut(kind, flags, stream_id, payload)):
+                for event in h2.receive_data(data[start:end]):
+                    self._handle(event)
+                allows_shortcuts = h2.allows_shortcuts
+            start = end
+        return start
+
+    def _take_shortcut(self, kind: int, flags: int, stream_id: int, payload: bytes) -> bool:
+        """Handle a frame of an ordinary unary call, or return False. Hot path."""
+        if kind == HEADERS and flags == END_HEADERS:
+            fields = self.h2.open_stream(stream_id, payload)
+            if fields is not None:
+                self._start_call(stream_id, fields, has_body=True)
+            return fields is not None
+        if kind == DATA and flags == END_STREAM:
+            stream = self._streams.get(stream_id)
+            if stream is None or not self.h2.end_request(stream_id, len(payload)):
+                return False
+            stream.chunks += payload
+            stream.is_ended = True
+            stream.wake()
+            return True
+        return kind == WINDOW_UPDATE and self.h2.widen_window(stream_id, payload)
+
+    def _start_call(self, stream_id: int, fields: Fields, *, has_body: bool) -> None:
+        """Hot path."""
+        stream = Stream(self, stream_id)
+        if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
+            return stream.reset(ErrorCodes.REFUSED_STREAM)  # clients retry these
+        headers = parse_request(fields, self._head_bytes_max, has_body=has_body)
+        if not isinstance(headers, dict):
+            return stream.reset(headers)
+        if b"content-length" in headers:
+            self.h2.expect_length(stream_id, int(headers[b"content-length"]))
+        self._streams[stream_id] = stream
+        self._tasks[stream] = self._loop.create_task(self._run(stream, headers))
+
     def _handle(self, event: Any) -> None:
         kind = type(event)
         if kind is events.RequestReceived:
-            stream = Stream(self, event.stream_id)
-            if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
-                return stream.reset(ErrorCodes.REFUSED_STREAM)  # clients retry these
-            if (
-                sum([len(k) + len(v) + _FIELD_BYTES for k, v in event.headers])
-                > self._head_bytes_max
-            ):
-                return stream.reset(ErrorCodes.ENHANCE_YOUR_CALM)  # gRPC's RESOURCE_EXHAUSTED
-            if (headers := parse_request(event.headers, has_body=not event.stream_ended)) is None:
-                return stream.reset(ErrorCodes.PROTOCOL_ERROR)
-            self._streams[stream.id] = stream
-            self._tasks[stream] = self._loop.create_task(self._run(stream, headers))
+            self._start_call(event.stream_id, event.headers, has_body=not event.stream_ended)
         elif kind is events.DataReceived:
             self._take_data(event)
         elif kind is events.StreamEnded:

@@ -1,15 +1,19 @@
 """jh2's state machine, set up for gRPC, and corrected where it departs from RFC 9113.
 
+The frames of an ordinary unary call have shortcuts, which change the state as jh2 would. A shortcut
+declines anything unusual, and jh2 then validates the frame.
+
 Only this module uses jh2's private names.
 """
 
 from __future__ import annotations
 
 import struct
+from functools import cached_property
 from typing import Any, Final
 
 from jh2.config import H2Configuration
-from jh2.connection import H2Connection, HPACKError
+from jh2.connection import ConnectionInputs, H2Connection, HPACKError, OversizedHeaderListError
 from jh2.errors import ErrorCodes
 from jh2.events import StreamReset
 from jh2.exceptions import DenialOfServiceError, InvalidBodyLengthError, ProtocolError
@@ -26,9 +30,11 @@ from jh2.hyperframe.frame import (
     WindowUpdateFrame,
 )
 from jh2.settings import SettingCodes
-from jh2.stream import StreamClosedBy
+from jh2.stream import H2Stream, H2StreamStateMachine, StreamClosedBy, StreamInputs
+from jh2.windows import WindowManager
 
 from cluster.core.config.gateway_limits import MIB
+from cluster.gateway.etcd.http2_headers import Fields
 
 CONNECTION_CALLS_MAX: Final = 4_096
 """Calls and streams on one connection. A gRPC client waits for a free slot."""
@@ -38,12 +44,14 @@ DECODED_HEADS_FACTOR: Final = 8
 """Headers of up to this many times their limit are decoded, so that the connection stays usable."""
 GRPC_HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 GRPC_OK: Final = [(b"grpc-status", b"0")]
+_STREAM_WINDOW_BYTES: Final = WINDOW_BYTES // 2
 _INITIAL_WINDOW_BYTES: Final = 65_535
 _INITIAL_TABLE_BYTES: Final = 4_096
 _KNOWN_SETTINGS: Final = frozenset(SettingCodes)
-_FRAME: Final = struct.Struct(">IBI")  # the length with the type, the flags, and the stream
+FRAME: Final = struct.Struct(">IBI")  # the length with the type, the flags, and the stream
 _UNRESERVED_BITS: Final = 2**31 - 1
-_DATA, _HEADERS, _END_STREAM, _END_HEADERS = 0, 1, 1, 4
+DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8  # types of frames
+END_STREAM, END_HEADERS = 1, 4  # flags
 _HEADERS_BLOCK, _OK_BLOCK = (
     Encoder().encode([NeverIndexedHeaderTuple(*each) for each in headers], huffman=False)
     for headers in (GRPC_HEADERS, GRPC_OK)
@@ -61,8 +69,8 @@ class _FrameBuffer(FrameBuffer):  # type: ignore[misc]
         except ProtocolError as error:
             if self._headers_buffer or not isinstance(error.__context__, HyperframeError):
                 raise
-            first, _, stream_id = _FRAME.unpack_from(self._data, self._data_offset)
-            (size, kind), start = divmod(first, 256), self._data_offset + _FRAME.size
+            first, _, stream_id = FRAME.unpack_from(self._data, self._data_offset)
+            (size, kind), start = divmod(first, 256), self._data_offset + FRAME.size
             self._data_offset = end = start + size
             if kind == WindowUpdateFrame.type and size == 4:  # zero, or with the reserved bit
                 increment = int.from_bytes(self._data[start:end]) & _UNRESERVED_BITS
@@ -74,10 +82,41 @@ class _FrameBuffer(FrameBuffer):  # type: ignore[misc]
             raise
 
 
+class _LazyStream(H2Stream):  # type: ignore[misc]
+    """A stream whose headers have arrived. Its parts are built when jh2 first needs them."""
+
+    request_method = _authority = None
+    _expected_content_length: int | None = None
+    _actual_content_length = 0
+    is_built = False
+    is_ended = False  # by a shortcut
+
+    def __init__(self, stream_id: int, connection: StateMachine) -> None:
+        self.stream_id = stream_id
+        self.config = connection.config
+        self.outbound_flow_control_window = connection.initial_send_window
+        self.max_outbound_frame_size = connection.max_outbound_frame_size
+
+    @cached_property
+    def state_machine(self) -> Any:
+        self.is_built = True
+        machine = H2StreamStateMachine(self.stream_id)
+        machine.process_input(StreamInputs.RECV_HEADERS)
+        if self.is_ended:
+            machine.process_input(StreamInputs.RECV_END_STREAM)
+        return machine
+
+    @cached_property
+    def _inbound_window_manager(self) -> Any:
+        return WindowManager(_STREAM_WINDOW_BYTES)
+
+
 class StateMachine(H2Connection):  # type: ignore[misc]
     """jh2's connection, without a cost per call that grows with the number of open streams."""
 
     MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX  # that are remembered; by default, megabytes of them
+    highest_inbound_stream_id: int
+    initial_send_window = _INITIAL_WINDOW_BYTES  # of a stream
     _count_again_at = 0
     _announced_table_bytes = -1  # the size of the HPACK table at the last ordinary response
     _is_greeted = False  # the client has sent its first SETTINGS
@@ -93,7 +132,7 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         )  # fmt: skip
         self.local_settings.update({
             SettingCodes.MAX_CONCURRENT_STREAMS: CONNECTION_CALLS_MAX,
-            SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES // 2,
+            SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES,
             SettingCodes.MAX_HEADER_LIST_SIZE: head_bytes_max,
         })  # fmt: skip
         self.local_settings.acknowledge()  # so that the first SETTINGS frame has them
@@ -109,10 +148,60 @@ class StateMachine(H2Connection):  # type: ignore[misc]
 
     @property
     def open_inbound_streams(self) -> int:
-        """Have jh2 scan for closed streams only now and then. The caller enforces the limit."""
-        if len(self.streams) >= self._count_again_at:
-            self._count_again_at = 2 * super().open_inbound_streams + 64
+        """Spare jh2 the count for each new stream. The caller enforces the limit."""
+        self._forget_closed_streams()
         return 0
+
+    @property
+    def allows_shortcuts(self) -> bool:
+        """False while the next frame must be SETTINGS or CONTINUATION."""
+        return self._is_greeted and not self.incoming_buffer._headers_buffer
+
+    def open_stream(self, stream_id: int, block: bytes) -> Fields | None:
+        """Take a HEADERS frame that has only END_HEADERS set, or return None. Hot path."""
+        if not (self.highest_inbound_stream_id < stream_id <= _UNRESERVED_BITS and stream_id % 2):
+            return None
+        try:
+            fields: Fields = self.decoder.decode(block, raw=True)
+        except OversizedHeaderListError:
+            self.go_away(ErrorCodes.ENHANCE_YOUR_CALM)
+            raise
+        except BaseException as error:  # a panic of the compiled decoder is no Exception
+            self.go_away(ErrorCodes.COMPRESSION_ERROR)
+            raise ProtocolError("invalid header block") from error
+        if not self.highest_inbound_stream_id:
+            self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
+        self._forget_closed_streams()
+        self.highest_inbound_stream_id = stream_id
+        self.streams[stream_id] = _LazyStream(stream_id, self)
+        return fields
+
+    def expect_length(self, stream_id: int, size: int) -> None:
+        """Have jh2 compare a request's data with its Content-Length."""
+        self.streams[stream_id]._expected_content_length = size
+
+    def end_request(self, stream_id: int, size: int) -> bool:
+        """Take a DATA frame that has only END_STREAM set, or return False. Hot path."""
+        stream = self.streams.get(stream_id)
+        if type(stream) is not _LazyStream or stream.is_built or stream.is_ended:
+            return False
+        window = self._inbound_flow_control_window_manager
+        if size > window.current_window_size or stream._expected_content_length is not None:
+            return False
+        window.current_window_size -= size
+        stream.is_ended = True
+        return True
+
+    def widen_window(self, stream_id: int, payload: bytes) -> bool:
+        """Take a WINDOW_UPDATE for a stream that has sent nothing, or return False. Hot path."""
+        stream = self.streams.get(stream_id)
+        if type(stream) is not _LazyStream or stream.is_built or len(payload) != 4:
+            return False
+        increment = int.from_bytes(payload)
+        if not 0 < increment <= _UNRESERVED_BITS - stream.outbound_flow_control_window:
+            return False
+        stream.outbound_flow_control_window += increment
+        return True
 
     def send_response(self, stream_id: int, data: bytes) -> bool:
         """Respond to a complete request with constant headers and trailers, and close its stream.
@@ -129,11 +218,11 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         self.outbound_flow_control_window -= size
         del self.streams[stream_id]
         self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
-        pack, last = _FRAME.pack, _END_HEADERS | _END_STREAM
+        pack, last = FRAME.pack, END_HEADERS | END_STREAM
         self._data_to_send += b"".join((
-            pack(len(_HEADERS_BLOCK) << 8 | _HEADERS, _END_HEADERS, stream_id), _HEADERS_BLOCK,
-            pack(size << 8 | _DATA, 0, stream_id), data,
-            pack(len(_OK_BLOCK) << 8 | _HEADERS, last, stream_id), _OK_BLOCK,
+            pack(len(_HEADERS_BLOCK) << 8 | HEADERS, END_HEADERS, stream_id), _HEADERS_BLOCK,
+            pack(size << 8 | DATA, 0, stream_id), data,
+            pack(len(_OK_BLOCK) << 8 | HEADERS, last, stream_id), _OK_BLOCK,
         ))  # fmt: skip
         return True
 
@@ -144,6 +233,11 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         self._prepare_for_sending([GoAwayFrame(0, self._last_stream_id, code)])
 
     _terminate_connection = go_away
+
+    def _forget_closed_streams(self) -> None:
+        """Have jh2 scan for them, but only now and then."""
+        if len(self.streams) >= self._count_again_at:
+            self._count_again_at = 2 * super().open_inbound_streams + 64
 
     def _receive_frame(self, frame: Any) -> Any:
         """Correct the scope and the code of errors. Hot path."""
@@ -183,7 +277,9 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         """Ignore unknown settings, of which jh2 would store tens of megabytes."""
         self._is_greeted = True
         frame.settings = {k: v for k, v in frame.settings.items() if k in _KNOWN_SETTINGS}
-        return super()._receive_settings_frame(frame)
+        result = super()._receive_settings_frame(frame)
+        self.initial_send_window = self.remote_settings.initial_window_size
+        return result
 
     def _receive_goaway_frame(self, frame: Any) -> Any:
         """Without an error, GOAWAY ends none of the client's calls (section 6.8)."""
@@ -199,6 +295,10 @@ class StateMachine(H2Connection):  # type: ignore[misc]
         """Ignore the priority of an idle stream, which must not be reset (section 6.4)."""
         is_known = frame.stream_id in self.streams
         return super()._receive_priority_frame(frame) if is_known else ([], [])
+
+    def _receive_naked_continuation(self, frame: Any) -> Any:
+        """This is a connection error even on a stream that was reset (section 6.10)."""
+        raise ProtocolError("CONTINUATION without HEADERS")
 
     def _receive_rst_stream_frame(self, frame: Any) -> Any:
         if frame.stream_id > self.highest_inbound_stream_id:

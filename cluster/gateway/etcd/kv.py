@@ -10,8 +10,9 @@ from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import EtcdError
+from cluster.gateway.etcd.key_reads import Found, KeyReads
 from tremula.errors import Malformed, Rejected
-from tremula.limits.keys import ETCD_TXN_LIST_MAX
+from tremula.limits.keys import ETCD_TXN_LIST_MAX, KEY_BYTES_MAX
 from tremula.protocol import LINEARIZABLE, LOCAL
 
 WRITE_BYTES_MAX: Final = 1536 * 1024
@@ -29,8 +30,8 @@ _OPTIONS: Final = {
     "min_mod_revision": "min_mod", "max_mod_revision": "max_mod",
     "min_create_revision": "min_create", "max_create_revision": "max_create",
 }  # fmt: skip
-_KEY_VALUE: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
 _DESCEND: Final = 2
+_KEY_READS: Final = KeyReads()
 
 
 def key_value(row: Sequence[Any]) -> pb.Message:
@@ -40,6 +41,23 @@ def key_value(row: Sequence[Any]) -> pb.Message:
 
 async def range_(call: Call, request: pb.Message) -> pb.Message:
     """Read a range. Hot path."""
+    key = request.key
+    if 0 < len(key) <= KEY_BYTES_MAX and len(request.ListFields()) == 1:  # it has no options
+        found = await _KEY_READS.read(call.client, key)
+        if found is not None:
+            return _key_response(call, found)
+    return await _read_pages(call, request)
+
+
+def _key_response(call: Call, found: Found) -> pb.Message:
+    revision, term, row = found
+    header = call.header_fields(revision, term)
+    if row is None:
+        return pb.RangeResponse(header=header)
+    return pb.RangeResponse(header=header, kvs=[_fields(row)], count=1)
+
+
+async def _read_pages(call: Call, request: pb.Message) -> pb.Message:
     options, attempts = _range_options(request), 0
     while True:
         revision, term, rows, more, count, following = await _read_page(call, request, options)
@@ -51,8 +69,6 @@ async def range_(call: Call, request: pb.Message) -> pb.Message:
         )
         try:
             while following:
-                if call.end_reason is not None:  # it was cancelled, or its deadline has passed
-                    raise EtcdError(*call.end_reason)
                 _, _, rows, response.more, _, following = await _read_page(call, request, following)
                 call.reserve(sum(len(row[0]) + len(row[1]) + 64 for row in rows))
                 response.kvs.extend(map(key_value, rows))
@@ -101,7 +117,7 @@ async def txn(call: Call, request: pb.Message) -> pb.Message:
 async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> pb.Message:
     """Serve a transaction whose ranges are too long for a log entry: decide its compares, and read
     the ranges in pages at that revision."""
-    revision, term, succeeded, _ = await call.client.request("etcd.txn", [compares, []])
+    revision, term, succeeded, _ = await call.request("etcd.txn", [compares, []])
     response = pb.TxnResponse(header=call.header_fields(revision, term), succeeded=succeeded)
     for operation in request.success if succeeded else request.failure:
         read = operation.request_range
@@ -114,7 +130,7 @@ async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> p
 
 
 async def compact(call: Call, request: pb.Message) -> pb.Message:
-    revision, term = await call.client.request("etcd.compact", [request.revision])
+    revision, term = await call.request("etcd.compact", [request.revision])
     return pb.CompactionResponse(header=call.header(revision, term))
 
 
@@ -122,13 +138,13 @@ def _read_page(call: Call, request: pb.Message, options: dict[str, Any] | None) 
     level = LOCAL if request.serializable else LINEARIZABLE
     if request.range_end or request.revision:
         return call.read_long("etcd.range", [request.key, request.range_end, options], level)
-    return call.client.request("etcd.range", [request.key, b"", options, level])
+    return call.request("etcd.range", [request.key, b"", options, level])
 
 
 def _write(call: Call, request: pb.Message, name: str, arguments: list[Any]) -> Awaitable[Any]:
     if call.reserved_bytes and request.ByteSize() > WRITE_BYTES_MAX:  # small ones reserve nothing
         raise EtcdError(*errors.REQUEST_TOO_LARGE)
-    return call.client.request(name, arguments)
+    return call.request(name, arguments)
 
 
 def _range_options(request: pb.Message) -> dict[str, Any] | None:
@@ -224,4 +240,8 @@ def _deleted(result: Sequence[Any]) -> dict[str, Any]:
 
 
 def _fields(row: Sequence[Any]) -> dict[str, Any]:
-    return dict(zip(_KEY_VALUE, row, strict=False))
+    key, value, created, modified, version, lease = row
+    return {
+        "key": key, "value": value, "create_revision": created, "mod_revision": modified,
+        "version": version, "lease": lease,
+    }  # fmt: skip

@@ -25,19 +25,19 @@ async def grant(call: Call, request: pb.Message) -> pb.Message:
     if request.ID < 0:
         raise Malformed("a lease id must be positive, or 0 to let the cluster choose one")
     ttl_s = min(max(request.TTL, TTL_S_MIN), TTL_MS_MAX // 1000)
-    lease_id = await call.client.request("lease.grant", [ttl_s * 1000, request.ID or None])
+    lease_id = await call.request("lease.grant", [ttl_s * 1000, request.ID or None])
     return pb.LeaseGrantResponse(header=await _header(call), ID=lease_id, TTL=ttl_s)
 
 
 async def revoke(call: Call, request: pb.Message) -> pb.Message:
     if request.ID <= 0:
         raise EtcdError(*LEASE_NOT_FOUND)
-    await call.client.request("lease.revoke", [request.ID])
+    await call.request("lease.revoke", [request.ID])
     return pb.LeaseRevokeResponse(header=await _header(call))
 
 
 async def time_to_live(call: Call, request: pb.Message) -> pb.Message:
-    lease = await call.client.request("lease.get", [request.ID]) if request.ID > 0 else None
+    lease = await call.request("lease.get", [request.ID]) if request.ID > 0 else None
     response = pb.LeaseTimeToLiveResponse(header=await _header(call), ID=request.ID, TTL=-1)
     if lease is not None:
         response.TTL, response.grantedTTL = lease["remaining_ms"] // 1000, _seconds(lease["ttl_ms"])
@@ -49,7 +49,7 @@ async def time_to_live(call: Call, request: pb.Message) -> pb.Message:
 async def leases(call: Call, request: pb.Message) -> pb.Message:
     response, after, more = pb.LeaseLeasesResponse(), 0, True
     while more:
-        page, more = await call.client.request("lease.list", [after])
+        page, more = await call.request("lease.list", [after])
         for lease in page:
             after = response.leases.add(ID=lease["id"]).ID
     response.header.CopyFrom(await _header(call))
@@ -90,18 +90,18 @@ async def keep_alive(
 async def _renew(call: Call, ids: list[int]) -> list[pb.Message]:
     """Renew leases. One that is gone is no error: its TTL is 0."""
     valid = [each for each in dict.fromkeys(ids) if each > 0]
-    gone = set(await call.client.request("lease.renew", [valid])) if valid else ()
+    gone = set(await call.request("lease.renew", [valid])) if valid else ()
     alive = [each for each in valid if each not in gone]
-    revision, ttls_ms = await call.client.request("etcd.leases", [alive, LOCAL])
+    revision, ttls_ms = await call.request("etcd.leases", [alive, LOCAL])
     if not all(ttls_ms):  # the client may have moved to a node that lags
-        revision, ttls_ms = await call.client.request("etcd.leases", [alive])
+        revision, ttls_ms = await call.request("etcd.leases", [alive])
     header, ttls_s = call.header(revision), dict(zip(alive, map(_seconds, ttls_ms), strict=True))
     return [pb.LeaseKeepAliveResponse(header=header, ID=i, TTL=ttls_s.get(i, 0)) for i in ids]
 
 
 async def _header(call: Call) -> pb.Message:
     """Read the revision from the node that has just responded, so it covers that request."""
-    status = await call.client.request("etcd.status", [LOCAL])
+    status = await call.request("etcd.status", [LOCAL])
     return call.header(status["revision"], status["term"])
 
 

@@ -39,7 +39,7 @@ async def member_list(call: Call, request: pb.Message) -> pb.Message:
 
 
 async def status(call: Call, request: pb.Message) -> pb.Message:
-    state, view = await call.client.request("etcd.status", [LOCAL]), call.view
+    state, view = await call.request("etcd.status", [LOCAL]), call.view
     leader = view.members.get(view.leader or "")
     errors = [] if leader else [NO_LEADER[1]]
     errors += [f"memberID:{each} alarm:NOSPACE " for each in _out_of_space(view)]
@@ -56,7 +56,7 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
 async def alarm(call: Call, request: pb.Message) -> pb.Message:
     """List, set or clear alarms. That of a full disk clears only itself."""
     member_id, is_space = request.memberID, request.alarm == _NOSPACE
-    state = await call.client.request("etcd.status")
+    state = await call.request("etcd.status", [])
     if request.action == _GET:
         await _until_reported(lambda: len(call.view.alarms) == state.get("alarms", 0))
         member_ids = _out_of_space(call.view) if is_space or request.alarm == _NO_ALARM else []
@@ -64,7 +64,7 @@ async def alarm(call: Call, request: pb.Message) -> pb.Message:
         raise Malformed("an alarm's action is GET, ACTIVATE or DEACTIVATE")
     elif is_space:
         is_active = request.action == _ACTIVATE
-        has_changed = await call.client.request("etcd.alarm", [member_id, is_active])
+        has_changed = await call.request("etcd.alarm", [member_id, is_active])
         member_ids = [member_id] if is_active or has_changed else []
         await _until_reported(lambda: (member_id in call.view.alarms) == is_active)
     elif request.action == _ACTIVATE and request.alarm != _NO_ALARM:
@@ -92,7 +92,7 @@ async def defragment(call: Call, request: pb.Message) -> pb.Message:
     """Defragment this member, which keeps serving, and respond when that is done."""
 
     async def progress(name: str) -> Any:
-        found = await call.client.request(name)
+        found = await call.request(name, [])
         _require_own_node(call, found["node"])
         return found
 
@@ -113,7 +113,7 @@ async def move_leader(call: Call, request: pb.Message) -> pb.Message:
     voters = {each.id: each.name for each in view.members.values() if each.role == "voter"}
     if (name := voters.get(request.targetID)) is None:
         raise EtcdError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
-    await call.client.request("leader.transfer", [name])
+    await call.request("leader.transfer", [name])
     await _until_reported(lambda: view.leader == name)
     return pb.MoveLeaderResponse()
 

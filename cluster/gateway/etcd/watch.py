@@ -18,7 +18,6 @@ from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, EtcdError
 from cluster.gateway.etcd.kv import key_value
 from cluster.gateway.etcd.watch_backlog import Backlog
-from cluster.gateway.trio_guest import SameThreadClient
 from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError
 from tremula.protocol import LOCAL
@@ -68,7 +67,6 @@ class _Session:
         self._revision = 0  # the newest that a node has reported
         self._refusal: asyncio.Future[str | None]  # of the watch that is being created
         self._outbox: asyncio.Queue[pb.Message | Callable[[], None]] = asyncio.Queue()
-        assert isinstance(call.client, SameThreadClient), "the callbacks must run in this thread"
         self._stream = WatchStream(call.client.dispatcher, self)
 
     def close(self) -> None:
@@ -157,7 +155,7 @@ class _Session:
 
     async def _respond_canceled(self, watch_id: int, **fields: Any) -> None:
         """Respond with the current revision, which a quiet stream does not know."""
-        status = await self._call.client.request("etcd.status", [LOCAL])
+        status = await self._call.request("etcd.status", [LOCAL])
         self._respond(watch_id, status["revision"], canceled=True, **fields)
 
     def _is_in_use(self, watch_id: int) -> bool:

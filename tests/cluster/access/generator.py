@@ -74,6 +74,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     ),
     "lock.acquire.ttl_ms": (None, HOUR_MS), "revoke": (True,), "state": ("waiting",),
     "lock.get.name": ("shop/lock", "vault/lock"), "lock.list.prefix": ("shop/", "vault/", None),
+    "etcd.get.keys": ([b"shop/a"], [b"shop/a", b"vault/a"], [b"vault/a"], []),
     "etcd.range.key": _ETCD_KEYS, "etcd.range.end": _ETCD_ENDS, "etcd.txn.failure": (None,),
     "etcd.txn.compares": ([], [], [[b"vault/a", b"", "value", ">", b"S"]]),
     "search": (None, "hidden", "a"), "owner": (None, None, "shop", "vault", "shop,shoq", "shop,"),

@@ -63,6 +63,15 @@ class GrpcClient:
         self.send(stream, framed(request), is_last=True)
         return self.status(stream)
 
+    def read_together(self, keys: list[bytes], **metadata: str) -> list[int]:
+        """Start a Range for each key in one write, and return the streams."""
+        streams = []
+        for key in keys:
+            streams.append(self.open("KV/Range", **metadata))
+            self.h2.send_data(streams[-1], framed(pb.RangeRequest(key=key)), end_stream=True)
+        self.flush()
+        return streams
+
     def open(self, method: str, **metadata: str) -> int:
         stream: int = self.h2.get_next_available_stream_id()
         path = method if method.startswith("/") else f"/etcdserverpb.{method}"

@@ -101,6 +101,8 @@ async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> N
             token = (await admin.tokens.create("other", ["keys.write:other/"]))["token"]
             assert (put(app), put(app, b"other/k")) == (OK, DENIED)
             assert (put(app, token=token), put(app, b"other/k", token=token)) == (DENIED, OK)
+            reads = app.read_together([b"app/k", b"other/k", b"app/k"])
+            assert [*map(app.status, reads)] == [OK, DENIED, OK]
             json = JsonClient(port, context(ca, *files, protocol="http/1.1"))
             assert json("kv/range", key="YXBwL2s=")["count"] == "1"
             assert json("kv/range", key="YQ==")["code"] == DENIED[0]

@@ -161,9 +161,19 @@ def test_malformed_request_resets_only_its_stream(port: LivePort, name: str) -> 
         (GREETING + headers() + body(bytes(20_000)), ErrorCodes.FRAME_SIZE_ERROR),
         (GREETING + frame(WINDOW_UPDATE, 0, 0, bytes(4)), ErrorCodes.PROTOCOL_ERROR),
         (GREETING + frame(SETTINGS, 1, 0, bytes(6)), ErrorCodes.FRAME_SIZE_ERROR),
+        (GREETING + frame(HEADERS, END_HEADERS, 1, b"\xff"), ErrorCodes.COMPRESSION_ERROR),
         (GREETING + EMPTY_FIELDS, ErrorCodes.ENHANCE_YOUR_CALM),
     ],
-    ids=["no settings", "idle stream", "hpack", "large frame", "no increment", "ack", "huge head"],
+    ids=[
+        "no settings",
+        "idle stream",
+        "hpack",
+        "large frame",
+        "no increment",
+        "ack",
+        "cut index",
+        "huge head",
+    ],
 )
 def test_connection_error_has_its_code(port: LivePort, frames: bytes, code: int) -> None:
     """GOAWAY says why the connection ends."""

@@ -130,6 +130,24 @@ def test_deadline_ends_a_call(grpc: GrpcClient) -> None:
     assert grpc.call("KV/Range", pb.RangeRequest(key=b"late"), **{"grpc-timeout": "1H"}).count == 0
 
 
+def test_an_earlier_deadline_overtakes_a_later_one(grpc: GrpcClient) -> None:
+    """All calls share one timer."""
+    _, *streams = [grpc.open("KV/Put", **{"grpc-timeout": each}) for each in ("1H", "60m", "20m")]
+    assert [grpc.status(stream)[0] for stream in streams] == [4, 4]
+
+
+def test_concurrent_reads_get_their_own_keys(grpc: GrpcClient) -> None:
+    """They share requests to the node, whose responses end early after a large value."""
+    values = {b"shared/a": [b"1"], b"shared/absent": [], b"shared/large": [bytes(300_000)]}
+    for key in (b"shared/a", b"shared/large"):
+        grpc.call("KV/Put", pb.PutRequest(key=key, value=values[key][0]))
+    keys = [*values] * 2 + [b"shared/a", b"shared/absent"] * 40
+    for key, stream in zip(keys, grpc.read_together(keys), strict=True):
+        response = grpc.receive(stream, pb.RangeResponse)
+        assert [each.value for each in response.kvs] == values[key]
+        assert response.count == len(values[key])
+
+
 def test_padding_does_not_use_up_the_windows(grpc: GrpcClient) -> None:
     """Neither the stream's nor the connection's."""
     stream = watch(grpc)

@@ -9,14 +9,17 @@ from pathlib import Path
 
 import pytest
 import trio
+from jh2.errors import ErrorCodes
 
 from cluster.core.config import ConfigError, load
 from cluster.core.config.etcd import missing_packages
 from cluster.gateway.etcd import messages as pb
-from tests.gateway.etcd.grpc_client import GrpcClient
+from cluster.gateway.etcd.errors import Code
+from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
 from tests.gateway.etcd.test_access import OK, eventually, put, watch
 from tests.real.processes import RealCluster
+from tremula.client import ClientOptions
 
 NODE = '[node]\nname = "a"\ndata_dir = "data"\n'
 TLS = '[tls]\nca = "ca"\ncertificate = "crt"\nkey = "key"\n'
@@ -88,3 +91,31 @@ async def test_port_follows_the_cluster(tmp_path: Path) -> None:
                 nursery.start_soon(cluster.stop, "a")
                 status = await trio.to_thread.run_sync(client.status, patient)
             assert status == (14, "etcdserver: server stopped")
+
+
+@pytest.mark.slow
+async def test_abandoned_writes_do_not_leave_the_queue(tmp_path: Path) -> None:
+    """They wait in the port behind other writes, while the node is paused."""
+    cluster = RealCluster(tmp_path, ["a"])
+    port = add_etcd_ports(cluster)["a"]
+    async with cluster:
+        await eventually(JsonClient(port).is_healthy)
+        with GrpcClient(port) as client:
+
+            def start_put(key: bytes) -> int:
+                stream = client.open("KV/Put")
+                client.send(stream, framed(pb.PutRequest(key=key)), is_last=True)
+                return stream
+
+            assert put(client) == OK
+            cluster.pause("a")
+            for _ in range(ClientOptions().mutations_in_flight_max):
+                start_put(b"earlier")
+            cancelled = start_put(b"cancelled")
+            assert put(client, b"late", **{"grpc-timeout": "100m"})[0] == Code.DEADLINE_EXCEEDED
+            client.h2.reset_stream(cancelled, ErrorCodes.CANCEL)
+            client.call("Cluster/MemberList", pb.MemberListRequest())  # the reset has arrived
+            cluster.resume("a")
+            assert put(client) == OK
+            for key in (b"cancelled", b"late"):
+                assert client.call("KV/Range", pb.RangeRequest(key=key)).count == 0

@@ -62,6 +62,17 @@ class EtcdRange(NamedTuple):
     next: Annotated[dict[str, Any] | None, Doc("The options for the next page, if there is one.")]
 
 
+class EtcdKeys(NamedTuple):
+    """Keys at one revision."""
+
+    revision: Head
+    term: int
+    kvs: Annotated[
+        list[EtcdKeyValue | None],
+        Doc("In the order of the request, with null for a missing key. Large values end it early."),
+    ]
+
+
 class EtcdStatus(TypedDict):
     """The state of the key history, and the size of the state."""
 
