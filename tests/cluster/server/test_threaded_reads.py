@@ -14,7 +14,6 @@ import trio
 
 from cluster.core.server.reads import read_in_thread
 from cluster.core.server.request_tasks import CONNECTION_THREADS_MAX
-from cluster.core.server.streams import cancel
 from cluster.core.system.blocking import THREADS_MAX, in_thread
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.storage.test_storage import MemberStorage
@@ -85,10 +84,7 @@ async def test_a_search_ends_when_its_client_cancels_it() -> None:
         groups = EndlessGroups(cluster.node)
         call = client.dispatcher.start("group.list", [], ignore, timeout_ms=600_000)
         await groups.wait_for(1)
-        (caller,) = cluster.servers[0].callers.connected
-        request_id = min(caller.pending)
         client.dispatcher.abandon([call])
-        cancel(caller, request_id)
         await groups.wait_for(0)
 
 
