@@ -25,6 +25,7 @@ from cluster.core.access.event_permissions import (
     needs_for_submitter,
     needs_for_topic,
 )
+from cluster.core.access.permissions import needs_as_owner, needs_of
 from cluster.core.access.rules import Grants, Needs, Redacting, feature_rules, may_read_origin
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.system.findings import QuotingDetail
@@ -32,12 +33,13 @@ from hooks.attempts.job_submission import EVENT_TYPE
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.replicated import registrations
 from pubsub import log
+from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import job_tables as tables
 from tremula.errors import Rejected, TremulaError
 from tremula.events.event import Event
 from tremula.events.packed_events import PackedEvents
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.requests import Request
+from tremula.requests import REQUESTS, Request
 from tremula.values.rejection import split_hint
 
 REDACTED: Final = "[redacted]"
@@ -193,12 +195,29 @@ def without_reason(row: Row) -> Row:
 
 
 def _handler(handler: Row, request: Redacting) -> Row:
-    """Hide errors, which may quote anything that the handler has read."""
-    redacted = {**without_reason(handler)}
-    for field in ("letters", "dead_letters"):
-        if isinstance(handler.get(field), list):
-            redacted[field] = [without(letter, "error") for letter in handler[field]]
-    return redacted
+    """Hide errors, except those that `dlq.list` shows to the caller."""
+    if "letters" not in handler:
+        return without_reason(handler)
+    letters = []
+    for letter in handler["letters"]:
+        group = letter.get("group") or handler["groups"][0]
+        is_shown = _is_listed(group, letter["revision"], request)
+        letters.append(letter if is_shown else without(letter, "error"))
+    return {**without_reason(handler), "letters": letters, "dead_letters": letters}
+
+
+def _is_listed(group: str, revision: int, request: Redacting) -> bool:
+    """Return whether a `dlq.list` is allowed, and shows a dead letter unredacted."""
+    row, args, connection = REQUESTS["dlq.list"], [group], request.connection
+    listing = Redacting(named(row.name, args), request.grants, connection)
+    if not listing.allows(needs_of(row, args, connection)):
+        own = needs_as_owner(row, args, listing.grants, connection)
+        if own is None or not listing.allows(own):
+            return False
+    found = dead_letters.listing(connection, group, after=revision - 1, limit=1) or []
+    return any(
+        each["revision"] == revision and _dead_letter(each, listing) is each for each in found
+    )
 
 
 def _outcome(outcome: Row, request: Redacting) -> Row:

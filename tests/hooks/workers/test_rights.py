@@ -172,6 +172,9 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
     revision = await teams.order()
     assert "no k" in str((await team.hooks.wait("shop.pack", revision)).because)
     assert (await team.hooks.history("shop.pack"))["attempts"][0]["error"] == "no k"
+    observer = await teams.connect(await teams.token("observer", "observe"))
+    for client, error in ((team, "no k"), (observer, "[redacted]")):
+        assert (await client.hooks.info("shop.pack"))["letters"][0]["error"] == error
     explained = (await team.hooks.explain(revision))["handlers"]
     for rows in (await team.hooks.list(), await team.hooks.metrics(), explained):
         assert [row["handler"] for row in rows] == ["shop.pack"]
