@@ -164,7 +164,7 @@ class HookLimits:
     effects_bytes_max: int = limit(1 * MIB, "Total size of one event's effects.")
 
     # Reading. A slice is the work that the event loop does before Raft can run again.
-    read_events_max: int = limit(128, "Events read in one slice.")
+    read_events_max: int = limit(128, "Events read in one slice, plus twice the new ones.")
     read_bytes_max: int = limit(1 * MIB, "Bytes read in one slice.")
     handler_events_max: int = limit(512, "Unfinished events per handler before reading stops.")
     partition_events_max: int = limit(128, "The same per partition, to isolate a stuck key.")

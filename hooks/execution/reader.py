@@ -21,6 +21,7 @@ from pubsub.consumer_groups.losses import expected_from
 from pubsub.group_state.heirs import heirs_of
 from pubsub.log import has_gap, read_one
 from pubsub.pattern_index import PatternIndex
+from pubsub.read_pace import ReadPace
 from pubsub.retention import compacted
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
@@ -50,6 +51,7 @@ class EventReader:
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
         self._shared = SharedPosition()
+        self._pace = ReadPace(port.revision)
         self._woken: list[HandlerWork] = []  # the followers that the current slice has matched
 
     @property
@@ -114,33 +116,61 @@ class EventReader:
         """
         for work in works:
             work.unpark()
+        self._woken = []
+        extra_events = self._pace.extra_events(self._port.revision)
+        readers, last = self._read_pass(works, extra_events)
+        if extra_events and last is not None and last.revision < self._port.revision:
+            # The handlers of a busy topic may never catch up, so the others pass them.
+            busy = {w for w in self._route_of(last.topic, False) if w.position <= last.revision}
+            self._filters.time_slice.renew()
+            self._read_pass([w for w in (*readers, *self._woken) if w not in busy], extra_events)
+        return readers, self._woken
+
+    def _read_pass(
+        self, works: Sequence[HandlerWork], extra_events: int
+    ) -> tuple[list[HandlerWork], Event | None]:
+        """Read on from the earliest position. Return who has read, and the last event."""
         revision, waiting, shared = self._port.revision, self._filters.waiting, self._shared
         readers = [w for w in works if w.can_read(revision, w.definition.name in waiting)]
         positions = [work.position for work in readers]
         if self.is_behind:
             positions.append(shared.revision)
         if not positions:
-            return [], []
+            return [], None
         position, limits = min(positions), self._limits
         events_max = limits.read_events_max * max(1, len(readers) // READERS_PER_READ)
+        events_max += extra_events
         found = self._port.read_events(position + 1, events_max, limits.read_bytes_max)
-        woken = self._woken = []
+        woken_before = len(self._woken)
         if has_gap(found, position + 1) and found[-1].revision > shared.revision:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
         time, offers = self._filters.time_slice, 0
-        for count, event in enumerate(found, 1):
+        for event in self._wanted(found):
             offers += self._route(event)
             if time.left_s <= 0 or offers >= OFFERS_MAX:
-                found = found[:count]
+                found = [each for each in found if each.revision <= event.revision]
                 break
-        in_pass = [*readers, *(work for work in woken if work.is_in_pass)]
+        in_pass = [*readers, *(work for work in self._woken[woken_before:] if work.is_in_pass)]
         if has_gap(found, position + 1):
             self._report_lost(in_pass, found)
         reached = found[-1].revision if found else position
         for work in in_pass:
             work.advance(reached)
         shared.revision = max(shared.revision, reached if found else revision)
-        return readers if found else [], woken
+        return (readers, found[-1]) if found else ([], None)
+
+    def _wanted(self, events: list[Event]) -> list[Event]:
+        """Drop the events of topics whose handlers take no part in this pass. Hot path."""
+        followers, unwanted = self._shared.followers, set()
+        for topic, revision in {each.topic: each.revision for each in events}.items():
+            if topic in ADDRESSED or topic == TRIGGER_TOPIC:
+                continue
+            route = self._route_of(topic, False)
+            if not any(work.is_in_pass or work in followers for work in route):
+                unwanted.add(topic)
+                for work in route:
+                    work.matched_to = max(work.matched_to, revision)
+        return [each for each in events if each.topic not in unwanted] if unwanted else events
 
     def _wake(self, works: Sequence[HandlerWork], event: Event) -> None:
         """Let the followers among `works` take part in the current slice. Hot path."""

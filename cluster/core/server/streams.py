@@ -28,6 +28,7 @@ from cluster.core.server.idle_groups import IdleGroups
 from cluster.core.server.node import ServedNode
 from pubsub import log, retention_rules
 from pubsub.consumer_groups.split_batches import SplitBatches
+from pubsub.read_pace import ReadPace
 from pubsub.reader_index import ReaderIndex
 from pubsub.subscription import Subscription
 from tremula.errors import (
@@ -41,7 +42,7 @@ from tremula.errors import (
 )
 from tremula.events.event import JOB_CANCELLING, SYSTEM_TOPICS
 from tremula.events.topics import Pattern
-from tremula.limits.events import CREDITS_MAX, READ_BYTES_MAX
+from tremula.limits.events import CREDITS_MAX, TAIL_BYTES_MAX
 from tremula.protocol import BOOKMARK, ERROR, EVENTS, OK
 from tremula.values.arguments import is_count
 
@@ -52,8 +53,10 @@ TIME: Final = "time"
 INLINE_STREAMS_MAX = 4
 INLINE_EVENTS_MAX = 32
 """How much the write path may deliver itself: a fraction of a millisecond of work."""
-CHECKED_EVENTS_MAX = 1_024
+CHECKED_EVENTS_MAX = 4_096
 """How many new events the write path checks for idle streams. Above that, it wakes them all."""
+TURN_S_MAX = 0.02
+"""How long streams may catch up with a growing log before Raft runs again."""
 
 LEADERLESS_S = 2.0
 """How long a node keeps a subscription when it has no leader or is no longer a member.
@@ -136,7 +139,7 @@ class SubscriptionStream(Stream):
     """
 
     REQUEST = "subscribe"
-    __slots__ = ("is_following", "is_watch", "subscription")
+    __slots__ = ("is_following", "is_watch", "matched_to", "subscription")
 
     def __init__(
         self,
@@ -150,6 +153,7 @@ class SubscriptionStream(Stream):
         self.subscription = subscription
         self.is_watch = is_watch
         self.is_following = False  # It is idle at the end of the log.
+        self.matched_to = streams.scanned_to  # `Streams` has found no match after this revision
 
     def begin(self, node: ServedNode) -> None:
         wanted = self.subscription
@@ -202,6 +206,8 @@ class SubscriptionStream(Stream):
             self.is_silent = False
         if pumped.compacted is not None:
             self.finish(Compacted(pumped.compacted.first_revision))
+        elif self.subscription.next_revision > max(self.matched_to, self._streams.unchecked_to):
+            self.subscription.skip_to(self._streams.scanned_to)
         return pumped.more and self.subscription.next_revision <= node.machine.revision
 
 
@@ -221,6 +227,7 @@ class Streams:
         self.exempt: list[Counter[Any]] = []  # by caller, the streams that have another limit
         self._subscriptions: dict[Stream, None] = {}  # the active streams that follow the log
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
+        self.unchecked_to = 0  # the events from here to `scanned_to` were matched with all streams
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
         self.idle_groups = IdleGroups(node)
@@ -228,6 +235,7 @@ class Streams:
         self.node = node
         self._limits = limits
         self._flush = flush
+        self._pace = ReadPace(self.scanned_to)
         self._wake = trio.Event()
 
     @property
@@ -289,15 +297,19 @@ class Streams:
         newest, seen = self.node.machine.revision, self.scanned_to
         if newest == seen:
             return
-        if self._subscriptions and self.idle_count:
-            events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, READ_BYTES_MAX)
+        if not (self._subscriptions and self.idle_count):
+            self.unchecked_to = newest
+        else:
+            events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, TAIL_BYTES_MAX)
             if len(events) == newest - seen:
                 matching = self.reader_index.readers_for
                 for event in events:
                     for reader in matching(event.topic, event.key):
+                        reader.matched_to = event.revision
                         if reader not in self._awake:
                             self.activate(reader, event.revision - 1)
             else:  # too many events, or retention removed some: each stream reads for itself
+                self.unchecked_to = newest
                 for stream in self._subscriptions:
                     self.activate(stream, seen)
         self.scanned_to = newest
@@ -336,6 +348,18 @@ class Streams:
     async def _deliver(self, nursery: trio.Nursery) -> None:
         ready = deque(self._awake)
         while ready:
+            self._take_turn(ready, nursery)
+            self._flush()
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def _take_turn(self, ready: deque[Stream], nursery: trio.Nursery) -> None:
+        """Pump the next stream. While the log grows quickly, go on with it and then with others."""
+        step = self._limits.events_per_turn
+        extra_events = self._pace.extra_events(self.node.machine.revision)
+        pumps = 1 + extra_events * len(ready) // step
+        delivered_max = self.events_delivered + step
+        ends_at = trio.current_time() + TURN_S_MAX
+        while ready:
             stream = ready.popleft()
             if stream not in self.active:
                 continue
@@ -344,11 +368,15 @@ class Streams:
                     stream.caller.draining = True
                     nursery.start_soon(self._wake_when_drained, stream.caller)
                 continue
-            # After a wake-up, the next round includes this stream and those that were woken.
-            if self._pump(stream, self._limits.events_per_turn) and not self._wake.is_set():
-                ready.append(stream)
-            self._flush()
-            await trio.lowlevel.cancel_shielded_checkpoint()
+            has_more = self._pump(stream, step)
+            pumps -= 1
+            if not pumps or self.events_delivered >= delivered_max or trio.current_time() > ends_at:
+                # After a wake-up, the next round includes this stream and those that were woken.
+                if has_more and not self._wake.is_set():
+                    ready.append(stream)
+                return
+            if has_more:
+                ready.appendleft(stream)
 
     async def _wake_when_drained(self, caller: Caller) -> None:
         await caller.session.drain()

@@ -122,6 +122,21 @@ async def test_a_quiet_subscription_gets_bookmarks() -> None:
                 pass
 
 
+async def test_subscriptions_keep_up_with_a_bulk_load_of_other_events() -> None:
+    """The log grows by more than `events_per_turn` in each turn of the event loop."""
+    async with served(ServerLimits(events_per_turn=8)) as port:
+        client = await port.open()
+        for number in range(5):
+            client.send([number + 1, "subscribe", ["rare", "latest", 100], None])
+            assert (await client.receive())[1] == BOOKMARK
+        for _ in range(30):
+            for topic in ["rare", *["bulk"] * 40]:
+                port.node.submit(pack(0, 0, "publish", [topic, None, b""]), lambda result: None)
+            port.node.tick()
+            await trio.lowlevel.checkpoint()
+        assert port.server.streams.events_delivered >= 5 * 15
+
+
 async def test_idle_subscriptions_share_one_read() -> None:
     """An event is read once for all subscriptions that wait at the end of the log, and is delivered
     only to those that match. Retention may trim what the others skipped."""

@@ -190,3 +190,21 @@ async def test_triggered_events_bypass_publish_topics(clock: MockClock) -> None:
         triggered, _ = fleet.cluster.do("hook.trigger", "hooks.kv.write_committed", None, b"{}")
         await fleet.until_done("h")
         assert fleet.revisions("h") == [triggered]
+
+
+async def test_handlers_keep_up_with_a_bulk_load_of_other_events(clock: MockClock) -> None:
+    """The log grows by more than `read_events_max` between any two turns of the service."""
+    async with running_fleet(read_events_max=2) as fleet:
+        fleet.add_handler("bulk", returns_immediately)
+        fleet.add_handler("filtered", returns_immediately, filter='event.key == "wanted"')
+        fleet.add_handler("orders", returns_immediately, pattern="orders.*")
+        await fleet.start("a")
+        await trio.sleep(1)
+        for turn in range(30):
+            for number in range(20):
+                fleet.cluster.put(f"k{number}")
+            if turn == 20:
+                fleet.cluster.put("wanted")
+                fleet.cluster.do("publish", "orders.created", None, b"", None, None)
+            await trio.lowlevel.checkpoint()
+        assert len(fleet.revisions("filtered")) == len(fleet.revisions("orders")) == 1
