@@ -148,6 +148,9 @@ class ClusterPort(Keys, Protocol):
     def is_connected(self, node: str) -> bool:
         """Return whether this node has a connection to another member."""
 
+    def slow_nodes(self) -> set[str]:
+        """Return the nodes that lag so much that others should handle their events."""
+
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
     ) -> list[list[tuple[str, bytes]]] | None:

@@ -359,6 +359,16 @@ def memberships(connection: apsw.Connection, member: str) -> list[str]:
     return [name for (name,) in rows]
 
 
+def members_of(connection: apsw.Connection, group: str) -> list[str]:
+    """Return the members of a group, in order."""
+    rows = connection.execute(
+        "SELECT member FROM group_members JOIN consumer_groups ON id = group_id"
+        " WHERE name = ? ORDER BY member",
+        (group,),
+    )
+    return [member for (member,) in rows]
+
+
 def membership_counts(connection: apsw.Connection) -> dict[str, int]:
     """Return the number of groups that each member is in."""
     rows = connection.execute("SELECT member, count(*) FROM group_members GROUP BY member")

@@ -12,6 +12,7 @@ This module does no I/O.
 
 from collections.abc import Iterable
 from enum import Enum
+from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.partition import Item, State
@@ -19,6 +20,8 @@ from hooks.execution.progress import Progress
 from hooks.execution.roster import Placement
 from hooks.execution.work import HandlerWork
 from pubsub.groups import Assignment
+
+SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
 
 
 class Membership(Enum):
@@ -44,6 +47,7 @@ class Lane:
         self.obstacle: str | None = None  # what a transition waits for before the lane can join
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
         self.is_dropped = False  # being removed; another lane may replace it
+        self.is_yielding = False  # this node is slow, and the group has a member that is not
         self.is_flushed = False  # while draining: everything is checkpointed
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
         self.is_stale = True  # its assignments must be read again
@@ -60,9 +64,14 @@ class Lane:
         return self.placement.definition.name
 
     @property
+    def is_eligible(self) -> bool:
+        """Whether this node may run the handler."""
+        return self.placement.is_member and not self.is_dropped
+
+    @property
     def is_wanted(self) -> bool:
         """Whether this node should be a member of the group."""
-        return self.placement.is_member and not self.is_dropped
+        return self.is_eligible and not self.is_yielding
 
     @property
     def must_check_group(self) -> bool:
@@ -99,7 +108,9 @@ class Lane:
 
     @property
     def delay(self) -> str | None:
-        """Why the handler waits for a deploy to progress, if it does."""
+        """Why the handler waits for a deploy to progress or its node to recover, if it does."""
+        if self.is_eligible and self.is_yielding:
+            return SLOW_NODE
         return self.obstacle if self.is_wanted else self.placement.standby
 
     def running(self) -> list[Item]:

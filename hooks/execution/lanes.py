@@ -32,6 +32,12 @@ _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webho
 the lane joins again with the current definition."""
 
 
+def has_member_outside(port: ClusterPort, group: str, nodes: set[str]) -> bool:
+    """Return whether a handler's group has a member on a node that is not one of `nodes`."""
+    members = groups.members_of(port.connection, group)
+    return any(member.rpartition("/")[0] not in nodes for member in members)
+
+
 @dataclass(eq=False, repr=False)
 class Lanes:
     """Keeps a lane for each handler that this node has code for.
@@ -121,6 +127,8 @@ class Lanes:
     def refresh(self, lane: Lane) -> list[Item]:
         """Apply a lane's assignments. Return the events whose attempts must be stopped."""
         lane.is_stale = False
+        lane.is_yielding = self._should_yield(lane)
+        lane.is_dropped |= lane.is_yielding and lane.is_on_demand
         connection, group = self._port.connection, lane.placement.group
         owned = groups.assignments(connection, self._session.member, group)
         if owned and is_paused(connection):
@@ -134,6 +142,16 @@ class Lanes:
             floor = min(each.floor for each in owned)
             lane.work.inherited = inheritance.inherited(connection, group, floor)
         return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
+
+    def recheck_yielding(self) -> None:
+        lanes = self.by_name.values()
+        self.mark_stale(lane for lane in lanes if lane.is_yielding != self._should_yield(lane))
+
+    def _should_yield(self, lane: Lane) -> bool:
+        slow = self._port.slow_nodes()
+        if self._port.node not in slow or lane.definition.scope is Scope.LEADER:
+            return False
+        return has_member_outside(self._port, lane.placement.group, slow)
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
         """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
@@ -321,8 +339,7 @@ class Lanes:
         if not self._is_leader or self.is_retired or lane.definition.scope is not Scope.LEADER:
             return None
         session = self._session
-        described = groups.describe(self._port.connection, lane.placement.group)
-        members = [] if described is None else [each["member"] for each in described["members"]]
+        members = groups.members_of(self._port.connection, lane.placement.group)
         rivals = members_to_evict(members, session.member, session.predecessor)
         if not rivals:
             lane.rivals_since_ms = None

@@ -1,7 +1,9 @@
 """Open a lane for a stored webhook when its group has work, and close it when it is idle.
 
 A woken group is joined only by its *home* node, which a hash of its name chooses among the
-connected nodes. The other nodes join if it turns out to be busy, or if its home node does not join.
+connected nodes that are not slow. The others join if it turns out to be busy, or if its home node
+does not join. A slow node leaves a group once the new home node has joined it.
+
 These choices affect only speed: the group's fencing tokens keep any number of members correct, and
 the cluster decides whether a group may sleep (`pubsub.consumer_groups.sleeping`). This module only
 reads local state.
@@ -15,7 +17,7 @@ from hooks.attempts.history import History
 from hooks.configuration.definition import HandlerDefinition, group_name, handler_of
 from hooks.execution.agenda import pop_first
 from hooks.execution.lane import Lane
-from hooks.execution.lanes import Lanes
+from hooks.execution.lanes import Lanes, has_member_outside
 from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, placement_of
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
@@ -180,18 +182,29 @@ class OnDemandLanes:
             completed, unserved = before.get(each.name, (each.completed, 0))
             unserved = 0 if each.has_members else unserved + 1
             self._watched[each.name] = completed, unserved
-            if each.completed - completed >= SHARED_AFTER_EVENTS:
+            if self._should_share(each, each.completed - completed, nodes):
                 self._shared[each.name] = None
             elif unserved > 1 and each.name not in self._wanted:
                 home, own = _home(each.name, nodes), self._port.node
                 if home != own and home not in joining:
                     self._absent.add(home)
-                    home = _home(each.name, (node for node in nodes if node != home))
+                    home = _home(each.name, [node for node in nodes if node != home] or [own])
                 if home != own and home in joining:  # it is working through a backlog
                     self._watched[each.name] = completed, 0
                 elif home == own or unserved > 2:
                     self._wanted[each.name] = None
         return bool(awake)
+
+    def _should_share(self, group: Status, completed: int, nodes: list[str]) -> bool:
+        """Return whether to join a group because it is busy, or because its members are slow."""
+        port, slow = self._port, self._port.slow_nodes()
+        if port.node in slow:
+            return False
+        if completed >= SHARED_AFTER_EVENTS:
+            return True
+        if not (slow and group.has_members) or _home(group.name, nodes) != port.node:
+            return False
+        return not has_member_outside(port, group.name, slow)
 
     def _joining_nodes(self) -> set[str]:
         """Return the nodes that are in more groups than at the last call."""
@@ -203,11 +216,13 @@ class OnDemandLanes:
         return now_ms + 1 + self._limits.webhook_idle_ms // SWEEPS_PER_IDLE_TIME
 
     def _present_nodes(self) -> list[str]:
-        """Return this node, and the others that are expected to join their groups."""
+        """Return the nodes that are expected to join their groups."""
         port = self._port
         self._absent = {n for n in self._absent if not groups.has_session(port.connection, f"{n}/")}
         others = (name for name, _ in port.members() if port.is_connected(name))
-        return [port.node, *(name for name in others if name not in self._absent)]
+        present = [port.node, *(name for name in others if name not in self._absent)]
+        slow = port.slow_nodes()
+        return [name for name in present if name not in slow] or present
 
     def _open(self, group: str, *, may_share: bool) -> None:
         connection, name = self._port.connection, handler_of(group)

@@ -514,6 +514,13 @@ class HookService:
         self._lanes.mark_stale(self._lanes.by_name.values())
         self.wake()
 
+    def note_slowness(self) -> None:
+        """Leave or rejoin groups, because this node is slow or has recovered."""
+        for service in self.worker_services:
+            service.note_slowness()
+        self._lanes.recheck_yielding()
+        self.wake()
+
     def _poll_soon(self) -> None:
         self._poll_due_ms = 0
         self.wake()

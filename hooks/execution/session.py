@@ -61,8 +61,10 @@ class MemberSession:
         async with trio.open_nursery() as nursery:
             self._scope = nursery.cancel_scope
             nursery.start_soon(self._watch_lease)
+            sent_at = trio.current_time()
             while True:
-                await trio.sleep(self._limits.keepalive_ms / 1000)
+                await trio.sleep_until(sent_at + self._limits.keepalive_ms / 1000)
+                sent_at = trio.current_time()
                 if self._groups:
                     await self._keep_alive()
 

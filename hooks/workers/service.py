@@ -98,7 +98,7 @@ class WorkerService(HookService):
 
     def superseded(self) -> list[HandlerDefinition]:
         """Return the handlers that run again only if they are deployed again."""
-        wanted = {lane.name for lane in self.lanes if lane.is_wanted}
+        wanted = {lane.name for lane in self.lanes if lane.is_eligible}
         return [handler for handler in self._own_handlers if handler.name not in wanted]
 
     def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:

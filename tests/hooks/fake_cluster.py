@@ -48,6 +48,7 @@ class FakeCluster:
     """The replicated state and the operations that change it."""
 
     def __init__(self) -> None:
+        self.slow_nodes: set[str] = set()
         self.connection = apsw.Connection(":memory:")
         for schema in (
             log.SCHEMA,
@@ -232,6 +233,9 @@ class FakePort:
 
     def is_connected(self, node: str) -> bool:
         return node != self.node
+
+    def slow_nodes(self) -> set[str]:
+        return self.cluster.slow_nodes
 
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int

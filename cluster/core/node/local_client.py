@@ -39,12 +39,45 @@ class _Session:
         self.opening = trio.Lock()
 
 
+class _Attempts:
+    """The attempts at one request. A late success counts, or a slow cluster would complete none."""
+
+    def __init__(
+        self, start: Callable[[bytes, Done], None], observe: Callable[[float], None]
+    ) -> None:
+        self._start = start
+        self._observe = observe
+        self._successes: list[object] = []
+        self._finish_newest: Done = lambda result: None
+
+    async def make(self, operation: bytes) -> object:
+        if self._successes:
+            return self._successes[0]
+        began = trio.current_time()
+        with trio.move_on_after(ATTEMPT_TIMEOUT_S) as scope:
+            result = await await_callback(partial(self._begin, operation))
+        self._observe(trio.current_time() - began)
+        return Timeout(int(ATTEMPT_TIMEOUT_S * 1000)) if scope.cancelled_caught else result
+
+    def _begin(self, operation: bytes, finish: Done) -> None:
+        self._finish_newest = finish
+        self._start(operation, partial(self._on_result, finish))
+
+    def _on_result(self, finish: Done, result: object) -> None:
+        if isinstance(result, Rejection | TremulaError):
+            finish(result)
+        else:
+            self._successes.append(result)
+            self._finish_newest(result)
+
+
 class LocalClient:
     """Submits through `start(operation, done)`, which replicates a packed operation."""
 
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
         self.principal = f"hooks@{name}"
         self.delays: WriteDelays | None = None  # set once the node has a state
+        self.observe_write: Callable[[float], None] = lambda seconds: None  # of each attempt
         self._start = start
         self._random = random
         self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
@@ -101,7 +134,8 @@ class LocalClient:
     ) -> object:
         """Make one attempt, and return its result, a Rejection or a TremulaError."""
         meta = [None, None, hops] if hops else None
-        return await self._attempt(operations.pack(0, 0, name, list(arguments), actor, meta))
+        operation = operations.pack(0, 0, name, list(arguments), actor, meta)
+        return await _Attempts(self._start, self.observe_write).make(operation)
 
     def _session_of(self, actor: str) -> _Session:
         session = self._sessions.pop(actor, None) or _Session()
@@ -130,6 +164,7 @@ class LocalClient:
         Return it, and whether it is certain that no earlier attempt was applied.
         """
         backoff_s, certain, operation = BACKOFF_MIN_S, True, b""
+        attempts = _Attempts(self._start, self.observe_write)
         while True:
             try:
                 operation = operation or pack(check() if check else None)
@@ -137,7 +172,7 @@ class LocalClient:
                 if certain:
                     raise
                 raise Unavailable("the caller lost its rights during the request") from None
-            result = await self._attempt(operation)
+            result = await attempts.make(operation)
             if isinstance(result, Rejection) and result.code == RIGHTS_CHANGED:
                 operation = b""  # its target has changed, so it is checked again
             elif not isinstance(result, TremulaError):
@@ -145,8 +180,3 @@ class LocalClient:
             certain = certain and not isinstance(result, OutcomeUnknown)
             await trio.sleep(backoff_s * (0.5 + self._random.random()))
             backoff_s = min(backoff_s * 2, BACKOFF_MAX_S)
-
-    async def _attempt(self, operation: bytes) -> object:
-        with trio.move_on_after(ATTEMPT_TIMEOUT_S):
-            return await await_callback(lambda done: self._start(operation, done))
-        return Timeout(int(ATTEMPT_TIMEOUT_S * 1000))

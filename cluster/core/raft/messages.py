@@ -56,6 +56,8 @@ _KEYS: dict[str, _Keys] = {
     "release": {"entry_version": _INT},
     "whereabouts": {"known": _LIST},
     "digest": {"index": _INT, "digest": _BYTES},
+    "probe": {"id": _INT, "slow": _BOOL},
+    "probe_reply": {"id": _INT, "seconds": _NUMBER},
     "compare_request": {"id": _INT, "paced": _BOOL},
     "compare": {
         "id": _INT, "release": (str,), "index": _INT, "start": _LIST, "bytes": _INT_OR_NONE,

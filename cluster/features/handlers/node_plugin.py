@@ -1,14 +1,15 @@
-"""Handlers on a node: the sessions of workers, their permissions, and the timer for keys."""
+"""Handlers on a node: workers and their permissions, slow nodes, and the timer for keys."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from cluster.core.node.node import Node
+from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import Timer
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.permissions import RULES
+from cluster.features.handlers.slow_nodes import SlowNodes
 from cluster.features.handlers.workers import WorkerSessions
 
 
@@ -17,6 +18,18 @@ def _install(node: Node) -> None:
     sessions = WorkerSessions(node, node.server)
     node.server.dispatcher.waiters["hooks.attach"] = sessions
     node.hooks.while_stopping.append(sessions.stop)
+
+    def move_hooks() -> None:
+        sessions.redirect_if_slow()
+        if (service := node.hooks.runtime.service) is not None:
+            service.note_slowness()
+
+    slow_nodes = SlowNodes(node, move_hooks)
+    node.hooks.slow_nodes = slow_nodes.names
+    node.client.observe_write = slow_nodes.observe_write
+    node.peering.handlers |= {"probe": slow_nodes.on_probe, "probe_reply": slow_nodes.on_reply}
+    node.checks.append(slow_nodes.findings)
+    node.tasks[Stage.SERVING].append(slow_nodes.run)
 
 
 _ROUNDS: Final = Timer("hook.feed", key_rounds.next_due, is_steady=False)

@@ -34,8 +34,11 @@ _SHARED_LIMITS: Final = (
 class WorkerSession:
     """The stream of one `hooks.attach`. It implements `OpenStream`."""
 
-    def __init__(self, node: Node, caller: Caller, request_id: int, evaluator: Evaluator) -> None:
+    def __init__(
+        self, node: Node, caller: Caller, request_id: int, worker: str, evaluator: Evaluator
+    ) -> None:
         self.principal = caller.principal
+        self.worker = worker
         self.port = WorkerPort(node, caller.authorizer, evaluator)
         self.ended = trio.Event()
         self._node = node
@@ -56,7 +59,7 @@ class WorkerSession:
         self._drain_error: TremulaError | None = None
         self._closed = trio.Event()
 
-    async def run(self, worker: str, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
+    async def run(self, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
         """Deploy the worker's hooks, and serve it until it has drained or is fenced."""
         deployer = Deployer(self._node, self._caller.authorizer)
         handlers, refusals = await deployer.accept(hooks, is_resumed=is_resumed)
@@ -66,7 +69,12 @@ class WorkerSession:
             node_service = self._node.hooks.runtime.service
             assert node_service is not None, "requests come after the start"
             self._service = service = WorkerService(
-                self.port, handlers, self._runner, node_service, worker=worker, owner=self.principal
+                self.port,
+                handlers,
+                self._runner,
+                node_service,
+                worker=self.worker,
+                owner=self.principal,
             )
             async with trio.open_nursery() as nursery:
                 await nursery.start(service.run)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
 from cluster.core.node.node import Node
@@ -16,13 +17,16 @@ from tremula.errors import LimitExceeded, Overloaded, Stopping
 
 
 class WorkerSessions:
-    """Admits workers, and drains them when the node stops."""
+    """Admits workers, and drains them when the node stops or is slow."""
 
     def __init__(self, node: Node, server: Server) -> None:
         self._node = node
         self._server = server
         self._sessions: list[WorkerSession] = []  # also those that wait for the end of a lease
         self._deployed: set[str] = set()
+        self._redirected: deque[tuple[str, str]] = deque(
+            maxlen=node.config.limits.hooks.workers_max
+        )
 
     def attach(
         self,
@@ -44,11 +48,22 @@ class WorkerSessions:
         if len(self._sessions) >= limits.workers_max:
             raise Overloaded("the node's list of hook workers", limits.workers_max)
         evaluator = own[0].port.evaluator if own else OwnerEvaluator(node.hooks.evaluator)
-        session = WorkerSession(node, caller, request_id, evaluator)
+        session = WorkerSession(node, caller, request_id, worker, evaluator)
         self._sessions.append(session)
         caller.detach(request_id)
         caller.streams[request_id] = session
-        self._server.start_task(self._serve, session, worker, hooks, bool(is_resumed))
+        self._server.start_task(self._serve, session, hooks, bool(is_resumed))
+
+    def redirect_if_slow(self) -> None:
+        """Send each worker to another node. One that comes back may have no other, and stays."""
+        if self._node.name not in self._node.hooks.slow_nodes():
+            self._redirected.clear()
+            return
+        for session in self._sessions:
+            identity = session.principal, session.worker
+            if identity not in self._redirected:
+                self._redirected.append(identity)
+                session.drain(Overloaded("the node's queue of entries to apply"))
 
     async def stop(self) -> None:
         """Let the workers finish their attempts, and then send them to other nodes."""
@@ -58,11 +73,11 @@ class WorkerSessions:
             await self._sessions[0].ended.wait()
 
     async def _serve(
-        self, session: WorkerSession, worker: str, hooks: list[dict[str, Any]], is_resumed: bool
+        self, session: WorkerSession, hooks: list[dict[str, Any]], is_resumed: bool
     ) -> None:
         try:
             self._prune_history()
-            await session.run(worker, hooks, is_resumed)
+            await session.run(hooks, is_resumed)
             self._prune_history()
         except Exception as error:  # whatever a worker sends, it ends only its own session
             session.close(self._server.contain_fault("hooks.attach", error))

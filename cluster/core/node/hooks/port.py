@@ -77,6 +77,7 @@ class HookPort:
         self.before_serving: list[Callable[[], Awaitable[None]]] = []
         self.while_stopping: list[Callable[[], Awaitable[None]]] = []
         self.open_jobs: Callable[[str, int, trio.Nursery], Jobs]  # set by a plugin
+        self.slow_nodes: Callable[[], set[str]] = set  # replaced by a plugin
         self._config = config
         self._host = host
         self._replica = replica

@@ -1,0 +1,124 @@
+"""Find out whether this node lags behind its peers, so that they should run its hooks.
+
+After one of its own writes was slow, a node sends a probe: it and each peer time a write until they
+have applied it. A probe also says whether its sender is slow. Fast nodes send none. See ADR 0089.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Final
+
+import trio
+
+from cluster.core.machine import operations
+from cluster.core.node.node import Node
+from cluster.core.raft.messages import Message
+from cluster.core.system.findings import Finding
+from hooks.execution.lane import SLOW_NODE
+from hooks.execution.slowness import SLOW_FROM_S, Slowness, latency_limit_s
+from tremula.errors import TremulaError
+
+PROBE_PAUSE_S: Final = 0.5
+ALL_SLOW_PAUSE_S: Final = 10.0  # probes must not add to the load of a slow cluster
+PROBE_TIMEOUT_S: Final = 10.0
+REPORT_VALID_S: Final = 3 * PROBE_TIMEOUT_S  # a slow peer may have restarted
+_WRITE: Final = operations.pack(0, 0, "group.keepalive", [""])  # of no member: it changes nothing
+
+
+class SlowNodes:
+    """Calls `on_probed` after each probe while this node is slow, and when it has recovered."""
+
+    def __init__(self, node: Node, on_probed: Callable[[], None]) -> None:
+        self._node = node
+        self._on_probed = on_probed
+        self._slowness = Slowness()
+        self._slow_until: dict[str, float] = {}  # by peer
+        self._probe_id = 0
+        self._latencies_s: dict[str, float] = {}  # of the current probe, by node
+        self._suspected = trio.Event()
+        self._measured = trio.Event()
+
+    def names(self) -> set[str]:
+        """Return the nodes that consider themselves slow."""
+        peers = {name for name, until in self._slow_until.items() if trio.current_time() < until}
+        return peers | {self._node.name} if self._slowness.is_slow else peers
+
+    def observe_write(self, seconds: float) -> None:
+        if seconds >= SLOW_FROM_S:
+            self._suspected.set()
+
+    def on_probe(self, sender: str, message: Message) -> None:
+        def respond(seconds: float) -> None:
+            reply = {"type": "probe_reply", "id": message["id"], "seconds": seconds}
+            self._node.transport.send(sender, reply)
+
+        self._slow_until[sender] = trio.current_time() + REPORT_VALID_S if message["slow"] else 0
+        self._time_write(respond)
+
+    def on_reply(self, sender: str, message: Message) -> None:
+        self._record(message["id"], sender, message["seconds"])
+
+    def findings(self) -> Iterator[Finding]:
+        if self._slowness.is_slow:
+            yield Finding("latency", "warning", SLOW_NODE, "Check its disk, CPU and network.")
+
+    async def run(self) -> None:
+        """Probe for as long as this node is or may be slow."""
+        slowness = self._slowness
+        while True:
+            await self._suspected.wait()
+            was_slow = slowness.is_slow
+            own_s, limit_s = await self._probe()
+            slowness.record(own_s, limit_s, trio.current_time())
+            if slowness.is_slow and not was_slow:
+                self._node.log.warning(SLOW_NODE, limit_ms=round(limit_s * 1000))
+            elif was_slow and not slowness.is_slow:
+                self._node.log.info("this node keeps up again, and takes its share of the hooks")
+            if was_slow or slowness.is_slow:
+                self._on_probed()
+            if was_slow != slowness.is_slow:
+                continue  # The next probe reports the change.
+            if slowness.is_slow:
+                await trio.sleep(PROBE_PAUSE_S)
+            else:
+                await trio.sleep(PROBE_PAUSE_S if own_s < SLOW_FROM_S else ALL_SLOW_PAUSE_S)
+                self._suspected = trio.Event()
+
+    async def _probe(self) -> tuple[float, float]:
+        """Return this node's write latency, and its limit."""
+        node, began = self._node, trio.current_time()
+        members = (name for name, _ in node.hooks.members() if name != node.name)
+        peers = list(filter(node.hooks.is_connected, members))
+        self._probe_id = probe_id = self._probe_id + 1
+        self._latencies_s = {}
+        for peer in peers:
+            message = {"type": "probe", "id": probe_id, "slow": self._slowness.is_slow}
+            node.transport.send(peer, message)
+        self._time_write(lambda seconds: self._record(probe_id, node.name, seconds))
+        deadline = began + PROBE_TIMEOUT_S
+        limit_s = latency_limit_s([await self._latency_of(peer, deadline) for peer in peers])
+        if limit_s > PROBE_TIMEOUT_S:
+            limit_s = inf
+        return await self._latency_of(node.name, min(deadline, began + limit_s)), limit_s
+
+    async def _latency_of(self, name: str, deadline: float) -> float:
+        with trio.move_on_at(deadline):
+            while name not in self._latencies_s:
+                self._measured = trio.Event()
+                await self._measured.wait()
+        return self._latencies_s.get(name, inf)
+
+    def _record(self, probe_id: int, name: str, seconds: float) -> None:
+        if probe_id == self._probe_id:
+            self._latencies_s[name] = seconds
+            self._measured.set()
+
+    def _time_write(self, on_done: Callable[[float], None]) -> None:
+        began = trio.current_time()
+
+        def finish(result: object) -> None:
+            on_done(inf if isinstance(result, TremulaError) else trio.current_time() - began)
+
+        self._node.submit(_WRITE, finish, is_own=True)

@@ -1,0 +1,46 @@
+"""Decide from the write latencies of a node and its peers whether it is slow. This does no I/O."""
+
+from collections.abc import Collection
+from math import inf
+from statistics import median_high
+from typing import Final
+
+SLOW_FROM_S: Final = 0.5
+"""A node whose writes take less time than this, until it has applied them, is never slow."""
+SLOW_FACTOR: Final = 4
+"""Nor one within this factor of its peers. A follower needs twice the round trips of a leader."""
+RECOVERY_S_FIRST: Final = 10.0
+RECOVERY_S_MAX: Final = 600.0
+
+
+def latency_limit_s(peers_s: Collection[float]) -> float:
+    """Return the latency from which a node is slower than most of its peers."""
+    return max(SLOW_FROM_S, SLOW_FACTOR * median_high(peers_s)) if peers_s else inf
+
+
+class Slowness:
+    """Whether this node is slow.
+
+    It has recovered after a period within half of the limit. That period doubles with each
+    relapse, because a node may be fast only as long as it has no partitions.
+    """
+
+    def __init__(self) -> None:
+        self.is_slow = False
+        self._fast_since = inf
+        self._recovered_at = -inf
+        self._recovery_s = RECOVERY_S_FIRST
+
+    def record(self, own_s: float, limit_s: float, now: float) -> None:
+        """Record a probe. An infinite limit means that there is nothing to compare with."""
+        has_peers = limit_s < inf
+        is_fast = own_s < (limit_s if has_peers else SLOW_FROM_S) / 2
+        self._fast_since = min(self._fast_since, now) if is_fast else inf
+        if self.is_slow and now - self._fast_since >= self._recovery_s:
+            self.is_slow = False
+            self._recovered_at = now
+        elif not self.is_slow and has_peers and own_s >= limit_s:
+            self.is_slow = True
+            is_relapse = now - self._recovered_at < RECOVERY_S_MAX
+            doubled_s = min(2 * self._recovery_s, RECOVERY_S_MAX)
+            self._recovery_s = doubled_s if is_relapse else RECOVERY_S_FIRST

@@ -1,0 +1,65 @@
+"""A webhook moves away from a home node that is slow."""
+
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from hooks.configuration.definition import HandlerType
+from hooks.execution.service import HookService
+from pubsub import groups
+from tests.cluster.entries import Driver
+from tests.hooks.fake_cluster import FakeCluster, FakePort
+from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver
+from tests.hooks.webhooks.test_state import arguments
+
+
+class MachineCluster(FakeCluster):
+    """Applies operations with the whole state machine, in which webhooks sleep."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.members = [(node, "") for node in "abc"]
+        self._driver = Driver()
+        self.connection = self._driver.connection
+
+    @property
+    def revision(self) -> int:
+        return self._driver.machine.revision
+
+    def do(self, name: str, *arguments: Any) -> Any:
+        result = self._driver.do(name, *arguments)
+        self.connection = self._driver.connection
+        for watcher in list(self.watchers):
+            watcher()
+        return result
+
+
+async def test_another_node_serves_it_also_after_a_sleep(autojump_clock: MockClock) -> None:
+    """Each event is sent once."""
+    cluster, receiver = MachineCluster(), Receiver()
+    cluster.do("webhook.add", *arguments())
+    runners = {HandlerType.WEBHOOK: receiver}
+    published = []
+
+    async def member_after(events: int) -> str:
+        for _ in range(events):
+            published.append(cluster.do("publish", "orders.new", None, b""))
+            await trio.sleep(0.5)
+        (member,) = groups.members_of(cluster.connection, GROUP)
+        return member.partition("/")[0]
+
+    async with trio.open_nursery() as nursery:
+        for node in "abc":
+            port = FakePort(cluster, node)
+            await nursery.start(
+                HookService(port, [], runners, boot_id="1", sends_webhooks=True).run
+            )
+        home = await member_after(2)
+        cluster.slow_nodes.add(home)
+        assert await member_after(4) != home
+        await trio.sleep(20)
+        assert not groups.members_of(cluster.connection, GROUP)
+        assert await member_after(1) != home
+        nursery.cancel_scope.cancel()
+    assert receiver.revisions == published

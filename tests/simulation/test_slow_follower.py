@@ -1,0 +1,138 @@
+"""A follower that lags leaves its hooks to the other nodes until it has recovered."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from itertools import permutations
+from random import Random
+
+import pytest
+
+from simulation.testing import Cluster, SimulatedCluster
+from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tremula import HookContext, hook
+from tremula.client import Client
+from tremula.errors import Overloaded
+
+Fault = Callable[[Cluster, str], None]
+
+
+@hook("orders.placed")
+async def somewhere(context: HookContext) -> None:
+    pass
+
+
+@hook("orders.rare", scope="node")
+async def everywhere(context: HookContext) -> None:
+    pass
+
+
+def slow_link(cluster: Cluster, node: str) -> None:
+    for other in cluster.names:
+        cluster.slow_link(other, node, 0.8)
+
+
+def slow_disk(cluster: Cluster, node: str) -> None:
+    cluster.slow_disk(node, 0.3)
+
+
+def slow_cpu(cluster: Cluster, node: str) -> None:
+    machine = cluster._machine(node)
+    assert machine.node is not None
+    machine.node.on_applied.append(partial(machine.charge_time, 0.6))
+
+
+def a_follower(cluster: Cluster) -> str:
+    return next(name for name in cluster.names if name != cluster.leader)
+
+
+async def owners(client: Client, group: str = "hook.somewhere") -> set[str]:
+    described = await client.group(group).describe()
+    return {str(each["owner"]).partition("/")[0] for each in described["partitions"]}
+
+
+async def publish_until(cluster: Cluster, client: Client, expected: set[str]) -> None:
+    """Publish events until the partitions belong to these nodes."""
+
+    async def has_moved() -> bool:
+        await client.publish("orders.placed", b"", key=str(cluster.now))
+        await cluster.sleep(0.3)
+        return await owners(client) == expected
+
+    await cluster.eventually(has_moved, within_s=15)
+
+
+def client_of_leader(cluster: Cluster) -> AbstractAsyncContextManager[Client]:
+    return cluster._run.open_client(100, Random(1), first=cluster.leader)
+
+
+@pytest.mark.parametrize("fault", [slow_link, slow_disk])
+def test_a_slow_follower_gives_up_its_partitions_until_it_recovers(fault: Fault) -> None:
+    """Neither move repeats an event."""
+
+    async def scenario(cluster: Cluster) -> None:
+        slow, everyone = a_follower(cluster), set(cluster.names)
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, everyone)
+            fault(cluster, slow)
+            await publish_until(cluster, client, everyone - {slow})
+            assert await owners(client, f"hook.everywhere@{slow}") == {slow}
+            cluster.heal()
+            await cluster.sleep(8)
+            assert slow not in await owners(client)
+            await publish_until(cluster, client, everyone)
+            await cluster.sleep(1)
+            handled = [each.key for each in cluster.attempts("somewhere")]
+            cluster.assert_exactly_once("orders.placed", handled)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
+def test_a_follower_with_a_slow_cpu_stays_out_while_it_is_idle() -> None:
+    """Its probes are writes, so they are slow without any events."""
+
+    async def scenario(cluster: Cluster) -> None:
+        slow = a_follower(cluster)
+        async with client_of_leader(cluster) as client:
+            slow_cpu(cluster, slow)
+            await publish_until(cluster, client, set(cluster.names) - {slow})
+            for _ in range(15):
+                await cluster.sleep(1)
+                assert slow not in await owners(client)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
+def test_equally_slow_nodes_keep_their_partitions() -> None:
+    """Neither their probes nor their late keepalives move any."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, set(cluster.names))
+            for node, other in permutations(cluster.names, 2):
+                cluster.slow_disk(node, 0.2)
+                cluster.slow_link(node, other, 0.1)
+            for number in range(15):
+                await client.publish("orders.placed", b"", key=str(number))
+                assert await owners(client) == set(cluster.names)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
+@simulated(nodes=3)
+async def test_a_worker_is_sent_away_once_and_then_works_only_if_it_is_alone(teams: Teams) -> None:
+    """A worker that comes back may have no other endpoint."""
+    token, slow = await teams.token("shop", *SHOP), a_follower(teams.cluster)
+    first = await teams.start(token, PACK, node=slow)
+    slow_link(teams.cluster, slow)
+    await teams.eventually(lambda: first.has_ended)
+    assert isinstance(first.error, Overloaded)
+    returned = await teams.start(token, PACK, node=slow)
+    other = await teams.start(token, PACK, node=teams.cluster.leader)
+    await teams.eventually(lambda: returned.standby.get("shop.pack"))
+    await teams.drain(other)
+    revision = await teams.order()
+    await teams.eventually(lambda: returned.revisions == [revision])
