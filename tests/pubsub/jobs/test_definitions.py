@@ -98,6 +98,7 @@ def test_the_newest_running_worker_decides() -> None:
 
 
 def test_a_new_limit_does_not_make_a_worker_the_newest() -> None:
+    """Otherwise a busy worker would undo a deploy."""
     queue = Queue()
     define(queue, "old", key="1")
     define(queue, "new", key="2")
