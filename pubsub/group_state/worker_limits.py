@@ -5,6 +5,7 @@ claim of any worker with capacity for that function wakes them. The running jobs
 the leases, so there is no counter that could drift.
 """
 
+import json
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final
@@ -12,7 +13,6 @@ from typing import Final
 import apsw
 import msgpack
 
-from pubsub.group_state.competing_tables import unpack_events
 from tremula.jobs.routes import Routes
 from tremula.jobs.states import READY
 from tremula.limits.events import JOBS_DUE_MAX
@@ -40,8 +40,8 @@ class WorkerLimits:
         self._functions, limits = _unpack(connection.execute(query, (group_id, member)).get)
         self.free = dict(limits)  # by function, for those that have a limit
         if self.free:
-            for job_name in self._leased_names(member):
-                self.take(job_name)
+            for job_name, count in self._leased_counts(member):
+                self.take(job_name, count)
 
     def blocking_key(self, job_name: str) -> str | None:
         """Return the `held_by` of a job whose function is at its limit, or None."""
@@ -50,10 +50,10 @@ class WorkerLimits:
             return MARK + function
         return None
 
-    def take(self, job_name: str) -> None:
+    def take(self, job_name: str, count: int = 1) -> None:
         function = self._functions.find(job_name)
         if function in self.free:
-            self.free[function] -= 1
+            self.free[function] -= count
 
     def can_run_any(self, functions: list[str]) -> bool:
         return any(self.free.get(function, 1) > 0 for function in functions)
@@ -67,12 +67,16 @@ class WorkerLimits:
                 self._connection.execute(_WAKE, (self._group_id, MARK + function, count))
                 budget -= self._connection.changes()
 
-    def _leased_names(self, member: str) -> list[str]:
+    def _leased_counts(self, member: str) -> list[tuple[str, int]]:
         query = "SELECT events FROM competing_leases WHERE group_id = ? AND member = ?"
         leases = self._connection.execute(query, (self._group_id, member))
-        ids = [(job.revision,) for (events,) in leases for job in unpack_events(events)]
-        rows = self._connection.executemany("SELECT name FROM jobs WHERE id = ?", ids)
-        return [name for (name,) in rows]
+        ids = [job_id for (events,) in leases for job_id, *_ in msgpack.unpackb(events)]
+        rows = self._connection.execute(
+            "SELECT name, count(*) FROM json_each(?) CROSS JOIN jobs ON jobs.id = value"
+            " GROUP BY name ORDER BY name",
+            (json.dumps(ids),),
+        )
+        return list(rows)
 
 
 def held_functions(connection: apsw.Connection, group_id: int) -> Iterator[str]:
