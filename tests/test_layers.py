@@ -30,7 +30,7 @@ IO_MODULES = {
     "cluster/core/metrics": "registry",
     "cluster/core/raft": "dialer engine sqlite_log transport wal_tail",
     "cluster/core/server": "caller connection fetching handshake idle_groups membership reads"
-    " request_reply request_tasks server streams write_delays",
+    " request_reply request_tasks server streams write_delays write_queue",
     "cluster/core/storage": "comparison datadir disk_space housekeeping indexing large_files"
     " repairs stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",

@@ -106,7 +106,10 @@ class SimulatedLog(LogStore):
         return self._durable.notes.get(name)
 
     def _store(self, changes: list[Change]) -> None:
+        if not changes:
+            return
         self._unsynced += changes
+        changes.clear()
         # The hook may raise a simulated crash. False is the planted bug of a lying fsync.
         if self._on_commit():
             for change in self._unsynced:

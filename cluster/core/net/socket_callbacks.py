@@ -23,8 +23,9 @@ if hasattr(select, "epoll"):
     from trio._core._run import GLOBAL_RUN_CONTEXT
 
 WAIT_S_MAX = 3600.0  # there may be no deadline, but epoll needs a finite number
-TURN_S = 0.01
-"""After reading clients for this long, the loop serves peers, timers and tasks again."""
+TURN_S_MIN, TURN_S_MAX = 0.01, 0.05
+"""Clients are read for as long as peers, timers and tasks had since their last turn, within these
+bounds. With less, requests would wait in the sockets, where nothing can refuse or pass them."""
 
 Feed = Callable[[bytes], bool]
 """Handles a chunk, and returns whether it accepts more."""
@@ -117,6 +118,7 @@ class _Poller:
         self._manager_descriptor = self._manager._epoll.fileno()
         self.process_events = self._manager.process_events
         self.readers: dict[int, _Reader] = {}
+        self._turn_ended_at = 0.0
         self.epoll = select.epoll()
         self.epoll.register(self._manager_descriptor, select.EPOLLIN)
 
@@ -144,7 +146,7 @@ class _Poller:
         return []
 
     def _serve_in_turns(self, events: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        """Serve the peers, and then clients for TURN_S. Return the events that are no reader's.
+        """Serve the peers, and then clients for a turn. Return the events that are no reader's.
 
         A client's next turn is later the longer its last one took. epoll reports the rest again.
         """
@@ -153,7 +155,7 @@ class _Poller:
         ready = sorted(
             (readers[number].turn_at, number) for number, _ in events if number in readers
         )
-        left_s = TURN_S
+        turn_s = 0.0
         for _, descriptor in ready:
             if (reader := readers.get(descriptor)) is None:
                 continue  # an earlier one has closed it
@@ -162,7 +164,9 @@ class _Poller:
             if not reader.is_peer:
                 spent_s = monotonic() - began
                 reader.turn_at = began + spent_s * len(ready)
-                left_s -= spent_s
-                if left_s <= 0:
+                others_s = began - self._turn_ended_at - turn_s
+                turn_s += spent_s
+                if turn_s > TURN_S_MIN and turn_s > min(others_s, TURN_S_MAX):
                     break
+        self._turn_ended_at = monotonic()
         return others

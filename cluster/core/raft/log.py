@@ -7,7 +7,6 @@ memory, bounded by compaction. sqlite_log.py stores it on disk.
 
 from __future__ import annotations
 
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -135,23 +134,13 @@ class MemoryTail:
         self.persisted_index = base.index
 
 
-class Commit:
+class Commit(NamedTuple):
     """A transaction of the log that another thread may write."""
 
-    def __init__(self, write: Callable[[], None], index: int, term: int, vote: str | None) -> None:
-        self.index = index  # with `term` and `vote`: what the disk has afterwards
-        self.term = term
-        self.vote = vote
-        self._write = write
-        self._is_written = False
-        self._lock = threading.Lock()
-
-    def write(self) -> None:
-        """Write and sync it, or wait for the thread that does. Raises StorageFailed."""
-        with self._lock:
-            if not self._is_written:
-                self._write()
-                self._is_written = True
+    write: Callable[[], None]  # a second call only waits for the first; raises StorageFailed
+    last_index: int  # with `term` and `vote`: what the disk has afterwards
+    term: int
+    vote: str | None
 
 
 class LogStore(MemoryTail, ABC):
@@ -175,7 +164,6 @@ class LogStore(MemoryTail, ABC):
             self.finish_commit()
         if self.dirty:
             self._store(self._changes)
-            self._changes = []
             self.dirty = self.term_dirty = False
             self.persisted_term = self.term
             self.persisted_index = self.last.index
@@ -197,7 +185,7 @@ class LogStore(MemoryTail, ABC):
             self.running_commit = None
             self.term_dirty = (commit.term, commit.vote) != (self.term, self.voted_for)
             self.persisted_term = commit.term
-            self.persisted_index = commit.index
+            self.persisted_index = commit.last_index
 
     def _change(self, change: Change) -> None:
         self._changes.append(change)
@@ -205,7 +193,7 @@ class LogStore(MemoryTail, ABC):
 
     @abstractmethod
     def _store(self, changes: list[Change]) -> None:
-        """Make the changes in one transaction, and sync it. Any one thread may call this."""
+        """Make the changes in one transaction, sync it, and empty the list. Thread-safe."""
 
     @abstractmethod
     def append(self, entry: LogEntry) -> None: ...

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
+import threading
 import zlib
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -91,6 +92,7 @@ class SqliteLog(LogStore):
             raise CorruptLog(path, "it has no entry at all")
         vote = self._meta["voted_for"]
         super().__init__(entries, int(self._meta["term"] or 0), None if vote is None else str(vote))
+        self._storing = threading.Lock()
         # These describe the file, so only a commit changes them:
         self._stored_meta = dict(self._meta)
         self._chain = chain
@@ -213,15 +215,19 @@ class SqliteLog(LogStore):
         self.set_meta("voted_for", voted_for)
 
     def _store(self, changes: list[Change]) -> None:
-        if len(changes) == 1:
-            changes[0]()  # it has one statement, which is its own transaction
-        else:
-            self._write("BEGIN IMMEDIATE", ())
-            for change in changes:
-                change()
-            self._write("COMMIT", ())
-        if self._wal.pages >= self._checkpoint_at:
-            self._checkpoint()
+        with self._storing:
+            if not changes:
+                return
+            if len(changes) == 1:
+                changes[0]()  # it has one statement, which is its own transaction
+            else:
+                self._write("BEGIN IMMEDIATE", ())
+                for change in changes:
+                    change()
+                self._write("COMMIT", ())
+            changes.clear()
+            if self._wal.pages >= self._checkpoint_at:
+                self._checkpoint()
 
     def _checkpoint(self) -> None:
         """Move the WAL into the database. After a failure the WAL still has everything, so the

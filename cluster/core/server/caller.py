@@ -30,6 +30,10 @@ from tremula.values.rejection import Rejection
 LARGE_MESSAGE_BYTES: Final = 4_096
 ACTIVE_S: Final = 0.05  # for this long after a request, another one is expected
 ROWS_PER_STEP: Final = 100  # of a long list: a few milliseconds
+REFUSAL_SHARE: Final = 0.1
+"""The share of a node's time for refusing writes. Beyond it, their connections are read later."""
+REFUSAL_PERIOD_S: Final = 3.0  # over which that is averaged
+REFUSAL_PAUSE_S_MAX: Final = 0.5
 
 pack = msgpack.Packer(autoreset=True).pack
 
@@ -335,6 +339,7 @@ class Callers:
         self.active: dict[Caller, float] = {}  # all that may wait, and when each last sent requests
         self.unflushed: list[Caller] = []
         self.inflight_bytes = 0
+        self._refusals_paid_at = -inf
         self._next_deadline = inf
         self._timer: trio.CancelScope | None = None
         self._idle: trio.Event | None = None
@@ -347,6 +352,12 @@ class Callers:
             self.unflushed.clear()
         if self._idle is not None and not any(caller.pending for caller in self.connected):
             self._idle.set()
+
+    def charge_refusals(self, now: float, spent_s: float) -> float:
+        """Record time that was spent on refused writes. Return how long their client must pause."""
+        paid_at = max(self._refusals_paid_at, now - REFUSAL_PERIOD_S) + spent_s / REFUSAL_SHARE
+        self._refusals_paid_at = min(paid_at, now + REFUSAL_PAUSE_S_MAX)
+        return max(0.0, self._refusals_paid_at - now)
 
     def has_waiters(self) -> bool:
         """Return whether a client has a request or a stream open, or is likely to send one."""

@@ -72,6 +72,8 @@ class Connection:
         self._proposer = proposer
         self._scheduler = scheduler
         self._last_id = 0
+        self._refused = 0  # writes of the current chunk
+        self._pause_s = 0.0  # before the next chunk, for a client that does not back off
         self._left: list[Any] = []  # decoded, and waiting for capacity
         # The requests of the current chunk that share one read barrier:
         self._reads: list[Read] = []
@@ -116,17 +118,21 @@ class Connection:
         feed = partial(self._feed, Reader(*bounds))
         while not feed(chunk) or await receive_while(caller.session, feed):
             chunk = b""
+            if self._pause_s:
+                await trio.sleep(self._pause_s)
+                self._pause_s = 0.0
             await caller.wait_capacity()
 
     def _feed(self, reader: Reader, chunk: bytes) -> bool:
-        """Start the requests that are complete. Return False if the capacity is used up."""
+        """Start the requests that are complete. Return False if the client has to wait."""
         caller, callers, node = self._caller, self._callers, self._node
+        now = trio.current_time()
         reader.feed(chunk)
         while capacity := caller.capacity():
             requests = self._left or reader.take(capacity)
             if not requests:
                 return True
-            now = callers.active[caller] = trio.current_time()
+            callers.active[caller] = now
             node.begin_requests()
             try:
                 self._left = self._start(requests, now)
@@ -134,6 +140,12 @@ class Connection:
                 self._request_barrier()
                 node.start_requests(caller.is_alone)
             callers.flush()
+            if self._refused:
+                spent_s = (trio.current_time() - now) * self._refused / len(requests)
+                self._refused = 0
+                self._pause_s = callers.charge_refusals(now, spent_s)
+                if self._pause_s:
+                    break
         return False
 
     def _start(self, requests: list[Any], now: float) -> list[Any]:
@@ -177,7 +189,7 @@ class Connection:
                 key = None
                 if name == IDEMPOTENT:
                     key, name, args = unwrap(caller, self._callers.limits, args)
-                if has_backlog and name in PROPOSED and self._proposer.is_full(caller, name, now):
+                if has_backlog and self._must_refuse(name, now):
                     raise Overloaded(WRITE_QUEUE)
                 is_get = name == GET and args and type(args[0]) is str
                 if not is_get and not SCALARS.issuperset(map(type, args)):
@@ -197,8 +209,7 @@ class Connection:
                     number: Any = seq if key is None else (seq, key)
                     propose(caller, request_id, name, args, client_id, number, logged, submit)
                 elif is_get:
-                    self._callers.counters.add("reads_local")
-                    self._scheduler.start_get(caller, request_id, args[0])
+                    self._start_local_get(request_id, args[0])
                 elif name in ACTIONS:
                     self._defer(request_id, name, args, meta)
                 else:
@@ -208,6 +219,11 @@ class Connection:
                 caller.respond(request_id, self._contain_fault(name, error))
         caller.update_inflight_bytes()
         return []
+
+    def _must_refuse(self, name: str, now: float) -> bool:
+        is_full = name in PROPOSED and self._proposer.is_full(self._caller, name, now)
+        self._refused += is_full
+        return is_full
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
         grants = self._caller.authorizer.admitted.grants
@@ -222,6 +238,10 @@ class Connection:
         if machine.entry_version < KEYS_SINCE:
             return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
         return recall(machine.connection, key, name)
+
+    def _start_local_get(self, request_id: int, key: str) -> None:
+        self._callers.counters.add("reads_local")
+        self._scheduler.start_get(self._caller, request_id, key)
 
     def _dispatch(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
         if (read := self._dispatcher.start(self._caller, request_id, name, args, meta)) is not None:
@@ -242,7 +262,7 @@ class Connection:
         except Malformed as error:  # The number of ids that it uses is unknown.
             raise ProtocolViolation(error) from None
         caller = self._caller
-        if self._proposer.has_backlog and self._proposer.is_full(caller, series.name, now):
+        if self._proposer.has_backlog and self._must_refuse(series.name, now):
             self._last_id = series.ids[-1]
             caller.refuse(series.ids, Overloaded(WRITE_QUEUE))
             return

@@ -388,4 +388,4 @@ def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
         "tremula.jobs.options", "tremula.outbox", "tremula.workflows", "ssl", "trio",
     }  # fmt: skip
     assert imported & unused == set()
-    assert sum(name.startswith("tremula") for name in imported) <= 113
+    assert sum(name.startswith("tremula") for name in imported) <= 115

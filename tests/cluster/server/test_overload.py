@@ -76,6 +76,7 @@ async def seconds_of(call: Awaitable[object]) -> float:
 async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(
     autojump_clock: MockClock, count: int
 ) -> None:
+    """No write fails, and none reaches the log twice."""
     async with connected(count) as (node, _, clients):
         results: list[object] = []
         for client in clients:
@@ -118,6 +119,7 @@ async def test_other_clients_and_urgent_requests_pass_a_flood(autojump_clock: Mo
 
 
 async def test_urgent_requests_are_no_way_around_the_limit(autojump_clock: MockClock) -> None:
+    """A flood of them is refused too, and delays no other client."""
     async with connected(2) as (_, server, (heavy, light)):
         for _ in range(500):
             heavy.request_nowait("group.settle", ["g", "m", [], [VALUE]], lambda result: None)
@@ -127,6 +129,7 @@ async def test_urgent_requests_are_no_way_around_the_limit(autojump_clock: MockC
 
 
 async def test_more_connections_give_a_principal_no_larger_share(autojump_clock: MockClock) -> None:
+    """One connection gets about as much as the six of another principal."""
     async with connected(7) as (_, _, (alone, *many)):
         results: list[object] = []
         async with trio.open_nursery() as nursery:
@@ -136,6 +139,7 @@ async def test_more_connections_give_a_principal_no_larger_share(autojump_clock:
 
 
 async def test_a_retry_joins_its_original(autojump_clock: MockClock) -> None:
+    """Two attempts time out, and the third gets the result of the first."""
     async with connected(1) as (node, server, (client,)):
         results: list[object] = []
         node.held = True

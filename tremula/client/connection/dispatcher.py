@@ -9,9 +9,7 @@ sent. Its error is definite if no attempt can have been applied, and OutcomeUnkn
 
 from __future__ import annotations
 
-import heapq
 from bisect import insort
-from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
 from operator import attrgetter
@@ -29,10 +27,12 @@ from tremula.client.connection.call import (
     NextStep,
     after_error,
 )
+from tremula.client.connection.call_queues import CallQueues
 from tremula.client.connection.congestion import Congestion
 from tremula.client.connection.connector import Connector
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
+from tremula.client.connection.silence import SilenceMonitor
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
     WRITE_QUEUE,
@@ -64,12 +64,6 @@ WAIT_STEP_MS: Final = 50
 """The time that a call has waited is rounded down to this, so that calls still form a series."""
 EXPIRY_S_PER_1000_CALLS: Final = 0.005
 """Finding the expired calls takes a pass over all of them, so with many it is done less often."""
-
-UPLOAD_BACKOFF: Final = 4
-"""The factor by which large requests get more time after a link stays silent during their upload.
-
-A proxy that buffers them hides their progress, so a slow link looks like a dead one.
-"""
 
 
 class Resumable(Protocol):
@@ -111,18 +105,8 @@ class Dispatcher:
         self._attempt_timeout_ms = int(options.attempt_timeout_ms)
         self._in_flight_max = options.requests_in_flight_max
         self._large_bytes_max = options.large_bytes_in_flight_max
-        # Calls wait for a link. New mutations also wait for a session and a slot in the window.
-        # Calls that already have a seq go first, because the window cannot advance without them.
-        self._sequenced: deque[Call] = deque()
-        self._queued: deque[Call] = deque()
-        self._queued_mutations: deque[Call] = deque()
-        self._urgent: deque[Call] = deque()  # mutations, which pass all others
-        self._queues = (self._urgent, self._sequenced, self._queued, self._queued_mutations)
+        self._queues = CallQueues(lambda: self.link is not None and bool(self._window.client_id))
         self._congestion = Congestion(options.mutations_in_flight_max)
-        self._backoff_heap: list[
-            tuple[float, int, Call]
-        ] = []  # a heap by the time of the next attempt
-        self._backoff_count = 0  # breaks ties in the heap
         self._window = SequenceWindow(options.mutations_in_flight_max)
         self._cluster_id: str | None = None  # of the session
         self._session_open_call: Call | None = None
@@ -134,7 +118,7 @@ class Dispatcher:
         self._wake_earlier = wake_earlier
         self._abandon_attempt = abandon_attempt
         self._is_checking_link = False
-        self._upload_factor = 1  # see `UPLOAD_BACKOFF`
+        self._silence = SilenceMonitor()
 
     def start(
         self,
@@ -156,8 +140,8 @@ class Dispatcher:
             timeout_ms = self.options.timeout_ms
         link = self.link
         call = Call(name, args, done, timeout_ms, inf, trace)
-        waiting = len(self._sequenced) + len(self._queued) + len(self._queued_mutations)
-        waiting += len(self._urgent)
+        queues = self._queues.in_order
+        waiting = sum(map(len, queues)) if any(queues) else 0
         if self.is_closed or forks.depth() != self._depth:
             done(Closed(self.problem if self.is_closed else forks.FORKED))
         elif waiting >= self.options.requests_waiting_max * (2 if name in URGENT else 1):
@@ -180,10 +164,7 @@ class Dispatcher:
                 or self._congestion.limit < inf
                 or not self._send(link, call)
             ):
-                if name in URGENT and call.kind is READ:
-                    self._queued.appendleft(call)
-                else:
-                    self._queue_of(call).append(call)
+                self._queues.add(call)
                 self._send_queued()
         return call
 
@@ -205,7 +186,7 @@ class Dispatcher:
             self._is_checking_link = True
             self._in_flight_max = 1
             ping = Call("ping", [], self._end_check, self._attempt_timeout_ms, inf, None)
-            self._requeue([ping])
+            self._queues.requeue([ping])
             self._send_queued()
 
     def _end_check(self, result: object = None) -> None:
@@ -298,12 +279,12 @@ class Dispatcher:
         This repairs the state after an exception at an arbitrary line, such as KeyboardInterrupt.
         """
         self.link = None
-        self._clear_queues()
+        self._queues.take()
         self._session_open_call = None
         self._end_check()
         self._next_deadline = self.wake_at = -inf
         self._window.restore([call for call in calls if call.kind is MUTATION and call.seq])
-        self._requeue([call for call in calls if call.kind is MUTATION and not call.seq])
+        self._queues.requeue([call for call in calls if call.kind is MUTATION and not call.seq])
         maybe_sent = [call for call in calls if call.kind is not MUTATION or call.seq]
         self._repeat(maybe_sent, "another call was interrupted")
 
@@ -312,7 +293,7 @@ class Dispatcher:
         for call in again:
             call.attempts += 1
             call.maybe_happened = True
-        self._requeue(again)
+        self._queues.requeue(again)
         for call in calls:
             if call.kind is OTHER:
                 self._finish(call, ConnectionLost(reason))
@@ -327,10 +308,7 @@ class Dispatcher:
 
     def _on_unauthorized(self, error: Unauthorized) -> None:
         """Fail all waiting calls and subscriptions, because no link will be granted."""
-        waiting = [call for queue in self._queues for call in queue]
-        for queue in self._queues:
-            queue.clear()
-        for call in waiting:
+        for call in self._queues.take():
             may_have_changed = call.kind is MUTATION and call.maybe_happened
             self._finish(call, ConnectionLost(str(error)) if may_have_changed else error)
         for subscription in list(self._subscriptions):
@@ -345,7 +323,7 @@ class Dispatcher:
         call.done(value)
         if call.attempts and self.link is not None:
             self.link.refusing_since = None
-        if self._queued_mutations or self._queued or self._sequenced or self._urgent:
+        if any(self._queues.in_order):
             self._send_queued()
 
     def on_error(self, call: Call, error: list[Any]) -> None:
@@ -377,7 +355,7 @@ class Dispatcher:
                 self._window.forget_session(call.client_id)
             self._window.release(call)
             call.renew()
-            self._requeue([call])
+            self._queues.requeue([call])
 
     def _slow_down(self, call: Call, error: Overloaded) -> None:
         """Send fewer writes after the node has refused one, and resend it in its order."""
@@ -389,7 +367,7 @@ class Dispatcher:
         self._congestion.record_refusal(now, self.connector.backoff_s(call.attempts), in_flight)
         if not self._congestion.sent:
             self._wake(self._congestion.resume_at)
-        insort(self._sequenced, call, key=attrgetter("seq"))
+        insort(self._queues.sequenced, call, key=attrgetter("seq"))
         if self._congestion.sent or now < link.written_at + self.options.silence_s_max:
             self._refused_at, self._refusal = now, error  # another node has the same leader
         else:
@@ -398,8 +376,7 @@ class Dispatcher:
     def _schedule_retry(self, call: Call) -> None:
         call.attempts += 1
         at = self.now() + self.connector.backoff_s(call.attempts)
-        self._backoff_count += 1
-        heapq.heappush(self._backoff_heap, (at, self._backoff_count, call))
+        self._queues.back_off(call, at)
         self._wake(at)
 
     def _maybe_switch_endpoint(self, error: TremulaError) -> None:
@@ -416,19 +393,6 @@ class Dispatcher:
             if isinstance(error, Stopping) or refused_s > self.options.refusals_s_max:
                 link.session.close(f"trying another endpoint: {error}")
 
-    def _queue_of(self, call: Call) -> deque[Call]:
-        if call.kind is not MUTATION:
-            return self._queued
-        # Calls that only wait for a link or a session keep their order.
-        if call.name in URGENT and self.link is not None and self._window.client_id:
-            return self._urgent
-        return self._sequenced if call.seq else self._queued_mutations
-
-    def _requeue(self, calls: list[Call]) -> None:
-        """Requeue calls ahead of new ones."""
-        for call in reversed(calls):
-            self._queue_of(call).appendleft(call)
-
     def _send_queued(self) -> None:
         """Send all calls that can be sent now, each queue in order."""
         link = self.link
@@ -436,8 +400,8 @@ class Dispatcher:
             return
         now, congestion = self.now(), self._congestion
         late: list[Call] = []
-        for queued in self._queues:
-            is_new_work = queued is self._sequenced or queued is self._queued_mutations
+        for queued in self._queues.in_order:
+            is_new_work = queued is self._queues.sequenced or queued is self._queues.mutations
             while queued:
                 call = queued.popleft()
                 if call.deadline < now or (is_new_work and congestion.should_shed(now, call)):
@@ -445,7 +409,7 @@ class Dispatcher:
                 elif not self._send_waiting(link, call, now, is_new_work):
                     queued.appendleft(call)
                     break
-        if (self._queued_mutations or self._urgent) and not self._window.client_id:
+        if (self._queues.mutations or self._queues.urgent) and not self._window.client_id:
             self._open_session(link)
         for call in late:  # Last, because a callback may start new calls.
             self._finish(call, self._deadline_error(call, now))
@@ -507,12 +471,7 @@ class Dispatcher:
         else:
             # Without a session, none of the waiting mutations was sent, so the error applies as it
             # is.
-            waiting = [call for call in self._urgent if not call.seq]
-            for call in waiting:
-                self._urgent.remove(call)
-            waiting += self._queued_mutations
-            self._queued_mutations.clear()
-            for call in waiting:
+            for call in self._queues.take(lambda call: call.kind is MUTATION and not call.seq):
                 self._finish(call, result)
         if not self.is_closed:
             self._send_queued()
@@ -534,13 +493,12 @@ class Dispatcher:
         now = self.now()
         if now >= self._next_deadline:
             self._expire_calls(now)
-        due_calls: list[Call] = []
-        while self._backoff_heap and self._backoff_heap[0][0] <= now:
-            due_calls.append(heapq.heappop(self._backoff_heap)[2])
-        self._requeue(due_calls)
-        self._check_silence(now)
+        self._queues.end_backoffs(now)
+        if self.link is not None:
+            self._silence.check(self.link, self.options, now)
         self._send_queued()
-        self._wake(self._next_time())
+        check_at = self._silence.next_check(self.link, self.options)
+        self._wake(min(self._next_deadline, self._queues.next_backoff_end, check_at))
         if self._congestion.resume_at > now:
             self._wake(self._congestion.resume_at)
 
@@ -558,19 +516,8 @@ class Dispatcher:
             if ended and not self.link.is_active:
                 # Otherwise calls with short timeouts would never find out that the link is dead.
                 self.link.ping()
-        for queue in self._queues:
-            ended += [
-                (call, self._deadline_error(call, now)) for call in queue if call.deadline <= now
-            ]
-            kept = [call for call in queue if call.deadline > now]
-            queue.clear()
-            queue.extend(kept)
-        pauses = self._backoff_heap
-        ended += [
-            (call, self._deadline_error(call, now)) for _, _, call in pauses if call.deadline <= now
-        ]
-        self._backoff_heap = [pause for pause in pauses if pause[2].deadline > now]
-        heapq.heapify(self._backoff_heap)
+        for call in self._queues.take(lambda call: call.deadline <= now):
+            ended.append((call, self._deadline_error(call, now)))
         deadlines = [call.deadline for call in self._calls()]
         earliest = now + len(deadlines) // 1000 * EXPIRY_S_PER_1000_CALLS
         self._next_deadline = max(min(deadlines, default=inf), earliest)
@@ -604,52 +551,11 @@ class Dispatcher:
             "requests in flight from this client", self.options.mutations_in_flight_max
         )
 
-    def _check_silence(self, now: float) -> None:
-        """Ping a silent node, and switch endpoints if it stays silent."""
-        link = self.link
-        if link is not None and not link.large_bytes:
-            self._upload_factor = 1
-        if link is not None and link.is_active:
-            heard_at = link.received_at
-            # Add, as `_next_time` does. A difference could round down and never reach the limit.
-            is_overdue = now >= heard_at + self._silence_s_max(link)
-            if is_overdue and (not link.pinged or link.has_upload_advanced):
-                # This process was stalled or the link is slow, so the node is not at fault.
-                link.received_at = now
-                link.ping()
-            elif is_overdue:
-                if link.large_bytes and not link.session.closed:
-                    self._upload_factor *= UPLOAD_BACKOFF
-                link.session.close(f"the node was silent for {now - heard_at:.1f} s")
-            elif now >= heard_at + self.options.ping_after_s and not link.pinged:
-                link.ping()
-
-    def _silence_s_max(self, link: Link) -> float:
-        upload_s = link.large_bytes / self.options.line_bytes_per_s_min
-        return self.options.silence_s_max + upload_s * self._upload_factor
-
-    def _next_time(self) -> float:
-        """Return when the timer must fire next, after all due work is done."""
-        times = [self._next_deadline]
-        times += [at for at, _, _ in self._backoff_heap[:1]]
-        link = self.link
-        if link is not None and link.is_active:
-            silence_s = self._silence_s_max(link) if link.pinged else self.options.ping_after_s
-            times.append(link.received_at + silence_s)
-        return min(times)
-
     def _calls(self) -> Iterator[Call]:
         """Yield every unfinished call."""
         if self.link is not None:
             yield from self.link.pending.values()
-        for queue in self._queues:
-            yield from queue
-        yield from (call for _, _, call in self._backoff_heap)
-
-    def _clear_queues(self) -> None:
-        for queue in self._queues:
-            queue.clear()
-        self._backoff_heap.clear()
+        yield from self._queues
 
     def close(self) -> None:
         """Fail all calls after the link is gone.
@@ -658,7 +564,7 @@ class Dispatcher:
         """
         self.is_closed = True
         calls = list(self._calls())
-        self._clear_queues()
+        self._queues.take()
         for call in calls:
             lost = call.maybe_happened and call.kind is not READ
             self._finish(

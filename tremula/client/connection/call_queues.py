@@ -1,0 +1,76 @@
+"""The calls of a client that are not in flight, in the order in which they are sent. No I/O."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import count
+from math import inf
+
+from tremula.client.connection.call import MUTATION, READ, Call
+from tremula.requests import URGENT
+
+
+class CallQueues:
+    """Calls wait for a link. New mutations also wait for a session and a slot in the window.
+
+    `is_sending` returns whether there are a link and a session. Only then do urgent mutations pass
+    others, so that the first calls of a client keep their order.
+    """
+
+    def __init__(self, is_sending: Callable[[], bool]) -> None:
+        self.urgent: deque[Call] = deque()
+        self.sequenced: deque[Call] = deque()  # the window cannot advance without these
+        self.others: deque[Call] = deque()  # reads, and all else that needs no session
+        self.mutations: deque[Call] = deque()
+        self.in_order = (self.urgent, self.sequenced, self.others, self.mutations)
+        self._is_sending = is_sending
+        self._backoffs: list[tuple[float, int, Call]] = []  # a heap by the time of the next attempt
+        self._numbers = count()  # break ties in the heap
+
+    def __iter__(self) -> Iterator[Call]:
+        for queue in self.in_order:
+            yield from queue
+        yield from (call for _, _, call in self._backoffs)
+
+    def add(self, call: Call) -> None:
+        if call.kind is READ and call.name in URGENT:
+            self.others.appendleft(call)
+        else:
+            self._queue_of(call).append(call)
+
+    def requeue(self, calls: list[Call]) -> None:
+        """Add calls ahead of new ones."""
+        for call in reversed(calls):
+            self._queue_of(call).appendleft(call)
+
+    def back_off(self, call: Call, until: float) -> None:
+        heapq.heappush(self._backoffs, (until, next(self._numbers), call))
+
+    @property
+    def next_backoff_end(self) -> float:
+        return self._backoffs[0][0] if self._backoffs else inf
+
+    def end_backoffs(self, now: float) -> None:
+        due: list[Call] = []
+        while self.next_backoff_end <= now:
+            due.append(heapq.heappop(self._backoffs)[2])
+        self.requeue(due)
+
+    def take(self, is_selected: Callable[[Call], bool] = lambda call: True) -> list[Call]:
+        """Remove and return some calls, or all."""
+        taken = [call for call in self if is_selected(call)]
+        for queue in self.in_order:
+            kept = [call for call in queue if not is_selected(call)]
+            queue.clear()
+            queue.extend(kept)
+        self._backoffs = sorted(each for each in self._backoffs if not is_selected(each[2]))
+        return taken
+
+    def _queue_of(self, call: Call) -> deque[Call]:
+        if call.kind is not MUTATION:
+            return self.others
+        if call.name in URGENT and self._is_sending():
+            return self.urgent
+        return self.sequenced if call.seq else self.mutations
