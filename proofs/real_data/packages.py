@@ -15,6 +15,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from proofs.reporting.outcome import MissingInput
+
 PREFIX: Final = "packages/"
 COMMAND: Final = ("apt-cache", "dumpavail")
 
@@ -23,7 +25,7 @@ COMMAND: Final = ("apt-cache", "dumpavail")
 History = dict[str, list[bytes | None]]
 
 
-class PackageIndexNotFound(Exception):
+class PackageIndexNotFound(MissingInput):
     """There is no package index on this machine."""
 
     def __init__(self, why: str) -> None:

@@ -15,9 +15,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from cluster.cli.session import unwrap_error
-from proofs.real_data.packages import PackageIndexNotFound
 from proofs.reporting.bars import Bars, open_bars
-from proofs.reporting.outcome import Outcome
+from proofs.reporting.outcome import MissingInput, Outcome
 from tremula.errors import TremulaError
 
 Proof = Callable[[Path, Bars], Awaitable[Outcome]]
@@ -37,7 +36,7 @@ def run_proof(title: str, proof: Proof, *, keep: bool) -> None:
             outcome = trio.run(partial(proof, folder, bars))
     except BaseException as error:
         cause = unwrap_error(error)
-        if isinstance(cause, PackageIndexNotFound):
+        if isinstance(cause, MissingInput):
             shutil.rmtree(folder)
             console.print(str(cause), style="red", markup=False)
             raise typer.Exit(1) from None

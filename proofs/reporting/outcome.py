@@ -4,6 +4,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 
+class MissingInput(Exception):
+    """A proof cannot run on this machine. The message says what to install."""
+
+
 class Check(NamedTuple):
     """One row of the result table."""
 
