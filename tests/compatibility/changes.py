@@ -10,6 +10,7 @@ from typing import Final
 
 from tests.compatibility.uses import Statement, find_uses, statements
 
+CAUSES_SHOWN: Final = 5
 CODE_BLOCK: Final = re.compile(r"```.*?```", re.DOTALL)
 HELPER_FOLDERS: Final = ("benchmarks", "proofs", "tests")
 
@@ -31,7 +32,7 @@ def remove_unchanged(root: Path, current: Path) -> list[Path]:
         else:
             with file.open("a") as module:
                 module.writelines(f"\n{name}.__test__ = False" for name in unchanged)
-    for cause, count in causes.most_common(5):
+    for cause, count in causes.most_common(CAUSES_SHOWN):
         print(f"{count} test functions run because {cause} has changed", flush=True)
     return empty
 
