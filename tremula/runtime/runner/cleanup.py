@@ -54,7 +54,8 @@ class Cleanup:
         """Write the job's output. Unless other jobs are running, cancel its alarms. Hot path."""
         if is_idle:
             for timer in self._job_timers:
-                if signal.setitimer(timer, 0)[0]:
+                if signal.getitimer(timer)[0]:  # cheaper than the watched `setitimer`
+                    signal.setitimer(timer, 0)
                     log.warning("cancelled an alarm that was left set", extra={"job_id": job_id})
             if len(sys.modules) != self._module_count:  # a new module may have opened files
                 self._find_files()
