@@ -28,7 +28,7 @@ from tremula.errors import (
     Vetoed,
 )
 from tremula.protocol import IDEMPOTENT
-from tremula.requests import MUTATIONS, READS
+from tremula.requests import MUTATIONS, READS, URGENT
 
 SESSION_OPEN = "session.open"
 SESSION_CLOSE = "session.close"
@@ -94,6 +94,13 @@ class Call:
         self.attempts = 0  # failed attempts
         self.maybe_happened = False  # an attempt with an unknown outcome was sent
         self.last_error: TremulaError | None = None
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether it passes the client's other writes, with or without an idempotency key."""
+        if self.name != IDEMPOTENT or len(self.args) < 2:
+            return self.name in URGENT
+        return str(self.args[-2]) in URGENT
 
     def give_up(self) -> None:
         """Keep a call whose caller was cancelled from being sent, or sent again."""

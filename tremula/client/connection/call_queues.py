@@ -9,7 +9,6 @@ from itertools import count
 from math import inf
 
 from tremula.client.connection.call import MUTATION, READ, Call
-from tremula.requests import URGENT
 
 
 class CallQueues:
@@ -35,7 +34,7 @@ class CallQueues:
         yield from (call for _, _, call in self._backoffs)
 
     def add(self, call: Call) -> None:
-        if call.kind is READ and call.name in URGENT:
+        if call.kind is READ and call.is_urgent:
             self.others.appendleft(call)
         else:
             self._queue_of(call).append(call)
@@ -71,6 +70,6 @@ class CallQueues:
     def _queue_of(self, call: Call) -> deque[Call]:
         if call.kind is not MUTATION:
             return self.others
-        if call.name in URGENT and self._is_sending():
+        if call.is_urgent and self._is_sending():
             return self.urgent
         return self.sequenced if call.seq else self.mutations

@@ -575,4 +575,4 @@ class Dispatcher:
 
 
 def _is_new_work(call: Call) -> bool:
-    return call.kind is MUTATION and call.name not in URGENT
+    return call.kind is MUTATION and not call.is_urgent

@@ -8,7 +8,6 @@ number in flight. It sends nothing, and never renumbers a call.
 from __future__ import annotations
 
 from tremula.client.connection.call import Call
-from tremula.requests import URGENT
 
 
 class SequenceWindow:
@@ -32,7 +31,7 @@ class SequenceWindow:
         if seq >= self._end:
             self._end = next(iter(self._in_flight), seq) + self._distance_max
             # An urgent call may go further, or new writes could keep it from being sent.
-            reserve = self._distance_max // 4 if call.name in URGENT else 0
+            reserve = self._distance_max // 4 if call.is_urgent else 0
             if seq >= self._end + reserve:
                 return False
         if not client_id:
