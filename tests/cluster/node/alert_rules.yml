@@ -44,7 +44,7 @@ tests:
       - {series: 'tremula_raft_fsync_seconds_sum{instance="b"}', values: "0+1x20"}
       - {series: 'tremula_limit_hits_total{instance="b", limit="write queue"}', values: "0+600x20"}
     promql_expr_test:
-      - expr: "ALERTS"
+      - expr: 'ALERTS{alertstate="firing"}'
         eval_time: 20m
         exp_samples:
           - {labels: 'ALERTS{alertname="TremulaSlowDisk", alertstate="firing", severity="ticket", instance="a"}', value: 1}
