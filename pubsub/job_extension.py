@@ -41,6 +41,10 @@ class JobExtension:
         """Check whether a started job counts toward its concurrency key while it is not running."""
         return False
 
+    def may_expire(self, job_id: int) -> bool:
+        """Check whether a waiting job can be cancelled without a cleanup."""
+        return True
+
     def on_forced_retry(self, job_id: int) -> None:
         """Note that an operator retries a dead job with `force`."""
 

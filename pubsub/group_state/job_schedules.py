@@ -4,13 +4,15 @@ A new or changed row is pending until the leader has computed its first slot, an
 as an ordinary schedule (hooks/schedules/periodic.py). Deleting the row deletes that schedule.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import apsw
 
 from pubsub.apply import Apply
 from pubsub.group_state import deadlines
+from tremula.jobs.states import HELD, READY, RUNNING, SCHEDULED
+from tremula.limits.events import JOBS_SCANNED_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_schedules(
@@ -52,7 +54,7 @@ def update(apply: Apply, group_id: int, by_job: Mapping[str, Declared], running:
             if definitions is not None and name not in definitions:
                 _delete(connection, group_id, name)
         elif owner in running:
-            _delete_with_job(apply, group_id, name)
+            _delete_with_jobs(apply, group_id, name)
     for job, declared in by_job.items():
         for name, definition in (declared.definitions or {}).items():
             connection.execute(
@@ -78,7 +80,7 @@ def prune(apply: Apply, group_id: int, owner: str | None = None) -> None:
         (group_id, owner),
     ).fetchall()
     for (name,) in rows:
-        _delete_with_job(apply, group_id, name)
+        _delete_with_jobs(apply, group_id, name)
 
 
 def _delete(connection: apsw.Connection, group_id: int, name: str) -> None:
@@ -86,17 +88,28 @@ def _delete(connection: apsw.Connection, group_id: int, name: str) -> None:
     connection.execute(query, (group_id, name))
 
 
-def _delete_with_job(apply: Apply, group_id: int, name: str) -> None:
-    """The function is gone, so the job that was submitted during the deploy would wait forever."""
-    job_id = apply.connection.execute(
-        "SELECT id FROM jobs WHERE group_id = ?1 AND started_ms IS NULL AND ended_ms IS NULL"
-        " AND id = (SELECT last_job_id FROM job_schedules WHERE group_id = ?1 AND name = ?2)",
-        (group_id, name),
-    ).get
-    if job_id is not None:
-        deadlines.remove_expiry(apply, job_id)
-        deadlines.set_expiry(apply, job_id, delay_ms=0, duration_ms=0)
+def _delete_with_jobs(apply: Apply, group_id: int, name: str) -> None:
+    """The function is gone, so the schedule's jobs would wait forever. A running one may finish."""
+    for job_id in _unfinished_jobs(apply.connection, group_id, name):
+        if apply.jobs.may_expire(job_id):
+            deadlines.remove_expiry(apply, job_id)
+            deadlines.set_expiry(apply, job_id, delay_ms=0, duration_ms=0)
     _delete(apply.connection, group_id, name)
+
+
+def _unfinished_jobs(connection: apsw.Connection, group_id: int, name: str) -> Iterator[int]:
+    """Yield a schedule's last job, and its others near the front of the queue."""
+    query = "SELECT job, last_job_id FROM job_schedules WHERE group_id = ? AND name = ?"
+    job, last_job_id = connection.execute(query, (group_id, name)).get
+    for state in (SCHEDULED, READY, HELD, RUNNING):
+        rows: list[Any] = connection.execute(
+            "SELECT id FROM (SELECT id, name, correlation FROM jobs"
+            "  WHERE group_id = ?1 AND state = ?2 ORDER BY priority, turn, id LIMIT ?3)"
+            " WHERE name = ?4 AND instr(correlation, ?5) = 1"
+            " UNION SELECT id FROM jobs WHERE id = ?6 AND group_id = ?1 AND state = ?2 ORDER BY id",
+            (group_id, state, JOBS_SCANNED_MAX, job, f"{name}@", last_job_id),
+        ).fetchall()
+        yield from (job_id for (job_id,) in rows)
 
 
 def left_behind(

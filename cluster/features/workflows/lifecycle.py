@@ -89,6 +89,10 @@ class Runs(JobExtension):
         run_id, name = parent
         return limit_key == entries.map_key(run_id, name.partition("#")[0])
 
+    def may_expire(self, job_id: int) -> bool:
+        query = "SELECT 1 FROM workflow_runs WHERE id = ?"
+        return not self._apply.connection.execute(query, (job_id,)).get
+
     def on_forced_retry(self, job_id: int) -> None:
         retries.force(self._apply, job_id)
 
