@@ -27,6 +27,7 @@ from cluster.core.system.file_permissions import permission_findings
 from cluster.core.system.findings import Finding, Level, not_checked
 from cluster.core.system.manual import command_for
 from cluster.core.system.runbooks import describe_finding, find_runbook
+from cluster.features.schedules.findings import refused_declaration
 from cluster.features.support.diagnosis import (
     cluster_findings,
     find_lost_quorum,
@@ -58,6 +59,7 @@ async def _doctor(
     own = await request_all(cli, "doctor.node", timeout_ms=round(cli.timeout_s * 1000))
     if refusal := next((each for each in own if isinstance(each, Forbidden)), None):
         findings += await _check_own_handlers(cli, refusal)
+        findings += await _check_own_schedules(cli)
     else:
         findings += await _check_cluster(cli, own, deep=deep)
     cli.out.show({"findings": [*map(describe_finding, findings)]}, lambda: _show(cli.out, findings))
@@ -96,6 +98,17 @@ async def _check_own_handlers(cli: Cli, refusal: Forbidden) -> list[Finding]:
     level: Level = "warning" if is_team else "problem"
     unchecked = Finding("access", level, text, "Use a token with that grant.")
     return [unchecked, *state_findings(rows), *stall_findings(rows)]
+
+
+async def _check_own_schedules(cli: Cli) -> list[Finding]:
+    """Check the periodic jobs of the queues that the caller may work on."""
+    try:
+        async with cli.client() as client:
+            is_worker = await has_action(client, "jobs.work")
+            problems = await client.request("job.schedule_problems") if is_worker else {}
+    except TremulaError as error:
+        return [not_checked("schedules", error)]
+    return [refused_declaration(name, reason) for name, reason in problems.items()]
 
 
 def check_installation() -> Iterator[Finding]:

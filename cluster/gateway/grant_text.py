@@ -32,6 +32,7 @@ _GRANTS: Final = {
     "group.define()": "groups.use:GROUP and topics.read for its old and new pattern",
     "group.manage()": "groups.use:GROUP",
     "groups()": "groups.use for the replay's group",
+    "job.schedule_problems()": "jobs.work:QUEUE",
     "job.list()": "jobs.read:QUEUE",
     "job.move()": "jobs.manage for both queues",
     "queue.define()": "jobs.manage:QUEUE, or without options jobs.work:QUEUE",

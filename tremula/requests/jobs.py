@@ -85,11 +85,13 @@ def job_define(
     "job.schedule_problems",
     READ,
     "cluster.features.jobs.queries:schedule_problems",
-    "jobs.work queue",
+    "job.schedule_problems()",
+    gets_caller=True,
 )
-def job_schedule_problems(queue: str) -> dict[str, str] | None:
+def job_schedule_problems(queue: str | None = None) -> dict[str, str] | None:
     """Return why schedules of a queue's functions were refused, by name. The result is null until
-    the leader has checked them all."""
+    the leader has checked them all. Without a queue, return the refusals so far in all queues
+    that the caller may work on."""
 
 
 @Request(

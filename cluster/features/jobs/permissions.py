@@ -30,6 +30,9 @@ class JobAccess(NamedTuple):
     def may_read_queue(self, queue: str) -> bool:
         return first_missing(self.grants, [Need("jobs.read", queue)]) is None
 
+    def may_work_on(self, queue: str) -> bool:
+        return first_missing(self.grants, [Need("jobs.work", queue)]) is None
+
     def may_read_content(self, queue: str, job_id: int) -> bool:
         """Check the grants for the event that a job of a readable queue contains or came from."""
         if not may_read_origin(self.connection, self.grants, queue, job_id):
@@ -42,6 +45,12 @@ def _list_jobs(args: Args, connection: apsw.Connection) -> Needs:
     """A search of all queues skips those that the caller may not read."""
     if args.queue is not None:
         yield Need("jobs.read", as_text(args.queue))
+
+
+def _schedule_problems(args: Args, connection: apsw.Connection) -> Needs:
+    """A report on all queues skips those that the caller may not work on."""
+    if args.queue is not None:
+        yield Need("jobs.work", as_text(args.queue))
 
 
 def _submit(args: Args, connection: apsw.Connection) -> Needs:
@@ -112,6 +121,7 @@ RULES: Final = AccessRules(
         "jobs.submit": _submit,
         "queue.define()": _define_queue,
         "job.list()": _list_jobs,
+        "job.schedule_problems()": _schedule_problems,
         "job.move()": _move_jobs,
         "moved job": _moved_job,
         "moved jobs": lambda args, state: _current_queues(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from itertools import islice
 from typing import Any, Final
 
 import apsw
@@ -18,6 +19,7 @@ from pubsub.job_statistics import INTERVAL_MS
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import JOB_SCHEDULES_MAX
 from tremula.values.rejection import Rejection
 
 PREVIEW_CHARACTERS_MAX: Final = 200
@@ -55,9 +57,11 @@ def definitions(context: ReadContext, queue: str) -> object:
     ]
 
 
-def schedule_problems(context: ReadContext, queue: str) -> object:
+def schedule_problems(context: ReadContext, caller: Caller, queue: str | None) -> object:
     """`job.schedule_problems` -> the reasons by name, or nil while the leader checks any."""
     connection = context.machine.connection
+    if queue is None:
+        return _own_schedule_problems(connection, _access_of(caller, connection))
     group = group_tables.load_group(connection, QUEUE_PREFIX + queue)
     if group is None:
         return job_queues.unknown_queue(connection, queue)
@@ -66,6 +70,20 @@ def schedule_problems(context: ReadContext, queue: str) -> object:
     if any(is_pending for _, _, is_pending in rows):
         return None
     return {name: problem for name, problem, _ in rows if problem}
+
+
+def _own_schedule_problems(connection: apsw.Connection, access: JobAccess | None) -> object:
+    rows = connection.execute(
+        "SELECT queue.name, schedule.name, problem FROM job_schedules AS schedule"
+        " JOIN consumer_groups AS queue ON queue.id = group_id"
+        " WHERE problem NOT NULL ORDER BY schedule.name"
+    )
+    visible = (
+        (name, problem)
+        for group, name, problem in rows
+        if access is None or access.may_work_on(str(group).removeprefix(QUEUE_PREFIX))
+    )
+    return dict(islice(visible, JOB_SCHEDULES_MAX))
 
 
 def history(context: ReadContext, queue: str) -> object:

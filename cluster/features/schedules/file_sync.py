@@ -17,6 +17,7 @@ from cluster.core.node.replica import Replica
 from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
 from cluster.features.jobs.definitions import must_withdraw
+from cluster.features.schedules.findings import refused_declaration
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.schedules import file_state, periodic
@@ -61,8 +62,7 @@ class ScheduleFileSync:
         for name, reason in sorted(self._refused.items()):
             yield Finding("schedules", "problem", f"{name} was refused: {reason}", _REMEDY)
         for name, reason in periodic.problems(self.replica.machine.connection):
-            remedy = "Correct `schedule` in the function's decorator, and deploy it."
-            yield Finding("schedules", "problem", f"{name} was refused: {reason}", remedy)
+            yield refused_declaration(name, reason)
         for name, node in file_state.differing(self.replica.machine.connection):
             if node == self.replica.name:
                 text = f"the file of {node} differs from the active schedule {name}"

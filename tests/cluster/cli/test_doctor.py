@@ -10,6 +10,8 @@ import pytest
 from cluster.core.system.findings import Finding
 from cluster.features.support.diagnosis import agreement_findings, cluster_findings, state_findings
 from tests.cluster.cli_node import run, running_node
+from tests.waiting import until_sync
+from tremula import open_client
 from tremula.errors import Malformed, Timeout, UnknownRequest
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:7471", "voter"] for name in "abc"]
@@ -107,3 +109,24 @@ def test_doctor_fails_if_it_cannot_list_the_handlers(
     problems = [each["check"] for each in result.json["findings"] if each["level"] == "problem"]
     assert result.code == 1
     assert "handlers" in problems
+
+
+def test_a_team_sees_its_refused_schedules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does not see those of other queues."""
+    schedule = ["", {"cron": "61 * * * *"}, b"{}", "latest"]
+    functions = [{"name": "send", "options": {}, "schedules": [schedule]}]
+    with running_node(tmp_path) as endpoint:
+        with open_client(endpoint) as client:
+            for queue in ("shop.mail", "billing"):
+                client.request("queue.define", [queue, {}])
+                client.request("group.join", [f"job.{queue}", "worker", 60_000])
+                client.request("job.define", [queue, "worker", functions])
+            until_sync(lambda: len(client.request("job.schedule_problems")) == 2)
+            monkeypatch.setenv("TREMULA_TOKEN", client.tokens.create("admin", ["admin"])["token"])
+        monkeypatch.setenv("TREMULA_ENDPOINTS", endpoint)
+        with open_client() as admin:
+            team = admin.tokens.create("shop", ["jobs.work:shop.*"])
+        monkeypatch.setenv("TREMULA_TOKEN", team["token"])
+        output = run("doctor").out
+    assert "shop.mail:send was refused" in output
+    assert "billing" not in output
