@@ -28,6 +28,7 @@ from tremula.django.framework import TASK_TYPES, BaseTaskBackend, exceptions, si
 from tremula.django.loading import load_task, missing_task
 from tremula.django.options import options_of
 from tremula.django.overrides import sign_override
+from tremula.django.savepoints import is_test_transaction
 from tremula.effects import Effect, submit, without_defaults
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.events.topics import validate_name
@@ -168,10 +169,18 @@ class TremulaBackend(BaseTaskBackend):
         refuse_other_django_transaction(connection)
         return None if commits_immediately(connection) else connection
 
+    def _awaited_database(self) -> Any:
+        return self.options.get("ON_COMMIT")
+
     def _awaited_transaction(self) -> Any:
         """Return the connection whose commit a task must wait for, or None."""
-        alias = self.options.get("ON_COMMIT")
-        return connections[alias] if alias and not commits_immediately(connections[alias]) else None
+        alias = self._awaited_database()
+        if not alias:
+            return None
+        connection = connections[alias]
+        if commits_immediately(connection) or is_test_transaction(connection):
+            return None
+        return connection
 
     def _submit(self, effect: Effect, result: Any, announce: Callable[[int], None]) -> None:
         job_id, _ = self._request(*effect)

@@ -4,22 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final
-
-from django.db import connections
+from typing import Any, Final, NamedTuple
 
 from tremula.django.backend import TremulaBackend
 from tremula.django.worker import Worker
 from tremula.effects import Effect
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.testing.fake_state import FakeState
-from tremula.testing.fake_worker import JobAttempt
+from tremula.testing.fake_worker import CHAIN_JOBS_MAX, JobAttempt
 
 RESULTS_MAX: Final = 1_000  # that a process keeps
 RUNS_MAX: Final = 100  # of one task, which may snooze forever
 
+
+class _Call(NamedTuple):
+    """An enqueued task."""
+
+    backend: EagerBackend
+    job_id: int
+    result: Any
+    chain: tuple[str, ...]  # the names of the tasks that have led to it, and its own
+    postponed: list[_Call]  # shared with the outermost call, which runs them
+
+
 _state: Final = FakeState()  # Django creates a backend for each thread
-_running: Final[ContextVar[tuple[str, ...]]] = ContextVar("running", default=())
+_running: Final[ContextVar[_Call | None]] = ContextVar("running", default=None)
 
 
 class EagerBackend(TremulaBackend):
@@ -28,11 +37,8 @@ class EagerBackend(TremulaBackend):
     def _outbox(self) -> None:
         """There is no relay, so `OUTBOX` acts like `ON_COMMIT`."""
 
-    def _awaited_transaction(self) -> Any:
-        """Disregard the transaction of a `TestCase`, which never commits."""
-        alias = self.options.get("ON_COMMIT") or self.options.get("OUTBOX")
-        blocks = connections[alias].atomic_blocks if alias else []
-        return None if all(each._from_testcase for each in blocks) else connections[alias]
+    def _awaited_database(self) -> Any:
+        return self.options.get("ON_COMMIT") or self.options.get("OUTBOX")
 
     def _request(self, name: str, arguments: Any) -> Any:
         return _state.execute(name, arguments)
@@ -46,17 +52,20 @@ class EagerBackend(TremulaBackend):
         announce(job_id)
         if not is_new:
             return
-        if job.state == "scheduled" and job.name in _running.get():
-            _state.execute("job.cancel", [job.queue, [job_id]])  # it would repeat without end
+        caller = _running.get()
+        if caller is None:
+            _run_chain(_Call(self, job_id, result, (job.name,), postponed=[]))
+            return
+        call = _Call(self, job_id, result, (*caller.chain, job.name), caller.postponed)
+        if job.name not in caller.chain:
+            _run(call)
+        elif job.state == "scheduled":
+            _cancel(job_id)  # it would repeat without end
+            result.refresh()
         else:
-            token = _running.set((*_running.get(), job.name))
-            try:
-                self._run(job_id, result.task)
-            finally:
-                _running.reset(token)
-        result.refresh()
+            caller.postponed.append(call)  # recursion would overflow the stack
 
-    def _run(self, job_id: int, task: Any) -> None:
+    def run_attempts(self, job_id: int, task: Any) -> None:
         __tracebackhide__ = True
         worker = Worker("eager", self, task.queue_name, [task.module_path], is_inline=True)
         for _ in range(RUNS_MAX):
@@ -70,8 +79,41 @@ class EagerBackend(TremulaBackend):
             if isinstance(outcome, Failed) and self.options.get("EAGER_PROPAGATES"):
                 raise outcome.cause or RuntimeError(outcome.error)
             return
-        _state.execute("job.cancel", [job.queue, [job_id]])
+        _cancel(job_id)
         raise RuntimeError(f"{task.module_path} has not ended after {RUNS_MAX} runs")
+
+
+def _run_chain(first: _Call) -> None:
+    """Run a task and the calls that it postpones. Depth first finds an endless chain soonest."""
+    __tracebackhide__ = True
+    waiting = [first]
+    try:
+        while waiting:
+            chain = waiting[-1].chain
+            if len(chain) > CHAIN_JOBS_MAX:
+                raise RuntimeError(
+                    f"{chain[-1]}: {CHAIN_JOBS_MAX} tasks in a row have each enqueued another"
+                )
+            _run(waiting.pop())
+            waiting += reversed(first.postponed)
+            first.postponed.clear()
+    finally:
+        for call in waiting + first.postponed:
+            _cancel(call.job_id)
+
+
+def _run(call: _Call) -> None:
+    __tracebackhide__ = True
+    token = _running.set(call)
+    try:
+        call.backend.run_attempts(call.job_id, call.result.task)
+    finally:
+        _running.reset(token)
+    call.result.refresh()
+
+
+def _cancel(job_id: int) -> None:
+    _state.execute("job.cancel", [_state.jobs.by_id[job_id].queue, [job_id]])
 
 
 def _without_reservation(submission: Effect) -> list[Any]:

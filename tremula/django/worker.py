@@ -9,7 +9,6 @@ import inspect
 import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import nullcontext
 from functools import partial
 from threading import Thread
 from typing import Any, Final, cast
@@ -39,6 +38,7 @@ from tremula.django.loading import import_task_modules, is_allowed, load_task
 from tremula.django.middleware import close_old_connections
 from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.django.project_hooks import imported_hooks
+from tremula.django.savepoints import savepoints
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Dispatcher, Policy, parse_policy
 from tremula.runtime.api.decorators import on_shutdown
@@ -182,7 +182,7 @@ class Worker:
         context = [TaskContext(task_result=result, job=job)] if task.takes_context else []
         has_returned = False
         try:
-            with nullcontext() if self._is_inline else checked_connections():
+            with savepoints() if self._is_inline else checked_connections():
                 signals.task_started.send(sender, task_result=result)
                 returned = task.call(*context, *result.args, **result.kwargs)
             has_returned = True  # its work is done, and must not be repeated
