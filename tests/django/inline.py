@@ -6,10 +6,12 @@ import django
 import pytest
 from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.db import connection, transaction
-from django.test import TestCase
+from django.core.checks import run_checks
+from django.db import IntegrityError, connection, transaction
+from django.test import TestCase, override_settings
 
 from tremula import Retry, Schedule, Snooze
+from tremula.testing import FakeCluster
 
 EAGER = "tremula.django.eager.EagerBackend"
 REAL = "tremula.django.backend.TremulaBackend"
@@ -58,6 +60,48 @@ def nightly(days):
     return days
 
 
+pages = []
+
+
+@task
+def page(number, copies=1):
+    pages.append(number)
+    for _ in range(copies if number else 0):
+        page.enqueue(number - 1, copies)
+
+
+@task
+def insert_and_fail(value):
+    with transaction.atomic(savepoint=False):  # as in `Model.save`
+        connection.cursor().execute("INSERT INTO numbers VALUES(%s)", [value])
+    raise KeyError(value)
+
+
+@options.job_options(schedule="61 * * * *")
+@task
+def mistyped():
+    pass
+
+
+def test_eager_chains():
+    """They do not fill the stack, and an endless one raises even without EAGER_PROPAGATES."""
+    assert page.enqueue(150).status == "SUCCESSFUL"
+    assert pages == list(range(150, -1, -1))
+    with pytest.raises(RuntimeError, match="in a row"):
+        page.enqueue(-1, copies=2)
+
+
+def test_the_check_of_tasks(tmp_path, monkeypatch):
+    """It reports a module that fails on import, and an invalid schedule."""
+    (tmp_path / "broken").mkdir()
+    (tmp_path / "broken/tasks.py").write_text("1 / 0")
+    monkeypatch.syspath_prepend(tmp_path)
+    with override_settings(INSTALLED_APPS=["tremula.django", "broken"]):
+        found = run_checks(tags=["tremula"], include_deployment_checks=True)
+        assert run_checks(tags=["tremula"]) == []
+    assert [each.id for each in found] == ["tremula.W003", "tremula.E002"]
+
+
 def test_eager_tasks_have_their_options():
     """Retries follow at once, and only the last failure propagates."""
     assert flaky.enqueue(2).return_value == flaky.enqueue(2, "Retry").return_value == 3
@@ -80,6 +124,19 @@ def test_eager_time_is_skipped():
 
 
 class TestInATestCase(TestCase):
+    def test_a_failed_query_spares_its_transaction(self):
+        """Another failure keeps the task's writes, as in a worker."""
+        connection.cursor().execute("CREATE TABLE numbers(value UNIQUE)")
+        assert insert_and_fail.enqueue(1).errors[0].exception_class is KeyError
+        assert insert_and_fail.enqueue(1).errors[0].exception_class is IntegrityError
+        assert connection.cursor().execute("SELECT * FROM numbers").fetchall() == [(1,)]
+
+    def test_on_commit_does_not_wait_for_it(self):
+        """It never commits."""
+        with FakeCluster() as cluster:
+            nightly.enqueue(1)
+            assert len(cluster.run_jobs(nightly)) == 1
+
     def test_tasks_share_its_transaction(self):
         """They wait only for a transaction of the application."""
         assert is_in_transaction.using(backend="outbox").enqueue().return_value

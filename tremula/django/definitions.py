@@ -19,7 +19,7 @@ def task_policies(
 ) -> dict[str | None, Policy]:
     """Return the policy of each imported task that may run in a queue, by its job's name."""
     policies: dict[str | None, Policy] = {}
-    for task in sorted(_imported_tasks(), key=lambda task: task.module_path):
+    for task in sorted(imported_tasks(), key=lambda task: task.module_path):
         path = task.module_path
         runs_here = path in allowed or overrides.is_declared_for(task, backend.alias, queue)
         if runs_here and is_allowed(path, allowed) and validate_topic(path) is None:
@@ -34,7 +34,7 @@ def task_policy(task: Any, backend: TremulaBackend, queue: str) -> Policy:
     return policy._replace(schedules=schedules_of(task)) if is_own_queue else policy
 
 
-def _imported_tasks() -> Iterator[Any]:
+def imported_tasks() -> Iterator[Any]:
     """Avoid `isinstance` and `vars`, which would evaluate lazy objects and modules."""
     for module_name, module in list(sys.modules.items()):
         if type(module) is ModuleType:

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from importlib import import_module
 from typing import Any
@@ -17,6 +17,12 @@ from tremula.runtime.calls.logs import log
 
 def import_task_modules(allowed: Collection[str]) -> None:
     """Import the tasks that `allowed` names, and each app's `tasks` module that it may include."""
+    for problem in try_imports(allowed):
+        log.warning("%s", problem)
+
+
+def try_imports(allowed: Collection[str]) -> Iterator[str]:
+    """Import those modules, and yield a message for each that fails."""
     prefixes = [re.split(r"[*?[]", pattern)[0] for pattern in allowed or ["*"]]
     modules = []
     for app in apps.get_app_configs():
@@ -29,7 +35,7 @@ def import_task_modules(allowed: Collection[str]) -> None:
         try:
             import_module(module)
         except (Exception, SystemExit) as error:  # it may be meant for other workers
-            log.warning("cannot import %s: %r", module, error)
+            yield f"cannot import {module}: {error!r}"
 
 
 def load_task(path: str, allowed: Collection[str] = ()) -> Any:

@@ -85,7 +85,7 @@ def _check(schedule: Schedule) -> None:
 
 
 def _timing(schedule: Schedule, default_zone: str) -> dict[str, Any]:
-    """Only the cluster can check a zone, and the fields of a cron expression."""
+    """The leader checks the zone and the cron fields, so that a typo does not stop a worker."""
     when = schedule.when
     timing: dict[str, Any] = {
         "zone": str(schedule.zone or default_zone),

@@ -12,6 +12,7 @@ from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import JSON
 from tremula.jobs.periodic import decode_schedules
 from tremula.jobs.routes import Routes
+from tremula.jobs.timing_check import timing_problems
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.logs import WorkerLog
@@ -114,6 +115,8 @@ def fire_schedules(state: FakeState, targets: Sequence[Any]) -> Iterator[Submitt
         schedules = decode_schedules(runnable.policy.schedules)
         if not schedules:
             raise ValueError(f"{runnable.name} has no schedule")
+        if problems := "; ".join(timing_problems(runnable.policy.schedules)):
+            raise ValueError(f"{runnable.name}: {problems}")
         for each in schedules:
             name = each.full_name(runnable.queue, runnable.name)
             headers = {"schedule": name, "slot-ms": str(now_ms())}

@@ -112,6 +112,27 @@ def test_a_removed_function_leaves_no_job_behind() -> None:
     assert (queue.schedule(), queue.topics()[-1]) == (None, "cancelled")
 
 
+def test_a_rolling_removal_leaves_no_declined_job_behind() -> None:
+    """The new worker has taken them, and still holds one. A job from elsewhere keeps waiting."""
+    queue = Deploys()
+    queue.register("old", "1s")
+    queue.schedule()
+    queue.join("new")
+    queue.driver.do("job.define", "mail", "new", [])
+    for _ in range(3):
+        advance_and_fire(queue.driver, 1)
+    first, held, last = queue.claim(3, "new")
+    other = queue.submit()
+    for job_id in (first, last):
+        assert queue.settle(job_id, "later", 5_000, "new") == []
+    queue.leave("old")
+    queue.later(1)
+    assert queue.settle(held, "later", 5_000, "new") == []
+    queue.later(1)
+    assert {queue.state(each) for each in (first, held, last)} == {"cancelled"}
+    assert queue.state(other) == "ready"
+
+
 def test_code_and_commands_do_not_replace_each_others_schedules() -> None:
     """An invalid timing does not replace a valid one either."""
     queue = Deploys()
@@ -150,3 +171,14 @@ def test_the_fake_fires_on_request(fake_cluster: FakeCluster) -> None:
     assert fake_cluster.run_jobs(digest, scheduled=True) == []
     fake_cluster.fire_schedules(digest)
     assert [each.result for each in fake_cluster.run_jobs(digest)] == ["1", "24"]
+
+
+@pytest.mark.parametrize("typo", ["61 * * * *", "@dayly", Schedule("1h", zone="Europe/Rigaa")])
+def test_the_fake_refuses_an_invalid_timing(fake_cluster: FakeCluster, typo: Any) -> None:
+    """It has the node's parser."""
+
+    @job("mail", schedule=typo)
+    def digest(job: JobContext) -> None: ...
+
+    with pytest.raises(ValueError, match="digest: schedule: "):
+        fake_cluster.fire_schedules(digest)
