@@ -29,7 +29,7 @@ from cluster.gateway.serving import hosting_clients
 from cluster.gateway.sockets import Socket
 from cluster.gateway.webhooks.incoming import Receiver
 from tremula.client.api.requesting import join_pages
-from tremula.errors import TremulaError
+from tremula.errors import ConnectionLost, TremulaError
 from tremula.events.topics import did_you_mean
 
 _ROW_BYTES = 256  # an estimate, by which a long list is encoded in a thread
@@ -92,6 +92,11 @@ class _Application(Starlette):
                 await self.router(scope, receive, send_and_note)
             except HTTPException as error:
                 await _routing_error(scope, error)(scope, receive, send)
+            except asyncio.CancelledError:
+                if not is_started and scope["type"] == "http":  # the server would respond with 500
+                    lost = ConnectionLost("the gateway has stopped")
+                    await problems.error_response(lost)(scope, receive, send)
+                raise
             except Exception as error:
                 self.state.service.report_fault(scope, error)
                 if not is_started:  # otherwise the server closes the connection

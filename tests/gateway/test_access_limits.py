@@ -260,3 +260,19 @@ def test_stopping_closes_websockets_with_service_restart(node: str) -> None:
                 page.recv(TIMEOUT_S)
         assert closed.value.rcvd is not None
         assert closed.value.rcvd.code == 1012
+
+
+@pytest.mark.slow
+def test_a_request_that_outlasts_the_shutdown_has_an_unknown_outcome(node: str) -> None:
+    """It gets 504 as a problem, not the 500 that stands for a bug."""
+    (port,) = free_port_numbers(1)
+    with (
+        gateway_process(node, f"127.0.0.1:{port}") as process,
+        socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as caller,
+    ):
+        headers = "Host: 127.0.0.1\r\nContent-Length: 1\r\nExpect: 100-continue"
+        caller.sendall(f"PUT {PREFIX}/kv/k HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+        assert caller.recv(1000).startswith(b"HTTP/1.1 100")
+        process.terminate()
+        assert caller.recv(1000).startswith(b"HTTP/1.1 504")
+        process.wait(TIMEOUT_S)
