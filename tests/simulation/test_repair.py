@@ -134,10 +134,11 @@ def test_nothing_changes_without_a_majority() -> None:
         for each in (name, damaged):
             assert "problem: its state differs" in await findings(world, each)
             assert not (folder_of(world, each) / "damaged").exists()
-        world.machines[absent].start()
-        await ready(world, absent)
         scan = await doctor.scan(node_of(world, name), "test")
         assert scan["problems"] == [f"its state differs from that of {damaged}"]
+        world.machines[absent].start()
+        await ready(world, absent)
+        await doctor.scan(node_of(world, name), "test")
         await repaired(world, damaged)
         assert "problem" not in await findings(world, name)
 
