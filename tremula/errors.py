@@ -112,6 +112,8 @@ class NoMajority(DefiniteError):
 
 WRITE_QUEUE = "write queue"
 """The `queue` of Overloaded if a write would wait too long. Clients then send fewer at a time."""
+CLIENT_BACKLOG = "requests in flight from this client"
+"""The same if a call has waited too long in the client."""
 
 
 @dataclass(eq=False)
@@ -123,6 +125,11 @@ class Overloaded(DefiniteError):
     maximum: int | None = None
 
     def message(self) -> str:
+        if self.queue in (WRITE_QUEUE, CLIENT_BACKLOG):
+            return (
+                "requests arrive faster than the cluster serves them, and this one was not "
+                "started: send fewer at a time, or use a longer timeout"
+            )
         bound = "" if self.maximum is None else f" (bound {self.maximum})"
         return f"{self.queue} is full{bound}, try again later"
 

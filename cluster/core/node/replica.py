@@ -41,6 +41,7 @@ from tremula.runtime.tasks.callback_result import Done
 
 SHARED_TERMS_EVENTS_MIN = 8
 SLOW_DISK_S = 0.05  # as in the alert TremulaSlowDisk
+LOGGED_FSYNC_S = 1.0
 _NOT_OPEN = "the node does not belong to a cluster yet"
 _CHECKPOINT_FAILED = "a checkpoint of raft.db failed, so raft.db-wal grows until one succeeds"
 
@@ -119,7 +120,7 @@ class Replica:
             self.storage,
             transport.send,
             trio.lowlevel.current_clock().current_time,
-            self._metrics.raft_fsync_seconds.observe,
+            self._observe_fsync,
             self._metrics.apply_seconds.observe,
             partial(self._after_apply, self.storage),
             self.storage.continue_entry,
@@ -220,6 +221,11 @@ class Replica:
         if self._checkpoint_error is not None:
             text = f"{_CHECKPOINT_FAILED}: {self._checkpoint_error}"
             yield Finding("disk", "problem", text, "Check the disk and the kernel's log.")
+
+    def _observe_fsync(self, seconds: float) -> None:
+        self._metrics.raft_fsync_seconds.observe(seconds)
+        if seconds >= LOGGED_FSYNC_S:
+            self._log.warning("slow fsync: check the disk", took_ms=round(seconds * 1000))
 
     def _log_checkpoint(self, error: str | None) -> None:
         self._checkpoint_error = error

@@ -35,6 +35,7 @@ from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.silence import SilenceMonitor
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
+    CLIENT_BACKLOG,
     WRITE_QUEUE,
     Closed,
     ConnectionLost,
@@ -547,9 +548,7 @@ class Dispatcher:
         nothing_written = written_at < call.deadline - call.timeout_ms * 0.001
         if call.kind is MUTATION and (nothing_written or not self._window.client_id):
             return NoMajority(call.timeout_ms)
-        return Overloaded(
-            "requests in flight from this client", self.options.mutations_in_flight_max
-        )
+        return Overloaded(CLIENT_BACKLOG, self.options.mutations_in_flight_max)
 
     def _calls(self) -> Iterator[Call]:
         """Yield every unfinished call."""
