@@ -38,7 +38,7 @@ WARM_UP_S = 0.3
 HISTORY_PAIRS = 4  # per round: single pairs differ by more than the history costs
 NATIVE_PUTS = ("-w", "put", "--depth", str(IN_FLIGHT))
 WORKLOADS = {"Put": etcd_workloads.puts, "Range": etcd_workloads.gets}
-TARGETS = {"Put": at_least(1), "Range": at_least(0.6)}
+TARGETS = {"Put": at_least(1, regression=0.75), "Range": at_least(0.6, regression=0.45)}
 
 
 @contextmanager
@@ -104,7 +104,7 @@ class Bench:
             without = self._native_rate(self._plain, "off")
         with self._only_ours():
             native = self._native_rate(self._cluster, "on")
-        self._add("native put, port on: to off", native / without, at_least(0.85, regression=0.55))
+        self._add("native put, port on: to off", native / without, at_least(0.85, regression=0.65))
 
     @contextmanager
     def _only_ours(self) -> Iterator[int]:
