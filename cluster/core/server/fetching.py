@@ -44,6 +44,7 @@ from tremula.events.topics import Pattern
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import BOOKMARK_REVISIONS
 from tremula.requests import REQUESTS
+from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
@@ -121,6 +122,7 @@ class Fetches:
     ) -> None:
         self._idle = idle
         self._contain_fault = contain
+        self.submit: Callable[[FetchCaller, int, bytes, Done], None]  # set by the Proposer
         self._node = node
         self._flush = flush
         self._groups: dict[str, _Group] = {}
@@ -365,12 +367,13 @@ class Fetches:
     def _propose(self, group: _Group, fetch: _Fetch) -> None:
         group.events_in_flight += fetch.events_max
         waited_ms = int((trio.current_time() - fetch.parked_at) * 1000)
-        self._node.submit(fetch.operation, partial(self._on_fetched, group, fetch, waited_ms))
+        done = partial(self._on_fetched, group, fetch, waited_ms)
+        self.submit(fetch.caller, fetch.request_id, fetch.operation, done)
 
     def _on_fetched(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> None:
         """Respond to a fetch that has been applied here or has failed."""
         group.events_in_flight -= fetch.events_max
-        if not isinstance(result, (Rejection, TremulaError)):
+        if result is not None and not isinstance(result, (Rejection, TremulaError)):
             try:
                 result = self._response(group, fetch, waited_ms, result)
             except Exception as error:

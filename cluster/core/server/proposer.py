@@ -21,7 +21,7 @@ from cluster.core.server.authorizer import LoggedMeta
 from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.cost import check_replaced_bytes
 from cluster.core.server.extensions import WriteGate
-from cluster.core.server.fetching import Fetches
+from cluster.core.server.fetching import FetchCaller, Fetches
 from cluster.core.server.node import ServedNode
 from cluster.core.server.series import Series
 from cluster.core.server.splitting import SplitRequest
@@ -68,6 +68,7 @@ class Proposer:
         large_window = WriteWindow(callers.limits.large_bytes_max)
         self._large = WriteQueue(large_window, self._resume, start_task, callers.flush)
         self._small = WriteQueue(AdaptiveWindow(), self._resume, start_task, callers.flush)
+        fetches.submit = self._submit_fetch
 
     @property
     def has_backlog(self) -> bool:
@@ -146,6 +147,16 @@ class Proposer:
         if name == "job.submit" and has_started and not self._gate.is_on:  # it may hold it back
             self._fetches.follow_submission(args)
 
+    def _submit_fetch(
+        self, caller: FetchCaller, request_id: int, operation: bytes, done: Done
+    ) -> None:
+        if isinstance(caller, Caller):
+            self._small.submit(
+                caller, request_id, operation, done, self._node.submit, is_urgent=True
+            )
+        else:  # the node's own worker
+            self._node.submit(operation, done)
+
     def _resume(self, caller: Caller, operation: bytes, done: Done) -> None:
         """Submit an operation that waited. The write gate may have been switched on meanwhile."""
         try:
@@ -193,7 +204,7 @@ class Proposer:
             caller.pending_bytes += size
             done = partial(self._finish_series, caller, part, size, meta)
             try:
-                self._small.submit(caller, part.ids[0], operation, done, submit, False)
+                self._small.submit(caller, part.ids[0], operation, done, submit, is_urgent=False)
             except Exception as error:
                 done(self._callers.contain_fault(series.name, error))
 

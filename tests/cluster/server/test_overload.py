@@ -166,3 +166,30 @@ async def test_queued_writes_do_not_start_after_their_caller_has_left(
         node.held = False
         await trio.sleep(10)
         assert node.operations == started < 20
+
+
+async def test_the_backlog_of_an_outage_is_not_shed(autojump_clock: MockClock) -> None:
+    """Its oldest writes expire, but those that have time left are applied."""
+    async with connected(1) as (node, _, (client,)):
+        results: list[object] = []
+        node.leader = None
+        for tick in range(1_100):
+            done = results.append if tick > 300 else lambda result: None
+            client.request_nowait("put", ["k", b"", None, None], done)
+            await trio.sleep(0.01)
+        node.leader = "a"
+        for _ in range(100):
+            await trio.sleep(0.05)
+            node.tick()
+        assert Counter(map(type, results)) == {int: 799}
+
+
+async def test_fetches_are_no_way_around_the_limit(autojump_clock: MockClock) -> None:
+    """Those of an unknown group do not wait for events, so each one is an operation."""
+    async with connected(1) as (node, _, (client,)):
+        node.held = True
+        for number in range(1, 1_000):
+            args = ["g" * 200, "m" * 200, 1, 1_000]
+            client.request_nowait("group.fetch", args, lambda result: None, identity=(1, number))
+        await trio.sleep(0.2)
+        assert 0 < node.waiting < 600

@@ -18,6 +18,7 @@ RESPONSE_TIMES_MIN: Final = 3  # a write is not sent with less time left
 SHED_SHARE: Final = 1 / 4
 """Once writes expire in the queue, the others wait for only this share of their timeout. Otherwise
 each would take its whole timeout, and the backlog would outlast its cause for as long."""
+OUTAGE_S: Final = 2.0  # without a result; the backlog of an outage may clear quickly
 SHED_S: Final = 1.0  # that lasts for this long after the last expiry
 
 
@@ -30,6 +31,8 @@ class Congestion:
         self.sent: dict[Call, float] = {}  # in flight, with their times
         self._limit_max = limit_max
         self._response_s = 0.0
+        self._result_at = -inf
+        self._served_since = inf  # without an outage
         self._shed_until = -inf
         self._shed_timeout_ms = 0  # calls with a longer timeout have not expired yet
 
@@ -48,6 +51,9 @@ class Congestion:
         sent_at = self.sent.pop(call, None)
         if sent_at is None:
             return
+        if now > self._result_at + OUTAGE_S:
+            self._served_since = now
+        self._result_at = now
         self._response_s = max(now - sent_at, 0.9 * self._response_s)
         self.limit += 1 if now - sent_at < FAST_S else GROWTH
         if self.limit > self._limit_max:
@@ -55,9 +61,10 @@ class Congestion:
 
     def should_shed(self, now: float, call: Call) -> bool:
         """Return whether a write has waited too long to be sent."""
-        if not self.sent:
-            return False  # it has waited for a link or a leader, not behind other writes
         timeout_s = call.timeout_ms / 1000
+        is_served = self._served_since + timeout_s * SHED_SHARE < now < self._result_at + OUTAGE_S
+        if not (self.sent and is_served):
+            return False  # it has waited for a link or a leader, not behind other writes
         if now < self._shed_until and call.timeout_ms <= self._shed_timeout_ms:
             needed_s = timeout_s * (1 - SHED_SHARE)
         else:
