@@ -142,6 +142,7 @@ class HookService:
         self._poll_due_ms = 0
         self._needs_poll = True  # an entry was applied since the last `_poll_cluster`
         self._stopping = self._flushing = False
+        self.has_left = False  # stopped, and the cluster has confirmed that it left its groups
         self._idle = trio.Event()  # stopping, and no attempt is running
         self._checkpointed = trio.Event()  # idle, and everything is checkpointed
         self.leader_scope_idle = trio.Event()  # stopping, and no leader-scoped attempt runs
@@ -283,13 +284,12 @@ class HookService:
             await self._workers.wait_ended()
         self._stop_attempts()
         self._workers.stop()
-        left = False
         # Checkpoints cannot commit without a quorum, so limit the wait.
         with trio.move_on_after(self.limits.settle_ms_max / 1000):
             await self._checkpointed.wait()
             await self._workers.wait_ended()
-            left = await self.session.leave_all()
-        if not left:
+            self.has_left = await self.session.leave_all()
+        if not self.has_left:
             self.port.log.warning("hooks stopped without leaving their groups", member=self.member)
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()

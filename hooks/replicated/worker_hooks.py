@@ -12,6 +12,7 @@ import msgpack
 
 from hooks.configuration.definition import group_name
 from hooks.replicated.registration_report import ReportedHandler
+from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 13  # entry version
@@ -22,7 +23,8 @@ CREATE TABLE IF NOT EXISTS worker_hooks(
     owner TEXT NOT NULL,             -- the principal of its workers
     key_prefixes BLOB NOT NULL,      -- msgpack [prefix, ...]
     is_reserved INTEGER NOT NULL,
-    is_released INTEGER NOT NULL
+    is_released INTEGER NOT NULL,
+    withdrawn_token INTEGER          -- its group's fencing token when its last worker stopped
 ) STRICT, WITHOUT ROWID;
 """
 
@@ -36,17 +38,18 @@ class WorkerHook(NamedTuple):
     key_prefixes: tuple[str, ...]  # see `HandlerDefinition.key_prefixes`
     is_reserved: bool  # its owner was granted this name explicitly
     is_released: bool  # another principal or the nodes may take it over
+    withdrawn_token: int | None = None  # see `is_withdrawn`
 
 
 def find(connection: apsw.Connection, name: str) -> WorkerHook | None:
     row: Any = connection.execute(
-        "SELECT owner, policy, key_prefixes, is_reserved, is_released"
+        "SELECT owner, policy, key_prefixes, is_reserved, is_released, withdrawn_token"
         " FROM worker_hooks JOIN hooks USING(name) WHERE name = ?",
         (name,),
     ).fetchone()
     if row is None:
         return None
-    owner, policy, key_prefixes, is_reserved, is_released = row
+    owner, policy, key_prefixes, is_reserved, is_released, withdrawn_token = row
     return WorkerHook(
         name=name,
         owner=owner,
@@ -54,6 +57,7 @@ def find(connection: apsw.Connection, name: str) -> WorkerHook | None:
         key_prefixes=tuple(msgpack.unpackb(key_prefixes)),
         is_reserved=bool(is_reserved),
         is_released=bool(is_released),
+        withdrawn_token=withdrawn_token,
     )
 
 
@@ -74,6 +78,13 @@ def has_workers(connection: apsw.Connection, name: str) -> bool:
     """Return whether a handler's group has a member."""
     query = "SELECT 1 FROM group_members JOIN consumer_groups ON id = group_id WHERE name = ?"
     return connection.execute(f"{query} LIMIT 1", (group_name(name),)).get is not None
+
+
+def is_withdrawn(connection: apsw.Connection, name: str) -> bool:
+    """Return whether a handler's last worker has stopped cleanly, and none has come since."""
+    found = find(connection, name)
+    group = load_group(connection, group_name(name))
+    return found is not None and group is not None and found.withdrawn_token == group.token
 
 
 def refuse_with_workers(connection: apsw.Connection, name: str) -> Rejection | None:
@@ -109,10 +120,10 @@ def pass_to_node(
 
 
 def store(connection: apsw.Connection, hook: WorkerHook) -> None:
-    name, owner, _, key_prefixes, is_reserved, is_released = hook
+    name, owner, _, key_prefixes, is_reserved, is_released, withdrawn_token = hook
     connection.execute(
-        "INSERT OR REPLACE INTO worker_hooks VALUES(?, ?, ?, ?, ?)",
-        (name, owner, msgpack.packb(key_prefixes), is_reserved, is_released),
+        "INSERT OR REPLACE INTO worker_hooks VALUES(?, ?, ?, ?, ?, ?)",
+        (name, owner, msgpack.packb(key_prefixes), is_reserved, is_released, withdrawn_token),
     )
 
 

@@ -46,7 +46,7 @@ CLUSTER_IDS = {
     "format-10": "4d150b27468ed0711e099530ea75c55a",
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
-    "format-13": "542bc2d5500f7772948c405cdd62da48",
+    "format-13": "cd7e801615c8104e76a1c218221392ef",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())

@@ -109,6 +109,13 @@ def hook_deploy(
 
 
 @Request(
+    "hook.withdraw", INTERNAL, "cluster.features.handlers.ownership:withdraw", "", BOUNDED, since=13
+)
+def hook_withdraw(member: str, handlers: list[str], revision: Count) -> None:
+    """Record the clean stop of a worker whose policies were active at `revision`."""
+
+
+@Request(
     "hook.release",
     MUTATION,
     "cluster.features.handlers.ownership:release",

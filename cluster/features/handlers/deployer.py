@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -46,6 +47,7 @@ class Deployer:
         self._authorizer = authorizer
         self._principal, self._grants = authorizer.admitted.principal, authorizer.admitted.grants
         self._unattended_ms: dict[str, int] = {}  # since when a superseded handler has no worker
+        self._rollbacks: set[str] = set()  # handlers that were already superseded when deployed
 
     async def accept(
         self, hooks: list[dict[str, Any]], *, is_resumed: bool
@@ -62,6 +64,8 @@ class Deployer:
             if refusal is None and not (is_resumed and self._is_deployed(handler)):
                 is_rollback = not is_resumed and not self._is_attended(handler.name)
                 refusal = await self._deploy(handler, is_rollback=is_rollback)
+                if refusal is None and not is_resumed and not self._is_active(handler):
+                    self._rollbacks.add(handler.name)
             if refusal is None:
                 accepted.append(handler)
             else:
@@ -73,17 +77,40 @@ class Deployer:
         """Deploy handlers again if the code that superseded them is gone. Call it regularly.
 
         A group is also empty for a moment while its workers reconnect or change its partitions.
+        So only a rollback skips the grace period, and only after a clean stop. A worker that was
+        here first must not undo a deploy, and pass over its events, whenever the new code restarts.
         """
         now_ms, before = lease_clock_ms(), self._unattended_ms
         unattended = [each for each in superseded if not self._is_attended(each.name)]
         self._unattended_ms = {each.name: before.get(each.name, now_ms) for each in unattended}
-        grace_ms = self._node.config.limits.hooks.member_ttl_ms
+        self._rollbacks &= {each.name for each in superseded}
         for handler in unattended:
-            if now_ms >= self._unattended_ms[handler.name] + grace_ms:
-                del self._unattended_ms[handler.name]
+            if self._may_take_over(handler.name):
                 await self._catch_up()
-                if not self._is_attended(handler.name) and self._refusal(handler) is None:
+                if self._may_take_over(handler.name) and self._refusal(handler) is None:
                     await self._deploy(handler, is_rollback=True)
+                del self._unattended_ms[handler.name]
+                self._rollbacks.discard(handler.name)
+
+    async def withdraw(self, member: str, handlers: Sequence[HandlerDefinition]) -> None:
+        """Tell the cluster that the worker has stopped cleanly, so a rollback need not wait."""
+        node = self._node
+        names = [each.name for each in handlers if self._is_active(each)]
+        if not names:
+            return
+        timeout_s = node.config.limits.hooks.settle_ms_max / 1000
+        with trio.move_on_after(timeout_s), suppress(Unavailable):  # then the grace period applies
+            await node.client.submit("hook.withdraw", [member, names, node.machine.revision])
+
+    def _may_take_over(self, name: str) -> bool:
+        connection = self._node.machine.connection
+        if self._is_attended(name):
+            return False
+        active_name = deploys.renamed_to(connection, name) or name
+        if name in self._rollbacks and worker_hooks.is_withdrawn(connection, active_name):
+            return True
+        grace_ms = self._node.config.limits.hooks.member_ttl_ms
+        return lease_clock_ms() >= self._unattended_ms[name] + grace_ms
 
     async def _catch_up(self) -> None:
         error: object = NoLeader()
@@ -191,6 +218,12 @@ class Deployer:
         active = registrations.load(connection, [handler.name])[handler.name].policy
         is_superseded = bool(policies.conflicting_keys(handler.policy(), active))
         return is_superseded or found.key_prefixes == handler.key_prefixes
+
+    def _is_active(self, handler: HandlerDefinition) -> bool:
+        found = registrations.load(self._node.machine.connection, [handler.name]).get(handler.name)
+        if found is None or found.removed:
+            return False
+        return not policies.conflicting_keys(handler.policy(), found.policy)
 
     def _is_attended(self, name: str) -> bool:
         connection = self._node.machine.connection

@@ -20,8 +20,9 @@ from hooks.replicated import (
 )
 from hooks.replicated.registration_report import ReportedHandler, parse
 from hooks.replicated.worker_hooks import WorkerHook
+from pubsub import groups
 from pubsub.group_state.group_tables import load_group
-from tremula.values.arguments import malformed
+from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 
@@ -71,6 +72,21 @@ def deploy(
         worker_hooks.store(connection, deployed)
         registrations.record_change(connection)
     return _limit_refusal(connection, owner) or is_active
+
+
+def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> Rejection | None:
+    """Apply `hook.withdraw` to the handlers that have no other worker and no newer policy."""
+    connection = apply.connection
+    if not (isinstance(member, str) and _are_strings(handlers) and is_count(revision)):
+        return malformed("hook.withdraw: expected a member, a list of handlers and a revision")
+    for name, registration in registrations.load(connection, handlers).items():
+        hook = registration.worker_hook
+        group = load_group(connection, group_name(name))
+        if hook is None or group is None or registration.revision > revision:
+            continue
+        if set(groups.members_of(connection, group.name)) <= {member}:  # it may still be leaving
+            worker_hooks.store(connection, hook._replace(withdrawn_token=group.token))
+    return None
 
 
 def release(apply: ApplyContext, handler: Any) -> bool | Rejection:

@@ -57,6 +57,7 @@ class WorkerSession:
         self._granted_ms = 0  # the worker's lease ends no later than this
         self._draining = trio.Event()
         self._drain_error: TremulaError | None = None
+        self._is_leaving = False  # the worker itself has asked to drain, and will not reconnect
         self._closed = trio.Event()
 
     async def run(self, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
@@ -86,6 +87,8 @@ class WorkerSession:
                     await self._draining.wait()
                     working.cancel_scope.cancel()
                 await service.stop()
+                if self._is_leaving and service.has_left:
+                    await deployer.withdraw(service.member, service.handlers)
                 nursery.cancel_scope.cancel()
         self.close(self._drain_error)
 
@@ -105,6 +108,7 @@ class WorkerSession:
                     self._stamp, self._heard_ms = stamp, lease_clock_ms()
                     self._has_output.set()
                 case [messages.DRAIN, *_]:
+                    self._is_leaving = True
                     self.drain()
                 case [protocol.NEXT | protocol.CUT, *_]:
                     raise Malformed("expected [14, id, outcomes, output] or [15, id]")

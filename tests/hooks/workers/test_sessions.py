@@ -12,6 +12,9 @@ from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request
 
+VERSION_2 = {"version": 2, "pattern": "shop.*"}
+WITHIN_GRACE_S = 4  # on the simulator's clock; `member_ttl` is 10 s
+
 
 async def store_slowly(request: Request, delivery: Delivery) -> Outcome:
     await trio.sleep(0.5)  # sleep: a slow handler, on the simulator's clock
@@ -103,6 +106,39 @@ async def test_a_superseded_worker_resumes_when_the_newer_one_is_gone(teams: Tea
         assert (new.revisions, old.revisions) == ([during], [after])
         await teams.eventually(lambda: not old.standby["shop.pack"])
         old.revisions.clear()
+
+
+@simulated(nodes=3)
+async def test_a_rollback_takes_over_after_the_last_clean_stop(teams: Teams) -> None:
+    """It does not wait for `member_ttl`, whichever nodes the workers use."""
+    token = await teams.token("shop", *SHOP)
+    for change in (VERSION_2, {"name": "shop.box", "renamed_from": "shop.pack"}):
+        newer = [await teams.start(token, PACK | change, node=each) for each in "ab"]
+        rollback = await teams.start(token, PACK, node="c")
+        for worker in newer:
+            await teams.cluster.sleep(WITHIN_GRACE_S)
+            assert rollback.standby["shop.pack"]
+            await teams.drain(worker)
+        revision = await teams.order()
+        await teams.cluster.sleep(WITHIN_GRACE_S)
+        assert rollback.revisions == [revision]
+        await teams.drain(rollback)
+
+
+@simulated()
+async def test_a_restart_or_reconnection_does_not_undo_a_deploy(teams: Teams) -> None:
+    """Neither a worker that was there first nor an earlier clean stop shortens the wait."""
+    token = await teams.token("shop", *SHOP)
+    first = await teams.start(token, PACK)
+    await teams.drain(await teams.start(token, PACK | VERSION_2))
+    await teams.cluster.sleep(WITHIN_GRACE_S)
+    assert first.standby["shop.pack"]
+    resumed = await teams.start(token, PACK | VERSION_2, is_resumed=True)
+    rollback = await teams.start(token, PACK)
+    await teams.cluster.sleep(WITHIN_GRACE_S)
+    resumed.disconnect()
+    await teams.cluster.sleep(WITHIN_GRACE_S)
+    assert rollback.standby["shop.pack"]
 
 
 @simulated()
