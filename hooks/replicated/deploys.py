@@ -181,8 +181,10 @@ def _links(connection: apsw.Connection, heir: Group, source: Group) -> list[tupl
         for each in inheritance.sources(connection, source, pending_only=False)
         if each.id != heir.id and _may_continue(heir.name, each.name)
     ]
-    # A source that still waits for the heir's position has never run.
-    return [(source, heir.id not in pending), *earlier]
+    # A source that still waits for the heir's position has not run since, unless its fencing token
+    # is newer: overlapping deploys can make a running group wait for that position a second time.
+    may_be_ahead = heir.id not in pending or source.token > heir.token
+    return [(source, may_be_ahead), *earlier]
 
 
 def _prepare_heir(apply: Apply, name: str, policy: Policy, sources: list[Group]) -> Group | None:

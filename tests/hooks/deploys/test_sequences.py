@@ -46,7 +46,13 @@ def delay_of(node: Node) -> str:
 
 
 @pytest.mark.parametrize(
-    "seed", [7, 8, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(9, 200))]
+    "seed",
+    [
+        7,
+        8,
+        189,
+        *(pytest.param(seed, marks=pytest.mark.full) for seed in range(9, 200) if seed != 189),
+    ],
 )
 async def test_any_sequence_of_deploys_keeps_the_order(clock: MockClock, seed: int) -> None:
     """Nodes change partitions, scope and name independently. No event is lost or repeated."""
