@@ -29,7 +29,7 @@ _CHECKS: Final = {
     "rehearse-restore": "paused",
     "renew-certificates": "certificate",
     "review-definitions": "schedules settings veto webhooks",
-    "slow-node": "fsync lag",
+    "slow-node": "fsync lag latency",
     "tracing-fails": "tracing",
     "upgrade": "version",
     "waiting-jobs": "jobs",
