@@ -27,6 +27,7 @@ from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode
 from tests.real.ports import HOST, free_ports
 from tests.waiting import until
+from tremula.errors import WRITE_QUEUE
 from tremula.protocol import ERROR, OK
 from tremula.requests import REQUESTS, Kind
 
@@ -129,12 +130,19 @@ class Session:
         """Send requests that must succeed, many at a time, so that they share their fsyncs."""
         client = self._clients.get(CALLERS[0]) or await self._connect(CALLERS[0])
         results = []
-        for start in range(0, len(calls), IN_FLIGHT_MAX):
-            some = [*enumerate(calls[start : start + IN_FLIGHT_MAX], self._last_id + 1)]
-            self._last_id += len(some)
-            client.send(*([number, name, args, [0, 0, TIMEOUT_MS]] for number, args in some))
-            for _ in some:
-                _, status, result = await client.receive()
+        waiting = list(calls)
+        while waiting:
+            sent = dict(enumerate(waiting[:IN_FLIGHT_MAX], self._last_id + 1))
+            del waiting[:IN_FLIGHT_MAX]
+            self._last_id += len(sent)
+            client.send(
+                *([number, name, args, [0, 0, TIMEOUT_MS]] for number, args in sent.items())
+            )
+            for _ in sent:
+                number, status, result = await client.receive()
+                if status == ERROR and result[3].get("queue") == WRITE_QUEUE:  # on a busy machine
+                    waiting.append(sent[number])
+                    continue
                 assert status == OK, (name, result)
                 results.append(result)
         return results
