@@ -24,6 +24,7 @@ from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
 from pubsub.wall_clock import NO_CORRECTION, Correction
 from tremula.events.event import Event, Meta, array_header
+from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.values.rejection import Rejection
 
 Run = Callable[[str, Any], Any]
@@ -53,7 +54,7 @@ class Apply:
         "events_removed",
         "fed_prefixes",
         "handled_revision",
-        "handler",
+        "hop_limit",
         "job_ended",
         "job_statistics",
         "job_waiters",
@@ -68,6 +69,7 @@ class Apply:
         "revision",
         "run",
         "sleeper_patterns",
+        "source",
         "steady_ms",
         "summaries",
         "trimmed_to",
@@ -98,6 +100,8 @@ class Apply:
         self.replaced_bytes: Callable[[Any], int] = lambda operations: 0
         # The state machine's callback that returns a key's revision, which is 0 if it is absent.
         self.key_revision: Callable[[str], int | None] = lambda key: None
+        # The state machine's callback that returns the `max_hops` of a handler.
+        self.hop_limit: Callable[[str], int] = lambda handler: EFFECT_HOPS_MAX
         # The entry version: the feature level that all nodes supported when the leader appended the
         # current entry, 3 at the least. New behaviour must be limited to entries of the version
         # that introduced it: an older release applies the older entries too, and must reach the
@@ -108,7 +112,7 @@ class Apply:
         self.meta: Meta | None = None  # of the current operation
         # The event whose effects are being applied. Unlike a causation id, no client can set it.
         self.handled_revision: int | None = None
-        self.handler: str | None = None  # the handler or group whose checkpoint is being applied
+        self.source: str | None = None  # the handler or group whose checkpoint is being applied
         self.summaries = SummaryCache()
         self.completed_events = 0  # by consumer groups since start: a measure of load, not state
         self._lookup = EventLookup()

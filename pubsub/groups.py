@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from pubsub import history, log, loops
+from pubsub import history, log, loops, released_loops
 from pubsub.apply import Apply
 from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
 from pubsub.group_state import (
@@ -65,6 +65,7 @@ SCHEMA: Final = (
     + job_definitions.SCHEMA
     + failed_changes.SCHEMA
     + first_failures.SCHEMA
+    + released_loops.SCHEMA
     + loops.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (

@@ -1,46 +1,58 @@
-"""End and name the loops in which handlers keep rewriting a key (docs/adr/0083-loops.md).
+"""End and name the loops that multiply (docs/adr/0083-loops.md).
 
 The hop limit bounds the length of a chain, but two handlers that react to every change of a key
-double its width at each hop. So the changes of a key that descend from several earlier changes of
-the same key are counted, for each change that began such a loop.
+double its width at each hop. The *lineage* of a write is those of its causes that it repeats: the
+changes of the same key, or the writes of the same handler if that has raised its hop limit. A write
+becomes a *branch* when two others descend from it, and a loop may have only so many branches.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from pubsub import chains, released_loops
 from pubsub.apply import Apply
+from pubsub.chains import Ancestor, ChainReader
+from tremula.events import sources
 from tremula.events.addressing import KEY_CHANGES
-from tremula.events.event import JOB_SUBMITTED, SYSTEM_TOPICS, expand_meta, topic_name
-from tremula.events.key_changes import KEY_CHANGED
-from tremula.limits.keys import LOOP_DEPTH_MIN, LOOP_WRITES_MAX
-from tremula.values.arguments import is_count
+from tremula.events.event import expand_meta, topic_name
+from tremula.limits.events import EFFECT_HOPS_MAX
+from tremula.limits.keys import HANDLER_LOOP_WRITES_MAX, LOOP_DEPTH_MIN, LOOP_WRITES_MAX
 from tremula.values.rejection import Rejection
 
-SINCE: Final = 13  # entry version
+SINCE: Final = released_loops.SINCE
 SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS key_loops(
+CREATE TABLE IF NOT EXISTS loops(
     id INTEGER PRIMARY KEY,
-    origin INTEGER NOT NULL UNIQUE,  -- the revision of the key's first change in the chain
-    writes INTEGER NOT NULL,         -- that descend from at least LOOP_DEPTH_MIN changes of the key
-    handlers TEXT NOT NULL           -- whose effects have rewritten it, separated by spaces
+    kind TEXT NOT NULL,              -- what repeats: 'key' or 'handler'
+    origin INTEGER NOT NULL,         -- the revision of the oldest write of its lineages
+    branches INTEGER NOT NULL,       -- not counting those that were the deepest so far
+    hops INTEGER NOT NULL,           -- of the deepest branch
+    handlers TEXT NOT NULL,          -- that have written in it, separated by spaces
+    UNIQUE(origin, kind)
+) STRICT;
+CREATE TABLE IF NOT EXISTS loop_writes(
+    id INTEGER PRIMARY KEY,
+    kind TEXT NOT NULL,
+    revision INTEGER NOT NULL,
+    origin INTEGER NOT NULL,         -- of its loop
+    descendants INTEGER NOT NULL,    -- its children and grandchildren in that loop
+    UNIQUE(revision, kind)
 ) STRICT;
 """
-# Apply depends on these three.
-_LOOPS_MAX: Final = 65_536  # older rows are deleted
-_ANCESTORS_MAX: Final = 48  # a hop may take several events, as for a job
-_HANDLERS_MAX: Final = 8
+_ROWS_MAX: Final = 65_536  # of each table; older ones are deleted. Apply depends on it.
 
 
-class _Ancestor(NamedTuple):
-    """An event in a chain of causes."""
+class _Rule(NamedTuple):
+    kind: str
+    branches_max: int
+    verb: str  # for the error
 
-    revision: int
-    topic: str
-    key: str | None  # only of a key change
-    job_name: str | None  # only of a submission
-    cause: object
+
+_SAME_KEY: Final = _Rule("key", LOOP_WRITES_MAX, "changed it")
+_SAME_HANDLER: Final = _Rule("handler", HANDLER_LOOP_WRITES_MAX, "branched")
 
 
 class LoopGuard:
@@ -48,112 +60,105 @@ class LoopGuard:
 
     def __init__(self, apply: Apply) -> None:
         self._apply = apply
+        self._chain = ChainReader(apply)
         self._is_running = False
-        self._log_index = 0  # of the entry for which `_known` holds
-        self._known: dict[int, _Ancestor | None] = {}
+
+    def run_request(self, run: Callable[[str, Any], Any], name: str, args: Any) -> Any:
+        """Apply a request that names its source, unless it is beyond the hop limit of that."""
+        return self._chain.check_hops() or run(name, args)
 
     def is_needed(self) -> bool:
-        """Return whether the current operation must go through `run`. Hot path."""
+        """Return whether the current operation must go through `run`."""
         apply = self._apply
-        _, _, cause, hops, _ = expand_meta(apply.meta)
-        if hops < LOOP_DEPTH_MIN or apply.version < SINCE or self._is_running:
+        if apply.version < SINCE or self._is_running:
             return False
-        return any(each.key is not None for each in self._ancestors(cause))
+        if self._chain.has_raised_limit(sources.in_meta(apply.meta)):
+            return True
+        return any(each.key is not None for each in self._chain.ancestors())
 
     def run(self, operation: Callable[[], Any]) -> Any:
-        """Apply an operation, and undo it if it changes a key once too often."""
+        """Apply an operation, and undo it if it belongs to a loop that has too many branches."""
         apply = self._apply
-        ancestors = list(self._ancestors(expand_meta(apply.meta)[2]))
+        ancestors = list(self._chain.ancestors())
         first = len(apply.packed_events)
 
         def run_and_count() -> Any:
             result = operation()
             if isinstance(result, Rejection):
                 return result
-            for key in _changed_keys(apply.packed_events[first:]):
-                if problem := self._count(key, ancestors):
-                    return problem
-            return result
+            return self._count_events(apply.packed_events[first:], ancestors) or result
 
         self._is_running = True
         result = apply.atomically(run_and_count)
         self._is_running = False
         return result
 
-    def describe(self, revision: int) -> str | None:
-        """Describe the loop that has led to an event, or return None if nothing repeats."""
-        ancestors = list(self._ancestors(revision))
-        handled = next((each for each in ancestors if each.job_name is None), None)
-        if handled is None:
+    def _count_events(self, packed: list[bytes], ancestors: list[Ancestor]) -> Rejection | None:
+        apply = self._apply
+        for key in _changed_keys(packed):
+            if apply.version < chains.SINCE:
+                problem = released_loops.count(apply, key, ancestors)
+            else:
+                lineage = [each for each in ancestors if each.key == key]
+                problem = self._count(_SAME_KEY, lineage)
+            if problem:
+                return problem
+        source = sources.in_meta(apply.meta)
+        if not self._chain.has_raised_limit(source):
             return None
-        if sum((each.topic, each.key) == (handled.topic, handled.key) for each in ancestors) < 2:
-            return None
-        subject = f'topic "{handled.topic}"' if handled.key is None else f'key "{handled.key}"'
-        return self._name_loop(subject, ancestors)
+        # A hook that runs in jobs has two events for each hop.
+        by_hops = {each.hops: each for each in ancestors if each.source == source}
+        return self._count(_SAME_HANDLER, list(by_hops.values()))
 
-    def _count(self, key: str, ancestors: list[_Ancestor]) -> Rejection | None:
-        changes = [each.revision for each in ancestors if each.key == key]
-        if not changes:
+    def _count(self, rule: _Rule, lineage: list[Ancestor]) -> Rejection | None:
+        """Add the current write to the loop of its lineage, or reject it."""
+        meta = self._apply.meta
+        # A cycle of many handlers repeats only a few times among the causes that are read.
+        depth_min = 2 if expand_meta(meta)[3] > EFFECT_HOPS_MAX else LOOP_DEPTH_MIN
+        if len(lineage) < depth_min:
             return None
-        execute, origin = self._apply.connection.execute, changes[-1]
-        row: Any = execute("SELECT writes, handlers FROM key_loops WHERE origin = ?", (origin,)).get
-        writes, stored = row or (0, "")
-        writes += len(changes) >= LOOP_DEPTH_MIN
-        if writes > LOOP_WRITES_MAX:
-            loop = self._name_loop(f'key "{key}"', ancestors)
-            return Rejection(
-                "hops_exceeded",
-                f"{loop} has changed it more than {LOOP_WRITES_MAX} times since revision {origin}",
-            )
-        handlers = sorted({*stored.split(), *self._writer(ancestors)})[:_HANDLERS_MAX]
+        execute = self._apply.connection.execute
+        parent, grandparent = lineage[:2]
+        # The origin of a long chain is no longer among those causes, so it is passed down.
+        query = "SELECT origin FROM loop_writes WHERE revision = ? AND kind = ?"
+        origin = execute(query, (grandparent.write, rule.kind)).get or lineage[-1].write
+        query = "SELECT branches, hops, handlers FROM loops WHERE origin = ? AND kind = ?"
+        branches, deepest, stored = execute(query, (origin, rule.kind)).get or (0, 0, "")
+        handlers = sorted({*stored.split(), *self._writers_after(parent)})[: chains.NAMES_MAX]
+        if branches >= rule.branches_max:
+            loop = chains.name_loop(handlers, chains.subject_of(parent))
+            times = f"more than {rule.branches_max} times since revision {origin}"
+            return Rejection("hops_exceeded", f"{loop} has {rule.verb} {times}")
+        for ancestor in (grandparent, parent):
+            if self._add_descendant(rule, ancestor, origin) != 2:
+                continue
+            if ancestor.hops > deepest:  # a chain that only gets longer is left to the hop limit
+                deepest = ancestor.hops
+            else:
+                branches += 1
         execute(
-            "INSERT INTO key_loops VALUES(NULL, ?1, ?2, ?3)"
-            " ON CONFLICT(origin) DO UPDATE SET writes = ?2, handlers = ?3",
-            (origin, writes, " ".join(handlers)),
+            "INSERT INTO loops VALUES(NULL, ?1, ?2, ?3, ?4, ?5)"
+            " ON CONFLICT(origin, kind) DO UPDATE SET branches = ?3, hops = ?4, handlers = ?5",
+            (rule.kind, origin, branches, deepest, " ".join(handlers)),
         )
-        if row is None:
-            query = "DELETE FROM key_loops WHERE id <= (SELECT max(id) FROM key_loops) - ?"
-            execute(query, (_LOOPS_MAX,))
+        for table in ("loops", "loop_writes"):
+            execute(f"DELETE FROM {table} WHERE id <= (SELECT max(id) FROM {table}) - {_ROWS_MAX}")
         return None
 
-    def _name_loop(self, subject: str, ancestors: list[_Ancestor]) -> str:
-        """Name the handlers that have rewritten any key of the chain."""
-        handlers = set(self._writer(ancestors))
-        for (stored,) in self._apply.connection.executemany(
-            "SELECT handlers FROM key_loops WHERE origin = ?",
-            [(each.revision,) for each in ancestors],
-        ):
-            handlers.update(str(stored).split())
-        names = ", ".join(f'"{name}"' for name in sorted(handlers)[:_HANDLERS_MAX])
-        return f"a loop of {names or 'handlers'} on {subject}"
+    def _add_descendant(self, rule: _Rule, ancestor: Ancestor, origin: int) -> int:
+        """Return the new number of a write's descendants."""
+        descendants: int = self._apply.connection.execute(
+            "INSERT INTO loop_writes VALUES(NULL, ?, ?, ?, 1) ON CONFLICT(revision, kind)"
+            " DO UPDATE SET descendants = descendants + 1 RETURNING descendants",
+            (rule.kind, ancestor.write, origin),
+        ).get
+        return descendants
 
-    def _writer(self, ancestors: list[_Ancestor]) -> list[str]:
-        """Return the handler or job whose effects these are. A request does not name its sender."""
-        name = self._apply.handler or (ancestors[0].job_name if ancestors else None)
-        return [name] if name else []
-
-    def _ancestors(self, cause: object) -> Iterator[_Ancestor]:
-        """Yield the retained causes of an operation, from the newest."""
-        if self._log_index != self._apply.log_index:
-            self._log_index, self._known = self._apply.log_index, {}
-        before = self._apply.base_revision + 1
-        for _ in range(_ANCESTORS_MAX):
-            if not (isinstance(cause, int) and is_count(cause) and cause < before):
-                return
-            if cause not in self._known:
-                self._known[cause] = self._load(cause)
-            if (ancestor := self._known[cause]) is None:
-                return
-            yield ancestor
-            before, cause = cause, ancestor.cause
-
-    def _load(self, revision: int) -> _Ancestor | None:
-        event = self._apply.event_at(revision)
-        if event is None:
-            return None
-        key = event.key if event.topic in (*KEY_CHANGES, KEY_CHANGED) else None
-        job_name = event.data[2] if event.topic == SYSTEM_TOPICS[JOB_SUBMITTED] else None
-        return _Ancestor(revision, event.topic, key, job_name, event.causation_id)
+    def _writers_after(self, parent: Ancestor) -> list[str]:
+        """Return the handlers that have led from `parent` to the current write."""
+        between = takewhile(lambda each: each.revision > parent.revision, self._chain.ancestors())
+        writers = [sources.in_meta(self._apply.meta), *(each.source for each in between)]
+        return [sources.name_in(each) for each in writers if each is not None]
 
 
 def _changed_keys(packed_events: list[bytes]) -> list[str]:

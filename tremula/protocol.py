@@ -26,6 +26,7 @@ from tremula.errors import (
     VersionMismatch,
     from_wire,
 )
+from tremula.events import sources
 from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
@@ -259,8 +260,8 @@ def accepted_greeting(greeting: Any) -> dict[str, Any]:
 
 
 # (client_id, seq, timeout_ms or None, trace or None). A client_id of 0 means no session, so a
-# retried mutation may apply twice. The trace is [correlation id, causation id, hops, traceparent].
-# This is a plain tuple because one is created for every request.
+# retried mutation may apply twice. The trace is [correlation id, causation id, hops, traceparent],
+# followed by the source if there is one. This is a plain tuple because every request has one.
 Meta = tuple[int, int, int | None, list[Any] | None]
 
 NO_META: Final[Meta] = (0, 0, None, None)
@@ -286,6 +287,8 @@ def decode_meta(meta: Any) -> Meta:
             raise Malformed(f"meta: {name} has a wrong type or value")
     client_id, seq, timeout_ms, *trace = meta + [None] * (META_NAMESPACE - len(meta))
     trace = trace[: META_NAMESPACE - META_TRACE]
+    if len(meta) > META_SOURCE and meta[META_SOURCE] is not None:
+        trace.append(meta[META_SOURCE])
     return client_id or 0, seq or 0, timeout_ms, trace if any(trace) else None
 
 
@@ -315,8 +318,10 @@ _META_FIELDS: Final[Sequence[tuple[str, Callable[[Any], bool]]]] = (
     ("hops", _is_count),
     ("traceparent", _is_traceparent),
     ("namespace", lambda item: type(item) is int and item == 0),  # reserved
+    ("source", sources.is_valid),
 )
 META_TRACE: Final = 3
 META_HOPS: Final = 5
 META_TRACEPARENT: Final = 6
 META_NAMESPACE: Final = 7
+META_SOURCE: Final = 8

@@ -46,6 +46,8 @@ def delivery_of(job: Event) -> tuple[Delivery, int]:
         delivery.exact_cloud_event("")  # check that every field a handler may read is present
     except Exception as error:  # a forged payload can cause any kind of error
         raise ValueError(f"the payload is not a cluster event: {error!r}") from None
+    if not job.hops:  # it was redriven, which starts a new chain
+        delivery = delivery._replace(event=delivery.event._replace(hops=0))
     return delivery, coalesced
 
 

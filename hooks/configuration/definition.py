@@ -21,7 +21,7 @@ from hooks.limits import RETRY_FOR_MS_MAX
 from tremula.events.topics import Pattern
 from tremula.groups.assignment import partition_of
 from tremula.jobs.states import PRIORITIES
-from tremula.limits.events import PARTITIONS_DEFAULT
+from tremula.limits.events import DECLARED_HOPS_MAX, EFFECT_HOPS_MAX, PARTITIONS_DEFAULT
 
 GROUP_PREFIX: Final = "hook."
 NODE_SEPARATOR: Final = "@"  # not allowed in handler names
@@ -201,6 +201,12 @@ class HandlerDefinition:
         30_000,
         "How long an open breaker blocks attempts before it allows one probe.",
     )
+    max_hops: int = setting(
+        integer(EFFECT_HOPS_MAX, DECLARED_HOPS_MAX),
+        EFFECT_HOPS_MAX,
+        "The longest chain of events and writes that the handler may continue. Raise it for a"
+        " handler that triggers itself more often, such as a long state machine.",
+    )
     report_executions: bool = setting(
         boolean, False, "Emit `hooks.hook.executed` for each handled event."
     )
@@ -302,7 +308,7 @@ class HandlerDefinition:
         policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
         policy["type"] = self.registered_type.value
         if self.is_stored:  # it must match the policies that earlier releases stored
-            del policy["renamed_from"], policy["keys"]
+            del policy["renamed_from"], policy["keys"], policy["max_hops"]
             if self.retry_for_ms is None:
                 del policy["retry_for_ms"]
         if self.defined_in is not None:

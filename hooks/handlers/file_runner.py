@@ -185,8 +185,8 @@ class FileRunner(Runner):
     async def _update(self, handler: HandlerDefinition, cause: Delivery | None = None) -> Outcome:
         file, name = self._file_of(handler), handler.name
         if cause is not None:
-            variable = causes.Cause.of(self._port.cluster_id, [cause.event]).to_variable()
-            file = file._replace(environment={**file.environment, causes.VARIABLE: variable})
+            variables = causes.Cause.of(self._port.cluster_id, name, [cause]).to_environment()
+            file = file._replace(environment={**file.environment, **variables})
         async with self._locks.setdefault(file.target.path, trio.Lock()):
             try:
                 update = await self._updater.update(file, partial(self._audit, name, cause))

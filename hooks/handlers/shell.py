@@ -240,9 +240,9 @@ def environment(attempt: Attempt, available: Mapping[str, str]) -> dict[str, str
         fields["TREMULA_HOOK_EVENTS"] = str(len(attempt.deliveries))
     if attempt.coalesced:
         fields["TREMULA_HOOK_COALESCED"] = str(attempt.coalesced)
-    if not attempt.delivery.is_job:  # a chain of jobs may be endless
-        cause = causes.Cause.of(attempt.cluster_id, [each.event for each in attempt.deliveries])
-        fields[causes.VARIABLE] = cause.to_variable()
+    handler = attempt.handler
+    cause = causes.Cause.of(attempt.cluster_id, handler.name, attempt.deliveries, handler.queue)
+    fields |= cause.to_environment()
     if attempt.traceparent is not None:
         fields[tracing.VARIABLE] = attempt.traceparent
     settings = ShellSettings.of(attempt.handler.settings)

@@ -23,6 +23,7 @@ from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.group_state import failed_changes, inheritance
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.heirs import is_addressed_to
+from tremula.events import sources
 from tremula.events.addressing import redelivery_meta
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
@@ -48,9 +49,9 @@ def checkpoint(
         partitions, folds = split_folds(apply.version, partitions)
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
-    apply.handler = handler or group
+    apply.source = sources.of_hook(handler) if handler else sources.of_group(group)
     outcome = checkpoints.record(apply, group, member, partitions, effects, chains)
-    apply.handler = None
+    apply.source = None
     if isinstance(outcome, Rejection):
         return outcome
     if handler is not None:

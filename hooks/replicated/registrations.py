@@ -9,6 +9,7 @@ import msgpack
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.replicated import deploys, policies, worker_hooks
+from tremula.limits.events import EFFECT_HOPS_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS hook_state(
@@ -206,3 +207,10 @@ def find(connection: apsw.Connection, name: str) -> StoredHandler | None:
     """Return the stored row of a registered handler, or None."""
     row = connection.execute("SELECT * FROM hooks WHERE name = ?", (name,)).fetchone()
     return None if row is None else StoredHandler(*row)
+
+
+def hop_limit(connection: apsw.Connection, name: str) -> int:
+    """Return the `max_hops` of a handler's active policy, or the default."""
+    handler = find(connection, name)
+    declared = msgpack.unpackb(handler.policy).get("max_hops") if handler else None
+    return max(declared, EFFECT_HOPS_MAX) if type(declared) is int else EFFECT_HOPS_MAX

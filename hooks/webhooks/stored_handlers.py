@@ -22,7 +22,9 @@ from hooks.webhooks.state import Contents, StoredWebhook
 
 KEPT: Final = "kept by the cluster"
 """The placeholder for a file name whose content is in the replicated state."""
-RESERVED_KEYS: Final = ("name", "type", "version", "renamed_from", "enabled", "required")
+RESERVED_KEYS: Final = (
+    "name", "type", "version", "renamed_from", "enabled", "required", "max_hops",
+)  # fmt: skip
 """Keys that the cluster sets itself, and that a stored definition may not have."""
 _NO_KEYS: Final = (  # a stored policy has no place for it, and an owner's grants do not cover it
     "only a webhook in a configuration file can have it: add a [[hooks.handlers]] table with"

@@ -266,6 +266,7 @@ def _apply_effects(
             traceparent=unit.traceparent,
             others=unit.others,
             metas=metas,
+            source=apply.source,
         )
         if isinstance(result, Rejection) and not conflicts.cut(unit.revision, result):
             refused += [

@@ -21,6 +21,7 @@ from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, c
 from pubsub.group_state.job_tables import result_bytes_max
 from pubsub.group_state.queue import Queue
 from pubsub.released_wording import for_entry
+from tremula.events import sources
 from tremula.events.event import expand_meta
 from tremula.groups.steps import verdict_steps
 from tremula.limits.events import (
@@ -128,9 +129,10 @@ def _apply_verdicts(
             refused.append(_fenced(apply, revision, token))
         elif verdict == "ack":
             unit = units.get(revision)
-            result = (
-                None if unit is None else apply_unit(apply, revision, unit, row.HOP, traceparent)
-            )
+            result = None
+            if unit is not None:
+                source = sources.of_group(row.name)
+                result = apply_unit(apply, revision, unit, row.HOP, traceparent, source=source)
             if not isinstance(result, Rejection):
                 row.complete(event, argument)
                 continue

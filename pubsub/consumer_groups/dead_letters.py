@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import apsw
 
+from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import dead_letter_copies, failed_changes, job_tables, leasing_groups
 from pubsub.group_state import group_tables as tables
@@ -106,6 +107,8 @@ def redrive(
         if change is not None and change.is_superseded and not force:
             size -= original.size_bytes
             continue
+        if apply.version >= chains.SINCE:
+            original = original._replace(hops=0)  # a redrive starts a new chain
         data = redriven_data(row.name, original, copy.redrives + 1)
         meta = redelivery_meta(apply.meta, original)
         redriven_as = apply.emit(GROUP_EVENT_REDRIVEN, original.key, data, meta)

@@ -8,12 +8,14 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from itertools import starmap
 from typing import Any, Final
 
-from pubsub import loops
+from pubsub import chains, released_loops
 from pubsub.apply import Apply
 from pubsub.group_state import reservations
 from pubsub.lookup import batch_bytes
+from tremula.events import sources
 from tremula.events.event import Meta, compress_meta, expand_meta
 from tremula.groups.steps import OUTCOME_STEPS_MAX, completion_steps, operation_steps
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import EFFECT_HOPS_MAX, EFFECT_OPERATIONS_MAX, REPLACED_BYTES_MAX
 from tremula.values import read_sets
 from tremula.values.arguments import malformed
@@ -84,48 +86,68 @@ def apply_unit(
     traceparent: str | None = None,
     others: Sequence[int] = (),
     metas: Mapping[int, Meta] | None = None,
+    source: str | None = None,
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
     `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
     `traceparent` replaces that of the cause. `others` are the other events of its batch.
     `metas` is the result of `Apply.metas_at`, if the caller has many units.
+    `source` is the handler or group that returned them. A job's is looked up.
     """
-    meta = apply.meta
+    problem = validate_operations(operations)
+    if problem is not None:
+        return problem
     # Retention may have deleted the event: the log's size cap does not wait for groups.
     cause = apply.meta_at(revision) if metas is None else metas.get(revision)
+    _, correlation_id, _, hops, cause_traceparent = expand_meta(cause)
+    hops += hop
+    if apply.version < sources.SINCE:
+        source = None
+    elif not hop:
+        hops, source = _chain_of_job(apply, revision, cause)
+    meta = apply.meta
+    apply.meta = compress_meta(
+        expand_meta(meta)[0],
+        revision if correlation_id is None else correlation_id,
+        revision,
+        hops,
+        traceparent or cause_traceparent,
+        source,
+    )
     apply.handled_revision = revision if hop else None
-    result = _apply_unit(apply, revision, cause, operations, hop, traceparent, others)
+    problem = _hops_problem(apply, operations, hop) if hops > EFFECT_HOPS_MAX else None
+    result = problem or _run_unit(apply, revision, operations, others)
     apply.handled_revision = None
     apply.meta = meta
     return result
 
 
-def _apply_unit(
-    apply: Apply,
-    revision: int,
-    cause: Meta | None,
-    operations: Any,
-    hop: int,
-    traceparent: str | None,
-    others: Sequence[int],
-) -> Any:
-    problem = validate_operations(operations)
-    if problem is not None:
-        return problem
-    _, correlation_id, _, cause_hops, cause_traceparent = expand_meta(cause)
-    hops = hop + cause_hops
-    if hops > EFFECT_HOPS_MAX:
-        detail = f"a chain of more than {EFFECT_HOPS_MAX} effects"
-        loop = loops.LoopGuard(apply).describe(revision) if apply.version >= loops.SINCE else None
-        return Rejection("hops_exceeded", detail if loop is None else f"{detail}: {loop}")
-    apply.meta = compress_meta(
-        expand_meta(apply.meta)[0],
-        revision if correlation_id is None else correlation_id,
-        revision,
-        hops,
-        traceparent or cause_traceparent,
-    )
+def _chain_of_job(apply: Apply, job_id: int, submission: Meta | None) -> tuple[int, str | None]:
+    """Return the hop count and the source of a job's effects."""
+    row: Any = apply.connection.execute(
+        "SELECT g.name, j.name, hops FROM jobs AS j JOIN consumer_groups AS g ON g.id = group_id"
+        " WHERE j.id = ?",
+        (job_id,),
+    ).get
+    if row is None:
+        return expand_meta(submission)[3], None
+    group, name, hops = row
+    if sources.in_meta(submission) == sources.of_hook(name):  # a hook that runs in jobs
+        return hops, sources.of_hook(name)
+    return hops, sources.of_job(group.removeprefix(QUEUE_PREFIX), name)
+
+
+def _hops_problem(apply: Apply, operations: Any, hop: int) -> Rejection | None:
+    """Decide about effects that are beyond the default hop limit."""
+    if apply.version < chains.SINCE:
+        return released_loops.reject_hops(apply)
+    if not hop or all(name == read_sets.CHECK for name, _ in operations):
+        return None  # they do not make the chain longer
+    return chains.ChainReader(apply).check_hops()
+
+
+def _run_unit(apply: Apply, revision: int, operations: Any, others: Sequence[int]) -> Any:
     if operations and operations[0][0] == read_sets.CHECK and apply.version >= read_sets.SINCE:
         return _run_transaction(apply, (revision, *others), operations)
     return run_atomically(apply, operations)

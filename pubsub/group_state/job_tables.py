@@ -409,22 +409,23 @@ def is_queue(connection: apsw.Connection, group: str) -> bool:
 def event_of(connection: apsw.Connection, group: str, job_id: int, *extra: Any) -> Event | None:
     """Return a job as the event that a worker leases. `extra` is appended to its data."""
     row: Any = connection.execute(
-        "SELECT j.name, order_key, submitted_ms, content FROM jobs AS j"
+        "SELECT j.name, order_key, hops, submitted_ms, content FROM jobs AS j"
         " JOIN consumer_groups AS g ON g.id = group_id JOIN job_contents AS c ON c.id = j.id"
         " WHERE j.id = ? AND g.name = ?",
         (job_id, group),
     ).fetchone()
     if row is None:
         return None
-    name, order_key, submitted_ms, packed = row
+    name, order_key, hops, submitted_ms, packed = row
     payload, content_type, headers, policy, meta = msgpack.unpackb(packed)
     if headers and not _POLICY_HEADERS.isdisjoint(headers):  # a submitter may not imitate them
         headers = {name: text for name, text in headers.items() if name not in _POLICY_HEADERS}
     if policy:  # workers need some of these options
         headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
+    actor, correlation_id, causation_id, _, traceparent = expand_meta(meta)
     return Event(
-        job_id, name, order_key, (payload, content_type, headers, *extra), *expand_meta(meta),
-        submitted_ms, 0, 0, len(packed),
+        job_id, name, order_key, (payload, content_type, headers, *extra), actor, correlation_id,
+        causation_id, hops, traceparent, submitted_ms, 0, 0, len(packed),
     )  # fmt: skip
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import (
     backoff,
@@ -387,12 +388,12 @@ class Queue(CompetingGroup):
         connection = self._apply.connection
         if not group_tables.delete_dead_letter(connection, self.id, job.id):
             return False
-        connection.execute(
-            "UPDATE jobs SET attempt = 0, losses = 0, ended_ms = NULL WHERE id = ?", (job.id,)
-        )
+        statement = "UPDATE jobs SET attempt = 0, losses = 0, ended_ms = NULL WHERE id = ?"
+        connection.execute(statement, (job.id,))
         if job.limit_key is not None and self._apply.jobs.keeps_slot(job.id, job.limit_key):
             connection.execute("UPDATE jobs SET started_ms = NULL WHERE id = ?", (job.id,))
         deadlines.remove_expiry(self._apply, job.id)
+        chains.restart_job(self._apply, job.id)
         event_jobs.count_retry(self._apply, job.name, job.order_key)
         self.make_ready(job)
         self.dead_held -= 1

@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import deadlines, fairness, job_definitions, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
@@ -87,7 +88,7 @@ def submit(
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
     if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
         policy["unique_ms"] = options["unique_ms"]
-    content = Content(payload, content_type, headers, policy, apply.meta)
+    content = Content(payload, content_type, headers, policy, chains.meta_after(apply, delay_ms))
     result = _insert(apply, group_id, (queue, name), delay_ms, options, content)
     if latest_ms is not None and not isinstance(result, Rejection):
         apply.connection.execute("INSERT INTO job_debounces VALUES(?, ?)", (result[0], latest_ms))
@@ -107,12 +108,12 @@ def _insert(
         return _reject_full(names[0])
     queue, name = names
     job_id = apply.revision + 1
-    apply.emit(JOB_SUBMITTED, str(job_id), (queue, job_id, name), apply.meta)
+    apply.emit(JOB_SUBMITTED, str(job_id), (queue, job_id, name), content.meta)
     size_bytes = tables.store_content(apply.connection, job_id, content)
     if size_bytes >= tables.SUMMARIZED_FROM_BYTES and apply.version >= tables.SLICED_BY_BYTES_SINCE:
         tables.store_summary(apply.connection, job_id, content)
     priority = rank_of(options.get("priority") or _NORMAL)
-    _, correlation, _, hops, _ = expand_meta(apply.meta)
+    _, correlation, _, hops, _ = expand_meta(content.meta)
     tenant = options.get("tenant")
     state, turn = SCHEDULED, 0
     if not delay_ms and options.get("rate_ms") is None:

@@ -3,7 +3,7 @@
 A delay is measured on the steady clock, and an absolute time on the corrected wall clock. The
 leader proposes publishing due events. Each is published once, never early, in (due, id) order, and
 gets its revision, time and position at that moment. It keeps the actor, correlation id and other
-metadata of the original request.
+metadata of the original request, but a long delay resets its hop count.
 """
 
 from typing import Any, Final, NamedTuple
@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.wall_clock import OFFSET, correction_at
 from tremula.limits.events import (
@@ -77,7 +78,8 @@ def schedule(
     next_id, events, size = execute("SELECT next_id, events, bytes FROM delayed_totals").get
     if events >= DELAYED_EVENTS_MAX:
         return Rejection("limit_exceeded", f"at most {DELAYED_EVENTS_MAX} delayed events are kept")
-    event = msgpack.packb((data, apply.meta))
+    wait_ms = (delay_ms or 0) if at_ms is None else at_ms - apply.wall_ms
+    event = msgpack.packb((data, chains.meta_after(apply, wait_ms)))
     if size + len(event) > DELAYED_BYTES_MAX:
         return Rejection(
             "limit_exceeded", f"at most {DELAYED_BYTES_MAX} bytes of delayed events are kept"

@@ -59,6 +59,8 @@ TABLES = (
     "failed_changes",
     "first_failures",
     "key_loops",
+    "loops",
+    "loop_writes",
     "key_feeds",
     "held_keys",
     "key_reservations",

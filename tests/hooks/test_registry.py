@@ -141,6 +141,7 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
         breaker_failures=3,
         breaker_open="50ms",
         report_executions=True,
+        max_hops=40,
         enabled=False,
         required=True,
     )

@@ -35,9 +35,13 @@ class WorkerClients:
     def of_asyncio(self, origin: Origin) -> Any:
         from tremula.client.asyncio import AsyncioClient  # slow to import
 
-        return AsyncioClient(self.of_sync(origin)._lifetime, lambda client: client)
+        return AsyncioClient(self._open()._lifetime, lambda client: client._caused_by(origin.cause))
 
     def of_sync(self, origin: Origin) -> Any:
+        shared = self._open()
+        return type(shared)(shared._lifetime, lambda client: client._caused_by(origin.cause))
+
+    def _open(self) -> Any:
         if self._settings is None:
             raise ClientUnavailable("on a simulated network, only trio functions have a client")
         if not self._blocking:

@@ -6,8 +6,8 @@ An event is stored as the msgpack array `[topic, key, data, meta]`:
 - `data`: an array whose layout depends on the topic (see `SYSTEM_TOPICS`). New fields are only ever
   appended. A user event has `[payload bytes, content type | nil, headers map | nil]`, followed by
   the schema version if one was given.
-- `meta`: nil or `[actor, correlation id, causation id, hops, traceparent]`, without trailing nils.
-  An integer id is the revision of an event in this cluster.
+- `meta`: nil or `[actor, correlation id, causation id, hops, traceparent, source]`, without
+  trailing nils. An integer id is the revision of an event in this cluster. See also sources.py.
 
 The revision, time, log index and ordinal are not stored with the event. They come from its batch.
 """
@@ -166,7 +166,7 @@ ERASED_TYPE: Final = "application/vnd.tremula.erased"
 ERASED_TEXT: Final = "[erased]"
 
 Identifier = int | str
-Meta = Sequence[Any]  # [actor, correlation_id, causation_id, hops, traceparent], may be shorter
+Meta = Sequence[Any]  # as described above
 
 
 class Event(NamedTuple):
@@ -313,13 +313,13 @@ def topic_name(topic: int | str) -> str:
 def expand_meta(
     meta: Meta | None,
 ) -> tuple[str | None, Identifier | None, Identifier | None, int, str | None]:
-    """Return the five fields of a stored meta, padding missing ones and dropping newer ones."""
+    """Return the first five fields of a stored meta, padding missing ones."""
     if meta is None:
         return None, None, None, 0, None
     if len(meta) == 1:  # the common case: no tracing fields
         return meta[0], None, None, 0, None
-    if len(meta) == 4:  # an effect
-        return meta[0], meta[1], meta[2], meta[3] or 0, None
+    if len(meta) > 4:  # an effect
+        return meta[0], meta[1], meta[2], meta[3] or 0, meta[4]
     fields = [*meta, None, None, None, None, None]
     return fields[0], fields[1], fields[2], fields[3] or 0, fields[4]
 
@@ -330,9 +330,10 @@ def compress_meta(
     causation_id: Identifier | None,
     hops: int,
     traceparent: str | None,
+    source: str | None = None,
 ) -> list[Any] | None:
     """Return the stored form of a meta: no trailing nils, and None if all fields are nil."""
-    fields = [actor, correlation_id, causation_id, hops or None, traceparent]
+    fields = [actor, correlation_id, causation_id, hops or None, traceparent, source]
     while fields and fields[-1] is None:
         fields.pop()
     return fields or None

@@ -93,6 +93,7 @@ class _Hook:
         self.progress = progress.setdefault(self.name, Progress())
         self.pattern = Pattern(str(mark.pattern))
         self.batch_max: int = options.get("batch_max", 1)
+        self.max_hops: int = options.get("max_hops") or EFFECT_HOPS_MAX
         retries = options.get("retry_count", _DEFAULT_RETRIES)
         self._max_attempts: int = options.get("max_attempts", 1 + retries)
         self._retry_for_ms = in_ms(
@@ -280,8 +281,9 @@ class FakeHooks:
             for hook in hooks:
                 hook.progress.scheduled.clear()
         loops = LoopCheck()
+        max_hops = max(hook.max_hops for hook in hooks)
         # For each hop, `after` may need a round for each hook, and a split batch another.
-        for _ in range(2 * len(hooks) * (EFFECT_HOPS_MAX + 1)):
+        for _ in range(2 * len(hooks) * (max_hops + 1)):
             with self._state.lock:
                 log = list(map(to_delivery, self._state.events))
             views = [hook.read(log) for hook in hooks]
@@ -291,11 +293,12 @@ class FakeHooks:
                     is_idle = False
                     before = len(self._state.events)
                     yield HookAttempt(self._state, self._client, hook, batch)
-                    loops.record(hook.name, batch[-1].event, self._state.events[before:])
+                    caused = self._state.events[before:]
+                    loops.record(hook.name, hook.max_hops, batch[-1].event, caused)
             if is_idle:
                 return
         raise RuntimeError(
-            f"the hooks keep triggering each other: a cluster allows {EFFECT_HOPS_MAX} hops"
+            f"the hooks keep triggering each other: a cluster allows {max_hops} hops"
         )
 
 

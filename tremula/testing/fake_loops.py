@@ -1,39 +1,65 @@
 """End a branching loop of hooks in a `FakeCluster`, by the rule of docs/adr/0083-loops.md."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from tremula.events.addressing import KEY_CHANGES
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.limits.keys import LOOP_DEPTH_MIN, LOOP_WRITES_MAX
+from tremula.limits.events import EFFECT_HOPS_MAX
+from tremula.limits.keys import HANDLER_LOOP_WRITES_MAX, LOOP_DEPTH_MIN, LOOP_WRITES_MAX
+
+
+@dataclass
+class _Loop:
+    """The writes that repeat a key or a handler, after one first write."""
+
+    branches: int = 0
+    deepest: int = 0
+    handlers: set[str] = field(default_factory=set)
+    descendants: Counter[int] = field(default_factory=Counter)  # by revision
 
 
 class LoopCheck:
-    """Counts the writes that descend from several earlier changes of their key."""
+    """Counts the repeated writes that have led to two more."""
 
     def __init__(self) -> None:
         self._ancestors: dict[int, tuple[Event, ...]] = {}  # by revision, from the oldest
-        self._writes: Counter[int] = Counter()  # by the key's first change in the chain
-        self._handlers: dict[int, set[str]] = {}  # the same
+        self._writers: dict[int, str] = {}  # by revision
+        self._loops: defaultdict[tuple[int, str], _Loop] = defaultdict(_Loop)
 
-    def record(self, handler: str, handled: Event, caused: Iterable[Event]) -> None:
+    def record(self, handler: str, max_hops: int, handled: Event, caused: Iterable[Event]) -> None:
         """Record the events of one attempt. Raises RuntimeError for a loop."""
         ancestors = (*self._ancestors.get(handled.revision, ()), handled)
         for event in caused:
             self._ancestors[event.revision] = ancestors
+            self._writers[event.revision] = handler
             changes = [each for each in ancestors if _is_same_key(each, event)]
-            if not changes:
+            self._count(handler, changes, LOOP_WRITES_MAX, f'on key "{event.key}" has changed it')
+            if max_hops > EFFECT_HOPS_MAX and event.topic != KEY_CHANGED:
+                own = [each for each in ancestors if self._writers.get(each.revision) == handler]
+                self._count(handler, own, HANDLER_LOOP_WRITES_MAX, "has branched")
+
+    def _count(self, handler: str, lineage: list[Event], branches_max: int, what: str) -> None:
+        if len(lineage) < LOOP_DEPTH_MIN:
+            return
+        loop = self._loops[lineage[0].revision, what]
+        loop.handlers.add(handler)
+        if loop.branches >= branches_max:
+            names = ", ".join(f'"{name}"' for name in sorted(loop.handlers))
+            raise RuntimeError(
+                f"hops_exceeded: a loop of {names} {what} more than {branches_max} times"
+            )
+        for ancestor in lineage[-2:]:
+            loop.descendants[ancestor.revision] += 1
+            if loop.descendants[ancestor.revision] != 2:
                 continue
-            origin = changes[0].revision
-            self._handlers.setdefault(origin, set()).add(handler)
-            self._writes[origin] += len(changes) >= LOOP_DEPTH_MIN
-            if self._writes[origin] > LOOP_WRITES_MAX:
-                names = ", ".join(f'"{name}"' for name in sorted(self._handlers[origin]))
-                raise RuntimeError(
-                    f'hops_exceeded: a loop of {names} on key "{event.key}" has changed it more'
-                    f" than {LOOP_WRITES_MAX} times"
-                )
+            hops = len(self._ancestors[ancestor.revision])
+            if hops > loop.deepest:
+                loop.deepest = hops
+            else:
+                loop.branches += 1
 
 
 def _is_same_key(one: Event, other: Event) -> bool:

@@ -44,8 +44,9 @@ from cluster.core.machine.replaced import replaced_bytes
 from cluster.core.machine.results import Applied, Each, OnResults, without_messages
 from cluster.core.machine.session_messages import SEPARATE_SINCE
 from cluster.core.machine.sessions import NEW, OPERATORS_SHARE_SINCE, Sessions
-from hooks.replicated import reports, waking
+from hooks.replicated import registrations, reports, waking
 from pubsub import history, log
+from pubsub.apply import Run
 from pubsub.loops import LoopGuard
 from pubsub.publishing import topic_tails
 from pubsub.released_wording import rejection_for_entry
@@ -56,8 +57,9 @@ from tremula.events.event import (
     CLUSTER_NODE_ADDED,
     CLUSTER_NODE_REMOVED,
 )
-from tremula.limits.keys import DIGESTS_MAX
+from tremula.limits.keys import DIGESTS_MAX, LOOP_DEPTH_MIN
 from tremula.values.arguments import malformed
+from tremula.values.read_sets import CHECK
 from tremula.values.rejection import Rejection
 
 DIGEST_BYTES: Final = 32
@@ -108,6 +110,7 @@ class Machine:
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = self._replaced_bytes
         self._loops = LoopGuard(self._apply)
+        self._apply.hop_limit = partial(registrations.hop_limit, self.connection)
         self._apply.key_revision = lambda key: (self.revisions(key) or (0, 0, 0))[1]
         self.wall_ms = self._apply.correction.wall_ms_at(self.steady_ms)
         self.warnings = self._apply.warnings
@@ -360,7 +363,9 @@ class Machine:
             if name not in _DATA_OPERATIONS:  # also for a repetition, which does not reach `_run`
                 self.changed_metadata = True
             apply.operation = apply.revision
-            run = self._run
+            run: Run = self._run
+            if apply.meta and len(apply.meta) > 5:  # it has a source
+                run = partial(self._loops.run_request, run)
             if key is not None:
                 # Before the gate, which may refuse now what was applied then.
                 known = idempotency.recall_logged(self.connection, key, name)
@@ -441,7 +446,8 @@ class Machine:
             return Rejection("unknown_operation", detail)
         function, least, most, nestable, revocable, _, audited_as, changes_access = operation
         meta = self._apply.meta
-        if nestable and meta and len(meta) > 3 and self._loops.is_needed():  # it has a hop count
+        is_deep = meta and len(meta) > 3 and (meta[3] or 0) >= LOOP_DEPTH_MIN  # its hop count
+        if is_deep and nestable and name != CHECK and self._loops.is_needed():
             return self._loops.run(partial(self._run, name, args))
         if name not in _DATA_OPERATIONS:
             self.changed_metadata = True

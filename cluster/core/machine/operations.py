@@ -9,6 +9,7 @@ the permission check (cluster/core/machine/access/preconditions.py), and the fin
 nil.
 
 An operation with an idempotency key (idempotency.py) has `[request_seq, key]` as its second item.
+One that names its source (tremula/events/sources.py) has `[hops, source]` in the place of hops.
 
 A command of the log is one kind byte and a body, a msgpack array that starts with the entry version
 and the two clocks:
@@ -35,6 +36,7 @@ from cluster.core.raft.entry_format import VERSION as VERSION
 from cluster.core.raft.entry_format import VERSION_MIN as VERSION_MIN
 from cluster.core.raft.entry_format import seal as seal
 from tremula.errors import RIGHTS_CHANGED
+from tremula.events import sources
 from tremula.events.event import Meta, compress_meta
 from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from tremula.values.arguments import is_count
@@ -160,7 +162,7 @@ def unpack(
                 return client_id, request_seq, name, args, None, own_leases_only, key
             if actor.__class__ is str and len(actor) * 4 <= ACTOR_BYTES_MAX:
                 return client_id, request_seq, name, args, [actor], own_leases_only, key
-        traced = _expand(actor, meta)
+        traced = _expand(actor, meta, version)
         if traced is not None:
             return client_id, request_seq, name, args, traced or None, own_leases_only, key
     return Rejection("malformed", "an item of the operation has a wrong type or value")
@@ -195,7 +197,7 @@ def is_text(value: object, bytes_max: int) -> bool:
     return len(value) * 4 <= bytes_max or len(value.encode()) <= bytes_max
 
 
-def _expand(actor: Any, meta: Any) -> Meta | None:
+def _expand(actor: Any, meta: Any, version: int) -> Meta | None:
     """Return the meta for the operation's events (possibly empty), or None if it is malformed."""
     if actor is not None and not is_text(actor, ACTOR_BYTES_MAX):
         return None
@@ -204,13 +206,18 @@ def _expand(actor: Any, meta: Any) -> Meta | None:
     if meta.__class__ is not list or len(meta) > 4:
         return None
     correlation_id, causation_id, hops, traceparent = meta + [None] * (4 - len(meta))
+    source = None
+    if hops.__class__ is list and len(hops) == 2 and version >= sources.SINCE:
+        hops, source = hops
     if (
         (correlation_id is None or _is_identifier(correlation_id))
         and (causation_id is None or _is_identifier(causation_id))
         and (hops is None or is_count(hops))
+        and (source is None or sources.is_valid(source))
         and (traceparent is None or is_text(traceparent, TRACE_TEXT_BYTES_MAX))
     ):
-        return compress_meta(actor, correlation_id, causation_id, hops or 0, traceparent) or []
+        stored = compress_meta(actor, correlation_id, causation_id, hops or 0, traceparent, source)
+        return stored or []
     return None
 
 

@@ -42,6 +42,7 @@ from cluster.core.machine.publishing import (
     publish_later,
     publish_plain,
 )
+from tremula.events import sources
 from tremula.events.event import Meta, compress_meta, expand_meta
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
@@ -153,7 +154,8 @@ def _traceparents_problem(traceparents: Any, items: list[Any]) -> Rejection | No
 
 def _with_traceparent(meta: Meta | None, traceparent: str | None) -> Meta | None:
     actor, correlation_id, causation_id, hops, default = expand_meta(meta)
-    return compress_meta(actor, correlation_id, causation_id, hops, traceparent or default)
+    source = sources.in_meta(meta)
+    return compress_meta(actor, correlation_id, causation_id, hops, traceparent or default, source)
 
 
 class _Budget:

@@ -19,6 +19,7 @@ from cluster.core.server.arguments import is_linearizable
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
 from tremula.errors import Forbidden, Stopping, TremulaError
+from tremula.events import sources
 from tremula.events.event import Event
 from tremula.protocol import EncodedList
 from tremula.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
@@ -126,6 +127,10 @@ class Authorizer:
     def meta_of(self, trace: list[Any] | None) -> LoggedMeta:
         """Add the fingerprint by which apply verifies that the rights are still the same."""
         machine = self._node.machine
+        if trace is not None and len(trace) > len(_NO_TRACE):
+            correlation_id, causation_id, hops, traceparent, source = trace
+            logged_hops = [hops, source] if machine.entry_version >= sources.SINCE else hops
+            trace = [correlation_id, causation_id, logged_hops, traceparent]
         if machine.entry_version < FINGERPRINTS_SINCE:
             return trace
         fingerprint = machine.fingerprints[self.admitted.principal]

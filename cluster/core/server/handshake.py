@@ -117,6 +117,7 @@ class Handshake:
             "watches_prefixes": True,
             "watches_queues": True,
             "packs_events": True,
+            "accepts_source": True,
             "request_values_max": self.limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
             **({"ancestors": ancestors} if ancestors else {}),

@@ -110,7 +110,8 @@ class Proposer:
             raise Overloaded("the backlog of a node that was paused")
         if name in GUARDED:
             _guard(self._node.machine.connection, name, args)
-        if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
+        hops = meta[META_HOPS - META_TRACE] if type(meta) is list else None
+        if type(hops) is int and hops > EFFECT_HOPS_MAX:  # with a source, apply knows the limit
             detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
             if name in ("put", "delete") and args and isinstance(args[0], str):
                 detail += f' on key "{args[0][:KEY_BYTES_MAX]}"'
@@ -192,7 +193,7 @@ class Proposer:
     def propose_series(self, caller: Caller, series: Series) -> None:
         """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
-        submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(None)
+        submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(series.trace)
         if self._delays.is_on and any(
             self._delays.must_wait(caller, series.name, call) for call in series.calls
         ):
@@ -227,7 +228,7 @@ class Proposer:
 
     def _propose_separately(self, caller: Caller, series: Series, meta: LoggedMeta) -> None:
         submit = self.submit_for(caller.authorizer.admitted)
-        for request_id, name, call, (client_id, seq, _) in series.requests():
+        for request_id, name, call, (client_id, seq, *_) in series.requests():
             try:
                 self.propose(caller, request_id, name, call, client_id, seq, meta, submit)
             except Exception as error:

@@ -28,6 +28,7 @@ class Series(NamedTuple):
     first_seq: int
     timeout_ms: int | None
     is_whole: bool = True  # not split by `parts`, so it may get a single response
+    trace: list[Any] | None = None  # with nothing but a source
 
     @classmethod
     def of(cls, first_id: int, args: list[Any], raw_meta: Any) -> Series:
@@ -36,7 +37,7 @@ class Series(NamedTuple):
         if len(args) != 2 or args[0] not in SERIES_NAMES or args[1].__class__ is not bytes:
             raise Malformed(f"a series is [name, bin] of one of {', '.join(SERIES_NAMES)}")
         name, packed = args
-        if not client_id or trace is not None:
+        if not client_id or (trace is not None and any(trace[:4])):
             raise Malformed("a series belongs to a session, and has no trace")
         if len(packed) > SERIES_BYTES_MAX:
             raise Malformed(f"the arguments of a series have at most {SERIES_BYTES_MAX} bytes")
@@ -51,7 +52,7 @@ class Series(NamedTuple):
         if max(first_id, first_seq) + len(calls) > INTEGER_MAX:
             raise Malformed(f"the ids and numbers of a series must be below {INTEGER_MAX}")
         ids = range(first_id, first_id + len(calls))
-        return cls(ids, name, calls, client_id, first_seq, timeout_ms)
+        return cls(ids, name, calls, client_id, first_seq, timeout_ms, trace=trace)
 
     def parts(self, calls_max: int) -> Iterator[Series]:
         """Split the series into parts of at most `calls_max` requests."""
@@ -73,8 +74,9 @@ class Series(NamedTuple):
 
     def requests(self) -> list[list[Any]]:
         """Return each request as the client would have sent it alone."""
+        source = [] if self.trace is None else [*self.trace[:4], None, self.trace[4]]
         return [
-            [request_id, self.name, call, [self.client_id, seq, self.timeout_ms]]
+            [request_id, self.name, call, [self.client_id, seq, self.timeout_ms, *source]]
             for seq, (request_id, call) in enumerate(
                 zip(self.ids, self.calls, strict=True), self.first_seq
             )

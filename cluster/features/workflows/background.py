@@ -16,8 +16,10 @@ from cluster.features.workflows import (
     table,
 )
 from cluster.features.workflows.table import Entry, Task
+from pubsub import chains
 from pubsub.jobs.changes import cancel_one, load_job
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
+from tremula.limits.events import NEW_CHAIN_DELAY_MS_MIN
 from tremula.limits.workflows import WORKFLOW_SLICE_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -59,6 +61,8 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
     ).fetchall()
     for entry in (Entry(*row) for row in rows):
         entry.revision = apply.base_revision if entry.kind == "wait" else None
+        if apply.wall_ms - entry.started_ms >= NEW_CHAIN_DELAY_MS_MIN:
+            chains.restart_job(apply, entry.run)
         journal.resolve(apply, entry, _STATE_WHEN_DUE[entry.kind])
     # Tasks have their own budget, so that timers cannot starve them.
     spent = 0

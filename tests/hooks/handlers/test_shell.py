@@ -60,6 +60,7 @@ async def test_a_command_gets_the_event_on_stdin_and_details_in_the_environment(
         "TREMULA_HOOK_ATTEMPT": "2",
         "TREMULA_HOOK_FENCING_TOKEN": "7",
         "TREMULA_HOOK_CAUSE": f'["{CLUSTER_ID}", 5, 5, 1]',
+        "TREMULA_HOOK_SOURCE": "hook:h",
     }
     assert (tmp_path / "pwd").read_text().strip() == str(tmp_path)
 

@@ -94,7 +94,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         self.consumers: dict[Consumer, None] = {}
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
-        self._process_cause = causes.from_environment()
+        self._cause = causes.from_environment()  # unless a hook runs in the calling task
         self._override: str | None = None  # the reason for bypassing veto rules
         self._key: tuple[str, bytes] | None = None  # an idempotency key and its context
 
@@ -118,6 +118,12 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """Return a view of this client for a hook that must see uncommitted effects."""
         client = self.with_meta()
         client._barrier = barrier
+        return client
+
+    def _caused_by(self, cause: causes.Cause | None) -> Client:
+        """Return a view of this client whose writes have a cause in any task or thread."""
+        client = self.with_meta()
+        client._cause = cause
         return client
 
     def _with_key(self, key: str, context: bytes) -> Client:
@@ -189,7 +195,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
             trace = with_defaults(trace, self._trace)
         if (traceparent := tracing.current()) is not None and name in TRACED:
             trace = with_defaults(trace, [None, None, None, traceparent])
-        if name in TRACED and (cause := causes.current() or self._process_cause) is not None:
+        has_hops = trace is not None and any(trace[2:3])  # their limit depends on the source
+        if (name in TRACED or has_hops) and (cause := causes.current() or self._cause) is not None:
             trace = causes.CausedTrace(trace, cause)
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)

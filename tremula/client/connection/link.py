@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgpack
 
@@ -40,6 +40,7 @@ LARGE_BYTES = SERIES_BYTES_MAX
 A thousand smaller ones may be in flight.
 """
 _FINAL = (OK, ERROR)
+_NO_TRACE: Final = [None] * 4
 _ENVELOPE_VALUES = 12  # at most, in [id, name, args, meta] and in meta
 
 _pack: Callable[[Any], bytes] = msgpack.Packer(autoreset=True).pack
@@ -142,12 +143,13 @@ class Link:
         request_id = self._next_id
         is_first = not self._unsent and self._series is None
         try:
-            if call.name in self._in_series and call.client_id and call.trace is None:
-                self._send_in_series(request_id, call, timeout_ms)
+            trace = call.trace
+            if isinstance(trace, CausedTrace):
+                trace = trace.for_node(self.node_info)
+            is_untraced = trace is None or trace[:4] == _NO_TRACE  # a job has only a source
+            if call.name in self._in_series and call.client_id and is_untraced:
+                self._send_in_series(request_id, call, timeout_ms, trace)
             else:
-                trace = call.trace
-                if isinstance(trace, CausedTrace):
-                    trace = trace.for_cluster(self.cluster_id)
                 meta = [call.client_id, call.seq, timeout_ms, *(trace or ())]
                 data = _pack((request_id, call.name, call.args, meta))
                 self._check_size(data, call.args)
@@ -161,11 +163,13 @@ class Link:
         if not self.corked:
             self._schedule_flush(is_first)
 
-    def _send_in_series(self, request_id: int, call: Call, timeout_ms: int) -> None:
+    def _send_in_series(
+        self, request_id: int, call: Call, timeout_ms: int, trace: list[Any] | None
+    ) -> None:
         packed = _pack(call.args)
-        if self._series is not None and self._series.add(call, timeout_ms, packed):
+        if self._series is not None and self._series.add(call, timeout_ms, packed, trace):
             return
-        series = Series(request_id, call, timeout_ms, packed)
+        series = Series(request_id, call, timeout_ms, packed, trace)
         if series.is_full:  # it may be too large for the node
             self._check_size(series.encode(), call.args)
             self._count(request_id, len(packed))

@@ -26,25 +26,37 @@ class Series:
 
     __slots__ = (
         "_bytes_left", "_client_id", "_first_id", "_first_seq", "_name", "_next_seq", "_packed",
-        "_timeout_ms",
+        "_timeout_ms", "_trace",
     )  # fmt: skip
 
-    def __init__(self, first_id: int, call: Call, timeout_ms: int, packed: bytes) -> None:
+    def __init__(
+        self,
+        first_id: int,
+        call: Call,
+        timeout_ms: int,
+        packed: bytes,
+        trace: list[Any] | None = None,
+    ) -> None:
         self._first_id = first_id
         self._name = call.name
         self._client_id = call.client_id
         self._first_seq = call.seq
         self._next_seq = call.seq + 1
         self._timeout_ms = timeout_ms
+        self._trace = trace
         self._packed = [packed]  # the arguments of each
         self._bytes_left = SERIES_BYTES_MAX - _HEADER_BYTES - len(packed)
+        if trace is not None:
+            self._bytes_left -= len(_pack(trace))
 
     @property
     def is_full(self) -> bool:
         """Whether nothing can be added."""
         return self._bytes_left <= 0
 
-    def add(self, call: Call, timeout_ms: int, packed: bytes) -> bool:
+    def add(
+        self, call: Call, timeout_ms: int, packed: bytes, trace: list[Any] | None = None
+    ) -> bool:
         """Append a request with its packed arguments.
 
         Return False if it does not fit the series.
@@ -54,6 +66,7 @@ class Series:
             or call.name != self._name
             or call.client_id != self._client_id
             or timeout_ms != self._timeout_ms
+            or trace != self._trace
             or len(packed) > self._bytes_left
             or len(self._packed) >= SERIES_CALLS_MAX
         ):
@@ -66,7 +79,7 @@ class Series:
     def encode(self) -> bytes:
         """Encode the series as one request."""
         packed = self._packed
-        meta = self._client_id, self._first_seq, self._timeout_ms
+        meta = self._client_id, self._first_seq, self._timeout_ms, *(self._trace or ())
         if len(packed) == 1:
             request = (
                 array_header(4),

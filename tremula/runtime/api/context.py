@@ -12,6 +12,7 @@ from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
+from tremula.runtime.tasks.causes import Cause
 
 if TYPE_CHECKING:
     import trio
@@ -36,6 +37,7 @@ class Origin(NamedTuple):
     causation_id: int  # the revision of the event being handled
     hops: int  # the length of the chain of effects and requests that led here
     traceparent: str | None
+    cause: Cause | None = None  # for a client that is used outside of the attempt's task or thread
 
 
 class Clients(Protocol):
@@ -201,7 +203,11 @@ class HookContext:
             causation_id=event.revision,
             hops=1 + max(delivery.event.hops for delivery in self.deliveries),
             traceparent=self.traceparent or event.traceparent,
+            cause=self._cause(),
         )
+
+    def _cause(self) -> Cause:
+        return Cause.of(self.cluster_id, self.handler, self.deliveries)
 
     @property
     def dry_run(self) -> bool:

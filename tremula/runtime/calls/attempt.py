@@ -227,8 +227,7 @@ class _HookAttempt(_Attempt):
     def __enter__(self) -> Self:
         capture_logging()
         pass_causes_to_children()
-        if not self._context.delivery.is_job:  # a chain of jobs may be endless
-            causes.CURRENT.set(self._context)
+        causes.CURRENT.set(self._context)
         return super().__enter__()
 
     def call(self, function: Function) -> object:
@@ -254,6 +253,7 @@ class _JobAttempt(_Attempt):
     def __enter__(self) -> Self:
         capture_logging()
         watch_alarms()
+        causes.CURRENT.set(self._context)
         return super().__enter__()
 
     def call(self, function: Function) -> object:

@@ -26,17 +26,17 @@ def pass_causes_to_children() -> None:
         if (cause := causes.current()) is not None and len(args) <= _ENV_POSITION:
             given = kwargs.get("env")
             if given is None:
-                kwargs["env"] = {**os.environ, causes.VARIABLE: cause.to_variable()}
+                kwargs["env"] = {**os.environ, **cause.to_environment()}
             else:
-                kwargs["env"] = {causes.VARIABLE: cause.to_variable(), **given}
+                kwargs["env"] = {**cause.to_environment(), **given}
         start(*args, **kwargs)
 
     @wraps(system)
     def system_with_cause(command: Any) -> int:
         if (cause := causes.current()) is None:
             return system(command)
-        value = shlex.quote(cause.to_variable())
-        return system(f"export {causes.VARIABLE}={value}; {os.fsdecode(command)}")
+        variables = shlex.join(f"{name}={text}" for name, text in cause.to_environment().items())
+        return system(f"export {variables}; {os.fsdecode(command)}")
 
     subprocess.Popen.__init__ = start_with_cause  # type: ignore[method-assign]
     os.system = system_with_cause

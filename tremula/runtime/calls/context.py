@@ -19,6 +19,7 @@ from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Postponed
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO
+from tremula.runtime.tasks.causes import Cause
 from tremula.values import typed_json, zoned_json
 from tremula.values.units import Duration
 
@@ -42,6 +43,9 @@ class JobContext(HookContext):
 
     def __repr__(self) -> str:
         return f"Job({self.queue!r}, {self.id}, {self.name!r}, attempt={self.attempt})"
+
+    def _cause(self) -> Cause:
+        return Cause.of(self.cluster_id, self.handler, self.deliveries, self.queue)
 
     @property
     def id(self) -> int:

@@ -8,84 +8,113 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol
 
+from tremula.events import sources
 from tremula.events.event import Event
 
 VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
+SOURCE_VARIABLE: Final = "TREMULA_HOOK_SOURCE"
+"""Its source has another one, because released clients ignore a cause with more fields."""
+
+
+class _Delivery(Protocol):
+    @property
+    def event(self) -> Event: ...
+    @property
+    def is_job(self) -> bool: ...
 
 
 class Cause(NamedTuple):
-    """The event that a hook is handling."""
+    """A running hook and its event, or a running job, which has only a source."""
 
     cluster_id: str
-    correlation_id: int | str
-    causation_id: int
-    hops: int  # of the hook's writes
+    correlation_id: int | str | None
+    causation_id: int | None
+    hops: int | None  # of the hook's writes
+    source: str | None = None
 
     @classmethod
-    def of(cls, cluster_id: str, events: Sequence[Event]) -> Cause:
-        """Return the cause for the events of one attempt."""
-        newest = events[-1]
+    def of(
+        cls,
+        cluster_id: str,
+        handler: str,
+        deliveries: Sequence[_Delivery],
+        queue: str | None = None,
+    ) -> Cause:
+        """Return the cause for one attempt."""
+        newest = deliveries[-1].event
+        if deliveries[-1].is_job:  # a chain of jobs may be endless
+            return cls(str(cluster_id), None, None, None, sources.of_job(queue or "", newest.topic))
         correlation_id = newest.revision if newest.correlation_id is None else newest.correlation_id
-        hops = 1 + max(event.hops for event in events)
-        return cls(str(cluster_id), correlation_id, newest.revision, hops)
+        hops = 1 + max(each.event.hops for each in deliveries)
+        return cls(str(cluster_id), correlation_id, newest.revision, hops, sources.of_hook(handler))
 
     def to_variable(self) -> str:
         """Return the value of `VARIABLE`."""
-        return json.dumps(self)
+        return json.dumps([self.cluster_id, self.correlation_id, self.causation_id, self.hops])
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variables for a child process."""
+        return {VARIABLE: self.to_variable(), SOURCE_VARIABLE: self.source or ""}
 
 
 class Hook(Protocol):
-    """The context of a running hook."""
+    """The context of a running hook or job."""
 
-    @property
-    def cluster_id(self) -> str: ...
-    @property
-    def events(self) -> Sequence[Event]: ...
+    def _cause(self) -> Cause: ...
 
 
 CURRENT: Final[ContextVar[Hook | None]] = ContextVar("hook", default=None)
 
 
 def current() -> Cause | None:
-    """Return the cause of the hook that runs in this task or thread. Hot path."""
+    """Return the cause of the hook or job that runs in this task or thread. Hot path."""
     hook = CURRENT.get()
-    return None if hook is None else Cause.of(hook.cluster_id, hook.events)
+    return None if hook is None else hook._cause()
 
 
 def from_environment() -> Cause | None:
     """Return the cause of the hook that started this process. An invalid value counts as unset."""
     try:
-        cause = Cause(*json.loads(os.environ.get(VARIABLE, "")))
+        cluster_id, correlation_id, causation_id, hops = json.loads(os.environ.get(VARIABLE, ""))
     except (ValueError, TypeError):
         return None
     from tremula.values.arguments import is_count  # most programs never get here
 
-    is_correlation = isinstance(cause.correlation_id, str) or is_count(cause.correlation_id)
-    is_valid = is_correlation and is_count(cause.causation_id) and is_count(cause.hops)
-    return cause if is_valid else None
+    counts = [causation_id, hops]
+    if not isinstance(correlation_id, str):
+        counts.append(correlation_id)
+    if not all(each is None or is_count(each) for each in counts):
+        return None
+    source = os.environ.get(SOURCE_VARIABLE)
+    if not sources.is_valid(source):
+        source = None
+    return Cause(cluster_id, correlation_id, causation_id, hops, source)
 
 
 class CausedTrace(list[Any]):
     """The trace of a request, whose unset fields come from a cause.
 
-    The cluster is known only when the request is sent.
+    The node and its cluster are known only when the request is sent.
     """
 
     def __init__(self, trace: list[Any] | None, cause: Cause) -> None:
         super().__init__(trace or [None] * 4)
         self._cause = cause
 
-    def for_cluster(self, cluster_id: str | None) -> list[Any]:
-        """Return the trace to send. Another cluster has other revisions, and gets only the hops."""
+    def for_node(self, greeting: Mapping[str, Any]) -> list[Any]:
+        """Return the items to send. Another cluster has other revisions and handlers, and gets only
+        the hops."""
         cause = self._cause
-        ids = cause[1:3] if cause.cluster_id == cluster_id else (None, None)
-        defaults = [*ids, cause.hops]
-        return [
-            *(other if own is None else own for own, other in zip(self, defaults, strict=False)),
-            *self[len(defaults) :],
-        ]
+        if cause.cluster_id != greeting.get("cluster_id"):
+            cause = Cause(cause.cluster_id, None, None, cause.hops)
+        defaults = [cause.correlation_id, cause.causation_id, cause.hops, None]
+        items = [other if own is None else own for own, other in zip_longest(self, defaults)]
+        if cause.source is not None and greeting.get("accepts_source"):
+            items[len(defaults) :] = [None, cause.source]  # it follows the namespace
+        return items

@@ -21,7 +21,6 @@ import trio
 from cluster.core.net.network import Network, TcpNetwork
 from hooks.ports import ClientFactory
 from tremula.client.api.client import Client, make_client
-from tremula.client.api.events.publishing import Meta
 from tremula.client.blocking import BlockingClient
 from tremula.client.connection.connector import Endpoint
 from tremula.client.connection.environment import ConnectionSettings
@@ -77,20 +76,20 @@ class HostClients:
 
     def of_async(self, origin: Origin) -> Client:
         """Return the client for an async handler, in the host's event loop."""
-        return self._client().with_meta(**meta(origin))
+        return _view(self._client(), origin)
 
     def of_asyncio(self, origin: Origin) -> Any:
         """Return the client for an asyncio handler."""
         from tremula.client.asyncio import AsyncioClient  # slow to import
 
-        return AsyncioClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
+        return AsyncioClient(self._lifetime, lambda client: _view(client, origin))
 
     def of_sync(self, origin: Origin) -> BlockingClient:
         """Return the client for a sync handler.
 
         It has its own connection, because an async handler may block the host's event loop.
         """
-        return BlockingClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
+        return BlockingClient(self._lifetime, lambda client: _view(client, origin))
 
 
 class InlineClients:
@@ -111,7 +110,7 @@ class InlineClients:
 
     def of_async(self, origin: Origin) -> Client:
         """Return a client on the node's own network."""
-        return self._client().with_meta(**meta(origin))
+        return _view(self._client(), origin)
 
     def of_asyncio(self, origin: Origin) -> Any:
         raise ClientUnavailable("handlers that run in the loop of their node must use trio")
@@ -142,14 +141,14 @@ class _NodeNameDialer:
         return await self._network.connect(host, port, tls, server_name or self._node)
 
 
-def meta(origin: Origin) -> Meta:
-    """Return the fields that link a handler's requests to the event that caused them."""
-    return {
-        "correlation_id": origin.correlation_id,
-        "causation_id": origin.causation_id,
-        "hops": origin.hops,
-        "traceparent": origin.traceparent,
-    }
+def _view(client: Client, origin: Origin) -> Client:
+    """Link a handler's requests to the event that caused them."""
+    return client._caused_by(origin.cause).with_meta(
+        correlation_id=origin.correlation_id,
+        causation_id=origin.causation_id,
+        hops=origin.hops,
+        traceparent=origin.traceparent,
+    )
 
 
 def _own_endpoint(config: NodeConfig) -> Endpoint:
