@@ -178,7 +178,7 @@ class HookLimits:
     # Checkpoints. Events completed since the last one may run again after a crash: per handler and
     # node at most `unsettled_events_max`, and normally those of the last `checkpoint_ms` plus one
     # commit.
-    checkpoint_ms: int = limit(200, "Interval between checkpoints.")
+    checkpoint_ms: int = limit(200, "Delay of a checkpoint that nothing waits for.")
     checkpoint_events: int = limit(256, "Completions that trigger an early checkpoint.")
     unsettled_events_max: int = limit(512, "Uncommitted completions before attempts stop.")
     checkpoint_bytes_max: int = limit(1 * MIB, "Size of the effects in one checkpoint.")

@@ -120,6 +120,7 @@ def group_states(
             GroupEventState(
                 group=group,
                 partition=number,
+                revision=revision,
                 owner=partition["owner"],
                 is_completed=bool(
                     groups.is_completed(connection, group, delivery.order_key, revision)

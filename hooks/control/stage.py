@@ -58,6 +58,7 @@ class GroupEventState:
 
     group: str
     partition: int
+    revision: int  # to be completed: the event's, or that of the retry which has taken its place
     owner: str | None  # the member that owns the partition
     is_completed: bool  # by the floor, or individually above it
     is_paused: bool

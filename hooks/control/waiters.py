@@ -4,6 +4,7 @@ Waiters are queued by partition. After entries are applied, one check per queue 
 The other waiters cost nothing, however many there are.
 """
 
+from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Final
 
@@ -13,7 +14,8 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub import groups
 
-CHECK_EVERY_S: Final = 0.005  # all entries applied within this time share one check
+QUEUES_PER_PAUSE_MS: Final = 8  # a long check is followed by a pause, so that entries share one
+PAUSE_MS_MAX: Final = 5
 WOKEN_MAX: Final = 16  # per step: each woken task has work to do, and Raft must run in between
 LOG: Final = "@log"  # a pseudo-group whose floor is this node's applied revision
 
@@ -47,6 +49,8 @@ class Waiters:
     """The waiters of one node."""
 
     def __init__(self, port: ClusterPort) -> None:
+        # Asks a node to checkpoint a handler's event at once. If that is lost, its timer does it.
+        self.expedite: Callable[[str, str, int], None] = lambda node, handler, revision: None
         self._port = port
         self._queues: dict[tuple[str, int], _WaitQueue] = {}
         self._version = (0, 0)  # at the last check
@@ -82,7 +86,8 @@ class Waiters:
                     event.set()
                     if number % WOKEN_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                await trio.sleep(CHECK_EVERY_S)
+                pause_ms = min(len(self._queues) // QUEUES_PER_PAUSE_MS, PAUSE_MS_MAX)
+                await trio.sleep(pause_ms / 1000)
         finally:
             unwatch()
 

@@ -1,10 +1,12 @@
 """Wait on any node until a handler has finished an event, using the replicated state.
 
 A handler has finished an event when its group has, which the cluster learns from the next
-checkpoint, within a fraction of a second. A lagging node waits longer but never reports too early.
+checkpoint. The event's owner is asked to send that at once. A lagging node waits longer but never
+reports too early.
 """
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any, Final
 
 import trio
@@ -33,6 +35,7 @@ from hooks.control.stage import (
 from hooks.control.waiters import LOG, Waiters
 from hooks.execution.partition import Item, State
 from hooks.execution.service import HookService
+from hooks.replicated import key_feeds
 from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
 
@@ -108,10 +111,10 @@ async def _wait_completed(service: HookService, waiters: Waiters, name: str, rev
         if handler.definition.scope is Scope.NODE:  # only this node's own group matters
             return
         found = _group_states(service, handler, deliveries(service, handler, event))
-        pending = next((each for each in found if not is_settled(each)), None)
-        if pending is None:
+        pending = [each for each in found if not is_settled(each)]
+        if not pending:
             return
-        await waiters.wait(pending.group, pending.partition, revision)
+        await _wait_for_checkpoint(waiters, handler, pending)
 
 
 def stall_reason(handler: KnownHandler) -> str | None:
@@ -148,20 +151,29 @@ async def _wait(
             return _response(name, revision, Stage.NO_MATCH.value, because)
         while version == waiters.version():
             found = _group_states(service, handler, concerned)
-            waits_for = next(
-                (group_state for group_state in found if not is_settled(group_state)), None
-            )
-            if found and waits_for is None:
+            pending = [each for each in found if not is_settled(each)]
+            if found and not pending:
                 if may_be_skipped(handler.definition):
                     failures = failures_of(await published(FAILED, revision), revision)
                     found = _group_states(service, handler, concerned, failures)
                 return _verdict(name, revision, found)
-            if handler.definition.keys is not None:  # a retry may take the place of its event
-                await trio.sleep(_RECHECK_S)
-            elif waits_for is None:  # only a change to the groups can matter
+            if pending:
+                await _wait_for_checkpoint(waiters, handler, pending)
+            else:  # only a change to the groups can matter
                 await waiters.wait("", 0, revision)
-            else:
-                await waiters.wait(waits_for.group, waits_for.partition, revision)
+
+
+async def _wait_for_checkpoint(
+    waiters: Waiters, handler: KnownHandler, pending: Sequence[GroupEventState]
+) -> None:
+    """Wait until the state of the first group may have changed."""
+    for each in pending:
+        if each.owner_node is not None and each.revision < key_feeds.NOT_RESUMED:
+            waiters.expedite(each.owner_node, handler.name, each.revision)
+    first = pending[0]
+    # A retry may take the place of the change of a key.
+    with trio.move_on_after(inf if handler.definition.keys is None else _RECHECK_S):
+        await waiters.wait(first.group, first.partition, first.revision)
 
 
 async def _decision(

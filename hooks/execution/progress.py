@@ -5,6 +5,9 @@ event up to it is done), the events done above the floor, the dead letters, and 
 events that it completes. Those events stay in flight until the result arrives. A rejection puts
 them all back, and a checkpoint without a response is resent unchanged. This module does no I/O.
 
+A checkpoint that anything may wait for leaves as soon as the previous one has returned, so the load
+forms the batches. Only the others wait for a timer, which spares the log an entry for each event.
+
 A webhook's checkpoint also has the records of its attempts. No event is completed, and no partition
 released, ahead of its records, because the next owner could not supply them.
 """
@@ -47,7 +50,8 @@ class Progress:
     def __init__(self, work: HandlerWork, limits: HookLimits, now_ms: int) -> None:
         self.in_flight: Checkpoint | None = None
         self.work = work
-        self.delay_ms = limits.checkpoint_ms  # from a finished event to the next checkpoint
+        self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
+        self.awaited_to = 0  # the newest event that a client has waited for
         self.idles = False  # the service advances the floors after `work.matched_to`
         self._limits = limits
         self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
@@ -61,10 +65,8 @@ class Progress:
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next checkpoint is due, given the current state, or None."""
         work = self.work
-        is_awaited = work.effects_bytes > 0 and (
-            work.is_awaited or work.transactions.is_commit_awaited(now_ms)
-        )
-        if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
+        is_full = len(work.finished) >= self._limits.checkpoint_events
+        if is_full or self._is_awaited() or self._releasable():
             return now_ms
         if work.has_snoozed and self._folding():
             return now_ms
@@ -198,6 +200,13 @@ class Progress:
         assert self.in_flight is not None
         self._costly_max = max(1.0, sum(map(_is_costly, self.in_flight.items)) / 2)
 
+    def _is_awaited(self) -> bool:
+        """Return whether a client or another handler may be waiting for a finished event."""
+        work = self.work
+        if work.is_awaited:
+            return bool(work.finished)
+        return any(_is_costly(item) or item.revision <= self.awaited_to for item in work.finished)
+
     def _folding(self) -> list[PartitionWork]:
         return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
 
@@ -307,5 +316,5 @@ class Progress:
 
 
 def _is_costly(item: Item) -> bool:
-    """Check whether the cluster reads the event from the log to record its outcome."""
+    """Check whether an outcome makes writes or events, for which the cluster reads its event."""
     return bool(item.effects) or item.error is not None or item.took_ms is not None

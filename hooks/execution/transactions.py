@@ -30,7 +30,6 @@ _BACKOFF_FROM: Final = 12  # conflicts; only a writer outside of transactions ca
 _BACKOFF_FIRST_MS: Final = 4
 _BACKOFF_MS_MAX: Final = 250  # a reservation must outlast it
 _FAILURES_REPEATED_MAX: Final = 10  # a function may always fail, while its keys keep changing
-_EAGER_MS: Final = 5_000  # after a conflict, checkpoints do not wait for more events
 _HOLDING_ATTEMPTS: Final = 256  # after one whose client had to wait, or might have
 _UNAVAILABLE: Final = Failed(
     "context.store needs all nodes on this release: finish the upgrade, and confirm it"
@@ -65,7 +64,6 @@ class Transactions:
         self._starts = starts
         self._finished = finished
         self._alone: Item | None = None  # the starving event that was started last
-        self._eager_until_ms = 0
         self._holding_left = 0
 
     def update(self) -> None:
@@ -106,12 +104,6 @@ class Transactions:
 
     def _awaits_commit(self, item: Item) -> bool:
         return self.uncommitted.follows(item) > 0 or self._must_merge_chains
-
-    def is_commit_awaited(self, now_ms: int) -> bool:
-        """Return whether the next checkpoint is due at once."""
-        if not self.uncommitted.chains:
-            return False
-        return bool(self._starts.awaits_commit or self.losers) or now_ms < self._eager_until_ms
 
     # --- outcomes ---
 
@@ -237,7 +229,6 @@ class Transactions:
         loser = items[0]
         self._starts.metrics.conflicts += 1
         self.on_conflict(loser.revision, reason)
-        self._eager_until_ms = now_ms + _EAGER_MS
         if is_reserved:
             loser.waits += 1
         else:

@@ -83,7 +83,7 @@ class HandlerWork:
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
-        self.is_awaited = False  # other handlers wait for its effects to be applied
+        self.is_awaited = False  # other handlers run `after` it
         self._limits = limits
         self._decide_filter = decide_filter
         self._starts = StartQueue(definition, limits)

@@ -58,6 +58,7 @@ _KEYS: dict[str, _Keys] = {
     "digest": {"index": _INT, "digest": _BYTES},
     "probe": {"id": _INT, "slow": _BOOL},
     "probe_reply": {"id": _INT, "seconds": _NUMBER},
+    "expedite": {"handler": (str,), "revision": _INT},
     "compare_request": {"id": _INT, "paced": _BOOL},
     "compare": {
         "id": _INT, "release": (str,), "index": _INT, "start": _LIST, "bytes": _INT_OR_NONE,

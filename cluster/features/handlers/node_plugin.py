@@ -7,6 +7,7 @@ from typing import Final
 from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import Timer
+from cluster.core.raft.messages import Message
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
@@ -23,6 +24,20 @@ def _install(node: Node) -> None:
         sessions.redirect_if_slow()
         if (service := node.hooks.runtime.service) is not None:
             service.note_slowness()
+
+    def on_expedite(sender: str, message: Message) -> None:
+        if (service := node.hooks.runtime.service) is not None:
+            service.expedite(message["handler"], message["revision"])
+
+    def expedite(owner: str, handler: str, revision: int) -> None:
+        message = {"type": "expedite", "handler": handler, "revision": revision}
+        if owner == node.name:
+            on_expedite(owner, message)
+        else:
+            node.transport.send(owner, message)
+
+    node.hooks.waiters.expedite = expedite
+    node.peering.handlers["expedite"] = on_expedite
 
     slow_nodes = SlowNodes(node, move_hooks)
     node.hooks.slow_nodes = slow_nodes.names
