@@ -88,6 +88,7 @@ class Item:
     was_snoozed = False
     was_returned = False  # a slow or failed attempt ended its series
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
+    failed_probes = 0  # of an open breaker; they use no attempts
     epoch = 0  # the breaker's epoch when its attempt started
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
     # of its successful attempt, if the cluster accepts it with effects

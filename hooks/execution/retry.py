@@ -18,6 +18,7 @@ from tremula.runtime.calls.outcomes import Failed
 
 JITTER: Final = 0.1
 """Explicitly configured delays are lengthened by up to this fraction."""
+_CONTENT_STATUSES: Final = (400, 409, 413, 415, 422)
 
 
 def delay_ms(settings: TypeSettings | None, attempt: int, random: float, limits: HookLimits) -> int:
@@ -52,6 +53,12 @@ def _doubled_ms(first_ms: int, max_ms: int, attempt: int, random: float) -> int:
 def is_last(attempt: int, retry_count: int) -> bool:
     """Return whether `attempt` (from 1) was the last of one attempt plus `retry_count` retries."""
     return attempt > retry_count
+
+
+def blames_event(failure: Failed) -> bool:
+    """Return whether a webhook's receiver is up, and has objected to the content of a request."""
+    details, _ = failure.exchange or ({}, None)
+    return details.get("status") in _CONTENT_STATUSES
 
 
 class RetryTimes:

@@ -101,7 +101,9 @@ class StartQueue:
         for item in items:
             if is_batch:
                 item.alone = True  # the failed batch does not count as one of its attempts
-            elif not is_probe:
+            elif is_probe:
+                item.failed_probes += 1
+            else:
                 item.attempt += 1
         self.wait(items, due_ms)
 

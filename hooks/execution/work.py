@@ -341,6 +341,7 @@ class HandlerWork:
                 self._succeed(items, effects, now_ms, took_ms)
                 return
             outcome = effects
+        is_probe = is_probe and not retry.blames_event(outcome)
         is_exhausted = not is_probe and retry.gives_up(
             newest, outcome, self.definition, self.retry_times, now_ms
         )

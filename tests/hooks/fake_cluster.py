@@ -31,7 +31,7 @@ from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, history, log, retention_rules
 from pubsub.apply import Apply
-from pubsub.consumer_groups import dead_letters, idle_floors, membership, replays
+from pubsub.consumer_groups import dead_letters, group_control, idle_floors, membership, replays
 from pubsub.group_state import failed_changes
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
@@ -84,6 +84,7 @@ class FakeCluster:
             "group.checkpoint": completion.checkpoint,
             "group.advance": idle_floors.advance,
             "group.seek": groups.seek,
+            "group.skip": group_control.skip,
             "hook.trigger": trigger,
             "hook.register": registering.register,
             "migrate": registering.migrate,

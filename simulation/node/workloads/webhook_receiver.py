@@ -137,7 +137,22 @@ class Receiver:
         """Return the status with which an event of the request always fails, if there is one."""
         first = (each.event for each in request.context.deliveries if not each.replayed)
         statuses = (json.loads(event.payload).get("status") for event in first)
-        return None if self.webhook.on_failure == "block" else next(filter(None, statuses), None)
+        status = next(filter(None, statuses), None)
+        if status is None or self.webhook.on_failure == "block":
+            return None
+        # An open breaker must take the other statuses for an outage, and each outage ends.
+        has_recovered = status != 400 and not self.is_flaky and self._repeats_probe(request)
+        return None if has_recovered else status
+
+    def _repeats_probe(self, request: Request) -> bool:
+        """Return whether an earlier request for the same events has used up no attempt."""
+        return any(
+            each is not request
+            and each.positions == request.positions
+            and each.context.fencing_token == request.context.fencing_token
+            and each.context.attempt == request.context.attempt
+            for each in self.attempts
+        )
 
     async def _respond_to_challenge(self, request: Request) -> Response:
         await trio.sleep(0.2)

@@ -83,6 +83,27 @@ async def test_a_trigger_that_would_do_nothing_is_refused(
         assert fleet.cluster.revision == 0
 
 
+async def test_an_event_that_keeps_a_breaker_open_is_reported(clock: MockClock) -> None:
+    """Its attempt number stands still. The remedy lets the rest of its key run."""
+
+    async def fails_first(context: HookContext) -> None:
+        if context.revision == 1:
+            raise ValueError("bad event")
+
+    async with running_fleet() as fleet:
+        fleet.add_handler("h", fails_first, breaker_failures=1, breaker_open_ms=100)
+        (a,) = await fleet.start("a")
+        await until(lambda: a.service.works[0].partitions)
+        fleet.cluster.put("k")
+        good = fleet.cluster.put("k")
+        await until(lambda: len(fleet.begun) > FAILURES_MIN)
+        (found,) = failing_events(a.service)
+        assert found.remedy.endswith("cluster group skip hook.h 1")
+        await a.port.submit("group.skip", ["hook.h", 1])
+        await fleet.until_done("h")
+        assert fleet.begun[-1].revision == good
+
+
 async def test_a_repeatedly_failing_handler_is_reported(clock: MockClock) -> None:
     """Apart from its lag, a blocked handler would look healthy."""
     broken = True

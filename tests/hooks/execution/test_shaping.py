@@ -344,6 +344,16 @@ def test_a_bad_event_does_not_keep_the_breaker_open() -> None:
     assert [(item.revision, item.error) for item in work.finished] == [(2, None), (1, "planned")]
 
 
+@pytest.mark.parametrize(("status", "failed"), [(400, [1]), (422, [1]), (401, []), (500, [])])
+def test_a_probe_counts_if_the_receiver_blames_its_event(status: int, failed: list[int]) -> None:
+    """Otherwise the event behind it, which could close the breaker, would never be sent."""
+    work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=2)
+    read(work, (1, "a"), (2, "a"))
+    for minute in range(3):
+        fail_next(work, minute * 60_000, Failed("no", exchange=({"status": status}, b"")))
+    assert [item.revision for item in work.finished] == failed
+
+
 def test_a_probe_that_gives_up_is_final() -> None:
     """A handler can still reject an event while its breaker is open."""
     work = one_partition(breaker_failures=1, breaker_open_ms=1_000, retry_count=5)

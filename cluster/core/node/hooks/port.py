@@ -164,8 +164,7 @@ class HookPort:
         for each in failing_events(self.runtime.service):
             text = f"{each.handler}: event {each.revision} has failed {each.failures} times"
             error = None if each.error is None else each.error.splitlines()[-1]
-            remedy = f"cluster hook history {each.handler}"
-            yield Finding("handlers", "warning", QuotingDetail.of(text, error), remedy)
+            yield Finding("handlers", "warning", QuotingDetail.of(text, error), each.remedy)
 
     @property
     def in_flight(self) -> int:
