@@ -7,6 +7,7 @@ clusters take turns, and those that are not measured are idle. See README.md.
 """
 
 import time
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import NamedTuple
 import trio
 import typer
 
-from benchmarks.workers import ON_NODES, open_cluster, report, take_turns
+from benchmarks.workers import ON_NODES, compare, open_cluster, report, take_turns
 from tests.cleanup import scratch_folder
 from tests.real.previous_release import previous_release
 from tests.waiting import until
@@ -36,13 +37,18 @@ def batch(context): return put(f"sizes/{context.revision}", str(len(context.even
 @hook("total")
 def total(context):
     key = f"totals/{context.key}"
-    if not hasattr(context, "store"):  # 0.5
-        return put(key, b"1")
     context.store.put(key, (context.store.get(key, int) or 0) + 1)
+@hook("shared")
+def shared(context):
+    key = f"shared/{context.key[-1]}"
+    context.store.put(key, (context.store.get(key, int) or 0) + 1)
+@hook("asyncio", loop="asyncio")
+async def asyncio_write(context): return put(f"seen/{context.key}", b"1")
 """ + "".join(f'@hook("ten")\ndef ten{number}(context): pass\n' for number in range(10))
 HANDLERS = HOOKS.count("@hook")
 BATCH = 100  # events per publish request
 IN_FLIGHT = 8
+SINGLES_IN_FLIGHT = 64
 
 
 class Workload(NamedTuple):
@@ -50,21 +56,26 @@ class Workload(NamedTuple):
 
     topic: str
     events: int
-    target: float  # the least ratio to the release
+    target: float = 0.9  # the least ratio to the release
     keys: int = 1_000
+    is_batched: bool = True
 
 
 WORKLOADS = {
-    "empty": Workload("empty", 40_000, 1.5),
-    "empty, async": Workload("awaited", 40_000, 1.5),
-    "returned put": Workload("write", 16_000, 1.4),
-    "ten handlers": Workload("ten", 5_000, 2),
-    "one key": Workload("empty", 5_000, 4, keys=1),
-    "exact total": Workload("total", 16_000, 1),
-    "exact total, one key": Workload("total", 5_000, 1, keys=1),
+    "empty": Workload("empty", 40_000),
+    "empty, async": Workload("awaited", 40_000),
+    "returned put": Workload("write", 16_000),
+    "ten handlers": Workload("ten", 5_000),
+    "one key": Workload("empty", 5_000, keys=1),
+    "exact total": Workload("total", 16_000),
+    "exact total, one key": Workload("total", 5_000, keys=1),
+    "contended totals": Workload("shared", 1_000, target=0.8),
 }
+SINGLES = Workload("asyncio", 8_000, target=1.3, is_batched=False)  # compared with 0.5
+TRACED = Workload("total", 5_000, target=0.8, keys=1, is_batched=False)  # and with itself
+UNSAMPLED = f"00-{'1' * 32}-{'2' * 16}-00"
 WORKER_TARGET = 0.7
-BACKLOG = Workload("batch", 20_000, 1)
+BACKLOG = Workload("batch", 20_000)
 
 
 async def publish_events(client: TrioClient, workload: Workload) -> int:
@@ -85,6 +96,22 @@ async def publish_events(client: TrioClient, workload: Workload) -> int:
     return max(revisions)
 
 
+async def publish_singly(client: TrioClient, workload: Workload) -> int:
+    """Publish each event in a request of its own, and return the newest revision."""
+    numbers = iter(range(workload.events))
+    revisions: list[int] = []
+
+    async def send() -> None:
+        for number in numbers:
+            key = f"k{number % workload.keys}"
+            revisions.append(await client.publish(workload.topic, bytes(100), key=key))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(SINGLES_IN_FLIGHT):
+            nursery.start_soon(send)
+    return max(revisions)
+
+
 async def wait_handled(client: TrioClient, name: str, newest: int) -> None:
     async def has_no_lag() -> bool:
         (row,) = await client.hooks.metrics(name)
@@ -98,7 +125,8 @@ async def wait_handled(client: TrioClient, name: str, newest: int) -> None:
 async def handling_rate(client: TrioClient, workload: Workload) -> float:
     names = [row["handler"] for row in await client.hooks.list()]
     began = time.monotonic()
-    newest = await publish_events(client, workload)
+    publish_all = publish_events if workload.is_batched else publish_singly
+    newest = await publish_all(client, workload)
     for name in names:
         if name.startswith(workload.topic):
             await wait_handled(client, name, newest)
@@ -119,40 +147,60 @@ async def check_totals(client: TrioClient) -> None:
     assert counted == described["completed"], f"the totals add up to {counted}"
 
 
-async def warm_up(client: TrioClient) -> None:
+async def warm_up(client: TrioClient, workloads: Iterable[Workload]) -> None:
     async def has_handlers() -> bool:
         return len(await client.hooks.list()) == HANDLERS
 
     await until(has_handlers)
-    for workload in WORKLOADS.values():
+    for workload in workloads:
         await handling_rate(client, workload._replace(events=10 * BATCH))
 
 
+async def compare_singles(folder: Path, new: TrioClient, rounds: int) -> None:
+    release = previous_release(folder / "older", 12)
+    async with open_cluster(folder, HOOKS, settings=ON_NODES, release=release) as old:
+        for client in (new, old):
+            await warm_up(client, [SINGLES])
+        await compare(
+            f"asyncio, single publishes: nodes, 0.5 (target {SINGLES.target})",
+            partial(handling_rate, new, SINGLES),
+            partial(handling_rate, old, SINGLES),
+            rounds,
+        )
+
+
+async def compare_traced(label: str, client: TrioClient, rounds: int) -> None:
+    await warm_up(client, [TRACED])
+    await compare(
+        f"one key, {label}: with an unsampled traceparent, without (target {TRACED.target})",
+        partial(handling_rate, client.with_meta(traceparent=UNSAMPLED), TRACED),
+        partial(handling_rate, client, TRACED),
+        rounds,
+    )
+
+
 async def measure(folder: Path, rounds: int, only: str) -> None:
-    release = previous_release(folder / "release", 12)
+    release = previous_release(folder / "release")
+    workloads = {name: each for name, each in WORKLOADS.items() if only in name}
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         new = await enter(open_cluster(folder, HOOKS, settings=ON_NODES))
+        if only in "single publishes":
+            await compare_singles(folder, new, rounds)
         old = await enter(open_cluster(folder, HOOKS, settings=ON_NODES, release=release))
         worker = await enter(open_cluster(folder, HOOKS, [*SUPERVISED, "bench_code"]))
-        sides = {"nodes": new, "0.5": old, "worker": worker}
+        sides = {"nodes": new, "0.6": old, "worker": worker}
         for client in sides.values():
-            await warm_up(client)
-        for name, workload in WORKLOADS.items():
-            if only in name:
-                rates = {
-                    label: partial(handling_rate, client, workload)
-                    for label, client in sides.items()
-                }
-                found = await take_turns(rates, rounds)
-                report(
-                    f"{name}: nodes, 0.5 (target {workload.target})", found["nodes"], found["0.5"]
-                )
-                report(
-                    f"{name}: worker, nodes (target {WORKER_TARGET})",
-                    found["worker"],
-                    found["nodes"],
-                )
+            await warm_up(client, workloads.values())
+        for name, workload in workloads.items():
+            rates = {label: partial(handling_rate, each, workload) for label, each in sides.items()}
+            found = await take_turns(rates, rounds)
+            report(f"{name}: nodes, 0.6 (target {workload.target})", found["nodes"], found["0.6"])
+            title = f"{name}: worker, nodes (target {WORKER_TARGET})"
+            report(title, found["worker"], found["nodes"])
+        if only in "traceparent":
+            await compare_traced("nodes", new, rounds)
+            await compare_traced("worker", worker, rounds)
         for client in (new, worker):
             await check_totals(client)
         for label, client in sides.items():
