@@ -52,6 +52,9 @@ class Runner(Protocol):
     attempt, the runner retries the interrupted ones internally and reports no failure for them.
     """
 
+    reads_traceparents: bool = True
+    """Whether an attempt without a span takes its event's traceparent, as a series requires."""
+
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt. Cancelling the call stops it."""
         ...

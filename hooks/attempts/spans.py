@@ -5,8 +5,13 @@ from collections.abc import Sequence
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
-from tremula.runtime.tasks.tracing import Span
+from tremula.runtime.tasks.tracing import Span, may_record
 from tremula.values.traceparent import normalized
+
+
+def is_passed_on(traceparent: str) -> bool:
+    """Return whether an attempt has its event's traceparent, and needs no span. Hot path."""
+    return normalized(traceparent) == traceparent and not may_record(traceparent)
 
 
 def start_attempt(

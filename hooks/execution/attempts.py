@@ -77,7 +77,7 @@ class Attempts:
                     continue
                 items = work.take(now_ms, blocked.get(work.definition.name))
                 if items:
-                    following = work.take_following(items[0]) if has_series else ()
+                    following = self._take_following(work, items[0]) if has_series else ()
                     if following:
                         self._begin_series(work, [*items, *following], tasks, now_ms, wall_ms)
                     else:
@@ -92,6 +92,10 @@ class Attempts:
 
     def stop_all(self) -> None:
         self.stop(list(self._slots.running))
+
+    def _take_following(self, work: HandlerWork, head: Item) -> Sequence[Item]:
+        runner = self._runners.get(work.definition.type)  # job mode needs none
+        return work.take_following(head, with_traces=bool(runner and runner.reads_traceparents))
 
     def _begin(
         self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int

@@ -7,9 +7,11 @@ then return to their queues. This module does no I/O.
 """
 
 from collections import deque
+from functools import partial
 from itertools import islice, takewhile, zip_longest
 from typing import Final
 
+from hooks.attempts import spans
 from hooks.execution.partition import Item, State
 from tremula.runtime.calls.series import SERIES_BYTES_MAX, SERIES_MS_MAX
 
@@ -36,18 +38,20 @@ class Pace:
         return min(SERIES_EVENTS_MAX, int(_PLANNED_US / max(self._mean_us, 1)))
 
 
-def gather(head: Item, ready: deque[Item], count_max: int) -> list[Item]:
+def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool) -> list[Item]:
     """Return the events that follow `head` in its series, marked as running. Hot path.
 
-    A key's later events come before further keys, which could run in other slots.
+    A key's later events come before further keys, which could run in other slots. `with_traces` is
+    `Runner.reads_traceparents`.
     """
+    is_plain = partial(_is_plain, with_traces)
     by_key: list[list[Item]] = []
     events_left, bytes_left = count_max + 1, SERIES_BYTES_MAX
     first: Item | None = head
     while first is not None:
         taken = []
         queue = first.partition.queues[first.key]
-        for item in takewhile(_is_plain, islice(queue, events_left)):
+        for item in takewhile(is_plain, islice(queue, events_left)):
             bytes_left -= item.size_bytes
             if bytes_left < 0:
                 break
@@ -69,8 +73,10 @@ def _next_ready(ready: deque[Item]) -> Item | None:
     return ready[0] if ready and not ready[0].was_returned else None
 
 
-def _is_plain(item: Item) -> bool:
+def _is_plain(with_traces: bool, item: Item) -> bool:
     """Return whether an attempt needs nothing but its event and its fencing token."""
     assert item.delivery is not None
-    is_traced = item.delivery.event.traceparent is not None
-    return item.attempt == 1 and item.failure is None and not item.coalesced and not is_traced
+    traceparent = item.delivery.event.traceparent
+    if traceparent is not None and not (with_traces and spans.is_passed_on(traceparent)):
+        return False
+    return item.attempt == 1 and item.failure is None and not item.coalesced

@@ -282,7 +282,7 @@ class HandlerWork:
             self.running += 1
         return items
 
-    def take_following(self, head: Item) -> Sequence[Item]:
+    def take_following(self, head: Item, *, with_traces: bool = True) -> Sequence[Item]:
         """Return the events that may follow an attempt from `take` in a series. Hot path."""
         count_max = self.pace.series_length - 1
         if count_max <= 0 or self.definition.submits_jobs or self._starts.awaits_commit:
@@ -290,7 +290,8 @@ class HandlerWork:
         if self._starts.shaping is not None or self.definition.after:  # each start is a decision
             return ()
         free = self._limits.unsettled_events_max - len(self.finished) - self._following
-        following = series.gather(head, self._starts.ready, min(count_max, free))
+        count_max = min(count_max, free)
+        following = series.gather(head, self._starts.ready, count_max, with_traces=with_traces)
         self._following += len(following)
         return following
 

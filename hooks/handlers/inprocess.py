@@ -38,6 +38,7 @@ from tremula.runtime.calls.series import SERIES_MS_MAX
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.tasks.callables import is_async
+from tremula.values.traceparent import normalized
 
 INLINE_ADVICE: Final = (
     'set loop="asyncio" or loop="trio" in its decorator; an embedded node has only trio'
@@ -122,7 +123,7 @@ class InlineRunner(Runner):
             log=self._log if attempt.job_output is None else JobLog(self._log, attempt.job_output),
             coalesced=attempt.coalesced,
             is_batch=attempt.handler.batch_max > 1,
-            traceparent=attempt.traceparent,
+            traceparent=attempt.traceparent or normalized(attempt.delivery.event.traceparent),
             clients=self._clients,
             earlier=attempt.earlier
             if self._keys is None or not _has_sync_code(function)

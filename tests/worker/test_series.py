@@ -33,6 +33,8 @@ def handle(context, plan):
         context.log.info("mine")
     if plan == "too many":
         return [put("many", "")] * 101
+    if plan == "trace":
+        return put(f"trace/{context.revision}", str(context.traceparent))
     if plan == "list":
         return put("calls", repr([call[1:] for call in calls if call[0] == context.key]))
     if plan != "nothing":
@@ -141,3 +143,15 @@ def test_only_the_culprit_uses_up_attempts(quick: Quick, plan: str) -> None:
     before, culprit, *after = quick.send(("a", "put"), ("b", plan), ("c", "put"), ("b", "put"))
     assert quick.states([culprit, before, *after]) == ["dead_letter", "done", "done", "done"]
     assert {quick.value(f"done/{each}") for each in (before, *after)} == {"1"}
+
+
+@pytest.mark.parametrize("name", SYNC)
+def test_each_attempt_has_the_traceparent_of_its_own_event(quick: Quick, tmp_path: Path) -> None:
+    """The events gather behind one that waits, and then run in series."""
+    quick.send(("k", str(tmp_path / "go")))
+    traces = [f"00-{number:032x}-{'b' * 16}-00" if number % 3 else None for number in range(1, 9)]
+    clients = [quick.client.with_meta(traceparent=each) for each in traces]
+    revisions = [each.publish(quick.name, "trace", key="k") for each in clients]
+    (tmp_path / "go").touch()
+    assert quick.states(revisions[-1:]) == ["done"]
+    assert [quick.value(f"trace/{each}") for each in revisions] == list(map(str, traces))

@@ -4,6 +4,8 @@ from collections import Counter
 
 import pytest
 import trio
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON, DEFAULT_ON, Sampler
 from trio.testing import MockClock
 
 from hooks.attempts.attempt import Attempt
@@ -124,6 +126,29 @@ def begin_series(work: HandlerWork) -> RunningSeries:
 def test_a_policy_that_decides_each_start_prevents_series(options: dict[str, object]) -> None:
     """The runner could not apply it."""
     assert not begin_series(quick_work("aab", **options)).following
+
+
+@pytest.mark.parametrize(
+    ("sampler", "flags", "with_traces", "followers"),
+    [
+        (DEFAULT_ON, "00", True, 1),
+        (DEFAULT_ON, "00", False, 0),
+        (DEFAULT_ON, "01", True, 0),
+        (ALWAYS_ON, "00", True, 0),
+    ],
+)
+def test_a_traced_event_joins_a_series_unless_it_needs_a_span(
+    sampler: Sampler, flags: str, with_traces: bool, followers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A sampler may overrule the caller."""
+    provider = TracerProvider(sampler, shutdown_on_exit=False)
+    monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
+    work = quick_work("a")
+    assert work.can_read(2)
+    work.offer(to_delivery(write_event(2, "a", traceparent=f"00-{'a' * 32}-{'b' * 16}-{flags}")))
+    work.advance(2)
+    (head,) = work.take(0)
+    assert len(work.take_following(head, with_traces=with_traces)) == followers
 
 
 def test_effects_that_the_node_refuses_are_not_overtaken() -> None:

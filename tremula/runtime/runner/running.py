@@ -32,6 +32,7 @@ from tremula.runtime.runner.series import Series
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.interruption import Interruption
 from tremula.values.encoding import keep_tail
+from tremula.values.traceparent import normalized
 
 
 class Running:
@@ -67,6 +68,7 @@ class Running:
         newest = deliveries[-1]
         cluster_id, ancestors = request.cluster
         self.span = site.start_span(request, newest.event)
+        traceparent = request.traceparent if self.span is None else self.span.traceparent
         self.context = context_class(newest, None if request.settings else request.queue)(
             deliveries=deliveries,
             handler=request.handler,
@@ -75,7 +77,7 @@ class Running:
             cluster_id=ClusterId.of(cluster_id, ancestors) if ancestors else cluster_id,
             log=site.log(request, newest.event, self) or self,
             coalesced=request.coalesced,
-            traceparent=request.traceparent if self.span is None else self.span.traceparent,
+            traceparent=traceparent or normalized(newest.event.traceparent),
             clients=site.clients(request.queue),
             job=self,
             is_batch=request.is_batch,

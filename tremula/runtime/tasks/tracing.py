@@ -39,6 +39,21 @@ def current() -> str | None:
     return CURRENT.get()
 
 
+def may_record(traceparent: str) -> bool:
+    """Return whether this process may record a span below a normalized traceparent. Hot path."""
+    if (api := sys.modules.get(_API)) is None:
+        return False
+    return is_sampled(traceparent) or not _drops_unsampled(api.get_tracer_provider())
+
+
+@cache
+def _drops_unsampled(provider: Any) -> bool:
+    """The description is the only public view of a parent-based sampler's rules."""
+    sampler = getattr(provider, "sampler", None)
+    description = "" if sampler is None else sampler.get_description()
+    return "remoteParentNotSampled:AlwaysOffSampler" in description
+
+
 class Span:
     """A span, or only its parent's traceparent if this process does not use OpenTelemetry."""
 
