@@ -11,6 +11,7 @@ import apsw
 from hooks.system_ports import Spawn as Spawn
 from tremula.events.event import Event
 from tremula.runtime.api.context import Log
+from tremula.runtime.api.delivery import Delivery
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
@@ -84,6 +85,9 @@ class ClusterPort(Keys, Protocol):
     @property
     def has_deploys(self) -> bool:
         """Whether every node supports rollbacks, renames and changes of the partitions."""
+
+    def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
+        """Return an event as a handler's filter may see it, or None if all of it is hidden."""
 
     @property
     def tracks_failed_changes(self) -> bool:

@@ -10,13 +10,16 @@ from hooks.replicated import registrations, settings
 from tremula.events.addressing import ADDRESSED
 from tremula.events.event import Event
 from tremula.events.topics import patterns_overlap
-from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.api.delivery import Delivery, to_delivery
 
 
-def selector_of(connection: apsw.Connection, handler: str) -> Callable[[Event], bool] | None:
+def selector_of(
+    connection: apsw.Connection, handler: str, view: Callable[[Delivery], Delivery | None]
+) -> Callable[[Event], bool] | None:
     """Return a test for a handler's events, or None if its pattern alone decides.
 
-    An event counts if its filter fails, or is too costly to evaluate here.
+    `view` is `ClusterPort.filter_view`. An event counts if its filter fails, may not see it, or is
+    too costly to evaluate here.
     """
     registration = registrations.load(connection, [handler]).get(handler)
     if registration is None:
@@ -40,8 +43,11 @@ def selector_of(connection: apsw.Connection, handler: str) -> Callable[[Event], 
         delivery = to_delivery(event)
         if not routing.decide_topic(definition, delivery, topics).matches:
             return False
+        shown = view(delivery)
+        if shown is None:
+            return True
         try:
-            decision = routing.decide_filter(definition, delivery, inline=True)
+            decision = routing.decide_filter(definition, shown, inline=True)
         except TooCostly:
             return True
         return decision.kind is not routing.Verdict.FILTER

@@ -179,7 +179,12 @@ async def _wait_for_checkpoint(
 async def _decision(
     service: HookService, handler: KnownHandler, delivery: Delivery
 ) -> routing.Decision:
-    return await service.router.decide(handler.definition, delivery, publish_topics(service))
+    definition, topics = handler.definition, publish_topics(service)
+    decision = routing.decide_topic(definition, delivery, topics)
+    if definition.filter is None or not decision.matches:
+        return decision
+    shown = service.port.filter_view(definition.name, delivery)
+    return decision if shown is None else await service.router.decide(definition, shown, topics)
 
 
 def _group_states(

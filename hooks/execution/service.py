@@ -171,7 +171,10 @@ class HookService:
         return self._filters.decide(handler, delivery)
 
     def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
-        return self._filters.decide_and_cache(handler, delivery)
+        shown = self.port.filter_view(handler.name, delivery)
+        if shown is None:
+            return Decision(Verdict.MATCH)
+        return self._filters.decide_and_cache(handler, shown)
 
     def template_ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:
         """Return whether the handler's template now reads nothing that the event changes."""

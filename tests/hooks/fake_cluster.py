@@ -38,6 +38,7 @@ from tests.hooks.workbench import CLUSTER_ID, ListLog
 from tremula.events import event as events
 from tremula.events.event import Event
 from tremula.groups.failures import REPORTED_SINCE
+from tremula.runtime.api.delivery import Delivery
 from tremula.values.rejection import Rejection
 
 APPLY_SECONDS = 0.002
@@ -271,6 +272,9 @@ class FakePort:
     @property
     def has_deploys(self) -> bool:
         return self.cluster.version >= deploys.SINCE
+
+    def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
+        return delivery
 
     @property
     def tracks_failed_changes(self) -> bool:

@@ -3,6 +3,7 @@
     ["kv.check", [[[key, expected], ...], reserve_ms, read_only]]
 
 `expected` is the fingerprint of the value that was read, None for a missing key, or a revision.
+The Raft log gets a digest for short values too (cluster/core/machine/compared_values.py).
 Effects may come from a worker, so these functions accept any shape.
 """
 
@@ -24,7 +25,7 @@ RESERVED: Final = "key_reserved"
 """The rejection of a transaction that writes a key which an older one has reserved."""
 RETRIED: Final = (CONFLICT, RESERVED)
 _RESERVATION_MARGIN_MS: Final = 1_000  # to start the function again, and to commit
-_DIGEST_BYTES: Final = 32
+DIGEST_BYTES: Final = 32
 KEY_WRITES: Final = ("put", "delete", "increment")
 _LISTS: Final = (list, tuple)
 
@@ -39,7 +40,7 @@ def fingerprint(value: bytes | None) -> bytes | None:
 
     Unlike a revision, this is known before the write is committed.
     """
-    return value if value is None or len(value) < _DIGEST_BYTES else sha256(value).digest()
+    return value if value is None or len(value) < DIGEST_BYTES else sha256(value).digest()
 
 
 def reservation_ms(took_ms: int) -> int:

@@ -179,15 +179,15 @@ def _read_events(args: Args, connection: apsw.Connection) -> Needs:
 def _query(args: Args, connection: apsw.Connection) -> Needs:
     fields = args.filter or {}
     key = fields.get("key")
-    return _unredacted_read(
-        fields.get("pattern"), ALL_KEYS if key is None else (as_text(key), None)
-    )
+    keys = ALL_KEYS if key is None else (as_text(key), None)
+    is_by_text = isinstance(fields.get("correlation_id"), str)  # an integer is only a revision
+    return _unredacted_read(fields.get("pattern"), keys, is_by_correlation=is_by_text)
 
 
-def _unredacted_read(pattern: Any, keys: Keys) -> Needs:
-    """Redaction cannot hide keys from a filter by key, which would confirm each guess."""
+def _unredacted_read(pattern: Any, keys: Keys, *, is_by_correlation: bool = False) -> Needs:
+    """Redaction cannot hide keys or correlation ids from a filter, which confirms guesses."""
     text = ALL_TOPICS if pattern is None else as_text(pattern)
-    return needs_for_pattern(text, keys, is_redacted=keys == ALL_KEYS)
+    return needs_for_pattern(text, keys, is_redacted=keys == ALL_KEYS and not is_by_correlation)
 
 
 def _all_events(args: Args, connection: apsw.Connection) -> Needs:

@@ -36,6 +36,8 @@ class Nesting(NamedTuple):
     applied: Callable[[list[Any], Any], list[Any]] | None = None
     # The size of the stored values that it writes again
     rewritten_bytes: Callable[[ApplyContext, list[Any]], int] = lambda apply, args: 0
+    # The arguments with digests in the place of compared values (compared_values.py)
+    with_digests: Callable[[Any], Any] = lambda args: args
 
 
 class Compare(NamedTuple):

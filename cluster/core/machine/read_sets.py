@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.core.machine import kv
+from cluster.core.machine import compared_values, kv
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from tremula.limits.keys import KEY_BYTES_MAX, TRANSACTION_READS_MAX
 from tremula.values.arguments import is_count, malformed
-from tremula.values.read_sets import CONFLICT, are_reads, fingerprint
+from tremula.values.read_sets import CONFLICT, DIGEST_BYTES, are_reads, fingerprint
 from tremula.values.rejection import Rejection
 
 
@@ -41,4 +41,10 @@ def _holds(apply: ApplyContext, key: str, expected: Any, expired_until_ms: int) 
         _, mod_revision, _ = kv.get_revisions(apply, key, expired_until_ms) or (0, 0, 0)
         return mod_revision == expected
     row = kv.get_cached(apply, key, expired_until_ms)
-    return bool(fingerprint(None if row is None else row.value) == expected)
+    value = None if row is None else row.value
+    is_digest = expected is not None and len(expected) == DIGEST_BYTES
+    if is_digest and value is not None and apply.version >= compared_values.SINCE:
+        found: bytes | None = compared_values.digest(value)
+    else:
+        found = fingerprint(value)
+    return bool(found == expected)

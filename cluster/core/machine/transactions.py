@@ -30,7 +30,7 @@ from functools import cache
 from operator import eq, ge, gt, itemgetter, le, lt, ne
 from typing import Any, Final, NamedTuple
 
-from cluster.core.machine import counters, kv, replies
+from cluster.core.machine import compared_values, counters, kv, replies
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.plugins import plugins
@@ -387,7 +387,8 @@ def _compare_problem(apply: ApplyContext, compare: Any) -> Rejection | None:
     if operator.__class__ is not str or operator not in _ORDERS:
         return malformed(f"txn: the operators of a compare are {' '.join(_ORDERS)}")
     if field == "value":
-        if operand.__class__ is not bytes or len(operand) > kv.value_bytes_max(apply.version):
+        is_value = operand.__class__ is bytes and len(operand) <= kv.value_bytes_max(apply.version)
+        if not (is_value or compared_values.is_digested(operator, operand, apply.version)):
             return malformed("txn: a value must be compared with bytes within the size limit")
     elif field == "exists":
         if operand.__class__ is not bool or operator not in ("=", "!="):
@@ -415,6 +416,8 @@ def _evaluate_compare(apply: ApplyContext, compare: list[Any], budget: _Budget) 
             return False
         found: Any = row.value
         budget.compared_bytes -= len(found)
+        if operand.__class__ is list:
+            found = [compared_values.digest(found)]
     else:
         revisions = kv.get_revisions(apply, key, budget.expired_until_ms)
         if field == "exists":

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 
 from cluster.core.node.metrics.groups import GROUPS_SHOWN_MAX, age_s, furthest_behind
-from cluster.core.storage.backlogs import CountBacklog, OpenIndex, backlog_counter
+from cluster.core.server.backlogs import CountBacklog, OpenIndex, backlog_counter
 from cluster.core.system.findings import Finding, format_seconds
 from hooks.configuration.definition import handler_of
 from pubsub import groups, retention

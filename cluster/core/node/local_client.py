@@ -16,6 +16,7 @@ from typing import Any, Final
 import trio
 
 from cluster.core.machine import operations
+from cluster.core.machine.compared_values import with_digests
 from cluster.core.server.dispatch import Check, check_step
 from cluster.core.server.write_delays import WriteDelays
 from hooks.ports import Unavailable
@@ -77,6 +78,7 @@ class LocalClient:
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
         self.principal = f"hooks@{name}"
         self.delays: WriteDelays | None = None  # set once the node has a state
+        self.entry_version: Callable[[], int] = lambda: 0  # the same
         self.observe_write: Callable[[float], None] = lambda seconds: None  # of each attempt
         self._start = start
         self._random = random
@@ -98,6 +100,7 @@ class LocalClient:
         actor = actor or self.principal
         if self.delays is not None and self.delays.is_on:
             await self.delays.wait(name, arguments)
+        arguments = with_digests(name, arguments, self.entry_version())
         session = self._session_of(actor)
         with trio.move_on_after(TIMEOUT_S):
             while True:

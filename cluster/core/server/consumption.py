@@ -15,12 +15,12 @@ from typing import Any
 import apsw
 
 from cluster.core.machine import state
+from cluster.core.server.backlogs import OpenIndex, with_lag
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size, unknown_group_error
 from cluster.core.server.node import ServedNode
 from cluster.core.server.streams import Stream, Streams
-from cluster.core.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups, log
 from pubsub.consumer_groups.losses import loss_of
 from pubsub.consumption import Consumption

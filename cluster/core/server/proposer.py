@@ -14,6 +14,7 @@ import apsw
 import msgpack
 
 from cluster.core.access.targets import targeted
+from cluster.core.machine.compared_values import with_digests
 from cluster.core.machine.operations import EACH
 from cluster.core.machine.operations import pack as pack_operation
 from cluster.core.server.admission import Rights
@@ -125,6 +126,7 @@ class Proposer:
             meta = caller.authorizer.with_preconditions(meta, name, args)
             caller.authorizer.limit_reservations(name, args)
         must_wait = self._delays.is_on and self._delays.must_wait(caller, name, args)
+        args = with_digests(name, args, self._node.machine.entry_version)
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size

@@ -6,8 +6,8 @@ from typing import Final
 
 import apsw
 
+from cluster.core.server.backlogs import backlog_counter
 from cluster.core.server.context import ReadContext
-from cluster.core.storage.backlogs import backlog_counter
 from hooks.attempts.history import RECENT_S
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub import groups

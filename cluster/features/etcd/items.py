@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
+from cluster.core.machine import compared_values
 from cluster.core.machine.key_history.keys import as_text
 from tremula.limits.keys import (
     ETCD_TXN_LIST_MAX,
@@ -82,9 +83,29 @@ def as_native(kind: str, part: list[Any]) -> tuple[str, list[Any]]:
     return PUT, [key, part[2] or b"", None, None, part[3] or None]
 
 
-def problem(compares: Any, success: Any, failure: Any) -> Rejection | None:
+def with_digests(args: Any) -> Any:
+    """Return a transaction with digests in the place of the values that it compares."""
+    match args:
+        case [[*compares], *branches]:
+            return [[*map(compared_values.digested_compare, compares)], *map(_digested, branches)]
+    return args
+
+
+def _digested(branch: Any) -> Any:
+    if branch.__class__ is not list:
+        return branch
+    return [[TXN, *with_digests(item[1:])] if _is_txn(item) else item for item in branch]
+
+
+def _is_txn(item: Any) -> bool:
+    return item.__class__ is list and item[:1] == [TXN]
+
+
+def problem(compares: Any, success: Any, failure: Any, version: int) -> Rejection | None:
     """Validate a transaction, with etcd's order of checks. Hot path."""
-    found = _shape_problem(compares, success, failure, ETCD_TXN_LIST_MAX, [ETCD_TXN_PARTS_MAX])
+    found = _shape_problem(
+        compares, success, failure, ETCD_TXN_LIST_MAX, [ETCD_TXN_PARTS_MAX], version
+    )
     for branch in () if found else (success, failure):
         if (len(branch) > 1 or (branch and branch[0][0] == TXN)) and _changes(branch) is None:
             return _DUPLICATE
@@ -92,7 +113,7 @@ def problem(compares: Any, success: Any, failure: Any) -> Rejection | None:
 
 
 def _shape_problem(
-    compares: Any, success: Any, failure: Any, list_max: int, parts_left: list[int]
+    compares: Any, success: Any, failure: Any, list_max: int, parts_left: list[int], version: int
 ) -> Rejection | None:
     if not (compares.__class__ is success.__class__ is failure.__class__ is list):
         return malformed("etcd.txn: expected lists of compares and of operations")
@@ -101,7 +122,7 @@ def _shape_problem(
     if longest > list_max or parts_left[0] < 0:
         return _TOO_MANY
     for compare in compares:
-        if found := _compare_problem(compare):
+        if found := _compare_problem(compare, version):
             return found
     for item in success + failure:
         match item:
@@ -110,7 +131,9 @@ def _shape_problem(
             case ["delete", bytes(key), bytes(), bool()] | ["range", bytes(key), bytes(), _]:
                 found = None if key else EMPTY_KEY
             case ["txn", _, _, _]:
-                found = _shape_problem(item[1], item[2], item[3], list_max - longest, parts_left)
+                found = _shape_problem(
+                    item[1], item[2], item[3], list_max - longest, parts_left, version
+                )
             case _:
                 found = malformed("etcd.txn: an operation is a put, delete, range or txn")
         if found:
@@ -118,12 +141,15 @@ def _shape_problem(
     return None
 
 
-def _compare_problem(compare: Any) -> Rejection | None:
+def _compare_problem(compare: Any, version: int) -> Rejection | None:
     match compare:
         case [bytes(key), bytes(), "value", str(operator), bytes()] | [
             bytes(key), bytes(), "version" | "create" | "mod" | "lease", str(operator), int(),
         ] if operator in OPERATORS:  # fmt: skip
             return None if key else EMPTY_KEY
+        case [bytes(key), bytes(), "value", str(operator), operand]:
+            if compared_values.is_digested(operator, operand, version):
+                return None if key else EMPTY_KEY
     return malformed("etcd.txn: a compare is [key, end, target, operator, operand]")
 
 

@@ -32,6 +32,7 @@ _TXN: Final = Nesting(
     is_atomic=True,
     applied=lambda args, result: [[], [*items.applied_items(args, *result[2:])]],
     rewritten_bytes=_kept_bytes,
+    with_digests=items.with_digests,
 )
 
 PLUGIN: Final = MachinePlugin(

@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, cast
 
-from cluster.core.machine import kv
+from cluster.core.machine import compared_values, kv
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.key_history import history, keys
 from cluster.features.etcd import items, kept_values, ranges
@@ -51,7 +51,7 @@ def txn(
 ) -> list[Any] | Rejection:
     """Apply `etcd.txn`, and return `[revision, term, succeeded, results]`. Hot path."""
     failure = [] if failure is None else failure
-    if problem := items.problem(compares, success, failure):
+    if problem := items.problem(compares, success, failure, apply.version):
         return problem
     if apply.history is None:
         return history.OFF
@@ -124,6 +124,8 @@ class _Transaction:
             self._charge_range(key, end, 0)
         if target == "value":
             self._spend(0, ranges.value_bytes(connection, key, end))
+            if operand.__class__ is list:
+                return self._digest_holds(key, end, operator, operand[0])
         elif operand > INTEGER_MAX:
             operand = inf  # SQLite has no such integer
         holds = connection.execute(
@@ -134,6 +136,13 @@ class _Transaction:
         if holds is None:
             holds = target != "value" and items.OPERATORS[operator](0, operand)
         return bool(holds)
+
+    def _digest_holds(self, key: bytes, end: bytes, operator: str, digest: bytes) -> bool:
+        rows: Any = self._apply.connection.execute(
+            f"SELECT value FROM kv WHERE {keys.condition(key, end)}", keys.bindings(key, end)
+        )
+        found = [compared_values.digest(value) for (value,) in rows]
+        return bool(found) and all(items.OPERATORS[operator](each, digest) for each in found)
 
     def _check_put(self, put: list[Any], is_alone: bool) -> None:
         """Check what etcd checks before any write. `kv.store` suffices for a single plain put."""

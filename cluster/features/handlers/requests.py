@@ -20,10 +20,10 @@ from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.node.group_findings import stalled_ms
 from cluster.core.node.local_client import TIMEOUT_S
 from cluster.core.server import event_store
+from cluster.core.server.backlogs import backlog_counter, lag_of
 from cluster.core.server.caller import Caller
 from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
-from cluster.core.storage.backlogs import backlog_counter, lag_of
 from cluster.features.handlers.permissions import own_handlers
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting

@@ -12,11 +12,12 @@ from typing import Any, Final
 
 import trio
 
-from cluster.core.access.event_permissions import all_quotes, needs_for_pattern, needs_for_topic
-from cluster.core.access.redaction import redact_events
+from cluster.core.access.event_permissions import needs_for_pattern
 from cluster.core.access.rules import Needs
+from cluster.core.access.worker_view import redact_delivery
 from cluster.core.machine import operations
 from cluster.core.machine.access.grants import Need, first_missing
+from cluster.core.machine.compared_values import with_digests
 from cluster.core.node.local_client import ATTEMPT_TIMEOUT_S, TIMEOUT_S
 from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer
@@ -73,16 +74,9 @@ class WorkerPort:
 
     def redact(self, delivery: Delivery) -> Delivery | None:
         """Return an event as a subscriber with the same grants would get it. Hot path."""
-        topic = delivery.topic
-        if self._grants is None or self._reads_topic(topic):
+        if self._grants is None or self._reads_topic(delivery.topic):
             return delivery
-        if self._allows(needs_for_topic(topic, delivery.event.key)):
-            return delivery
-        is_redactable = topic in all_quotes() and not delivery.triggered
-        if not (is_redactable and self._allows(needs_for_pattern(topic, is_redacted=True))):
-            return None
-        (event,) = redact_events([delivery.event], self._grants)
-        return delivery._replace(event=event)
+        return redact_delivery(delivery, self._grants)
 
     def may_read_key(self, key: str) -> bool:
         return self._allows([Need("keys.read", key)])
@@ -136,6 +130,7 @@ class WorkerPort:
         meta = authorizer.with_preconditions(authorizer.meta_of(None), _CHECKPOINT, arguments)
         authorizer.limit_reservations(_CHECKPOINT, arguments)
         principal = authorizer.admitted.principal
+        arguments = with_digests(_CHECKPOINT, arguments, node.machine.entry_version)
         operation = operations.pack(0, 0, _CHECKPOINT, arguments, principal, meta)
         submit = node.gate.submit if node.gate.is_on else partial(node.submit, is_own=True)
         with trio.move_on_after(TIMEOUT_S if node.gate.is_on else ATTEMPT_TIMEOUT_S):

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.core.machine.operations import pack
 from cluster.core.machine.weights import weigh
+from cluster.core.raft.entry_format import VERSION
 from cluster.core.raft.proposals import ROWS_WEIGHT
 from cluster.features.etcd import txn
 from cluster.features.etcd.items import problem
@@ -76,7 +77,7 @@ def test_the_check_for_duplicates_does_not_copy_a_deleted_key() -> None:
     items = [["delete", bytes(1 << 20), b"", False], put(b"k")]
     tracemalloc.start()
     try:
-        assert problem([], items, []) is None
+        assert problem([], items, [], VERSION) is None
         assert tracemalloc.get_traced_memory()[1] < 1 << 19
     finally:
         tracemalloc.stop()

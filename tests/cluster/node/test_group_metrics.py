@@ -7,7 +7,7 @@ import pytest
 from cluster.core.machine.machine import Machine
 from cluster.core.node.metrics import groups as groupmetrics
 from cluster.core.node.metrics.groups import OTHERS, collect
-from cluster.core.storage.backlogs import backlog_counter
+from cluster.core.server.backlogs import backlog_counter
 from cluster.core.storage.indexing import IndexView
 from tests.cluster.client_cluster import client_of, cluster_of
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.storage.backlogs import backlog_counter
+from cluster.core.server.backlogs import backlog_counter
 from cluster.core.storage.indexing import IndexView
 from pubsub import groups
 from pubsub.index.backlog import Backlog
@@ -75,7 +75,7 @@ def test_events_completed_after_a_waiting_one_are_not_lag() -> None:
 
 def test_events_beyond_the_budget_are_estimated(monkeypatch: pytest.MonkeyPatch) -> None:
     """The estimate is never 0, which would mean that the handler has caught up."""
-    monkeypatch.setattr("cluster.core.storage.backlogs.GROUP_COST_MAX", 0)
+    monkeypatch.setattr("cluster.core.server.backlogs.GROUP_COST_MAX", 0)
     driver = with_handler(filter='event.key == "wanted"')
     publish(driver, "other", 100)
     assert backlog(driver).events == 1

@@ -142,6 +142,35 @@ async def test_neither_a_worker_nor_its_filters_see_data_outside_its_grants(team
             assert SECRET not in str(raised.value)
 
 
+@simulated(hooks=[on_nodes])
+async def test_nothing_that_depends_on_a_filter_confirms_a_guess(teams: Teams) -> None:
+    """Lags, waits and `after` are those of the redacted event, unless the owner may read it."""
+    failed = "hooks.hook.failed"
+    token = await teams.token("shop", *SHOP, f"topics.read:{failed}", "observe")
+    wide = await teams.token("wide", "admin")
+    filters = {
+        "shop.right": f'data.error.contains("{SECRET}")',
+        "shop.wrong": 'data.error.contains("other")',
+        "shop.open": 'data.handler == "shop.on_nodes"',
+    }
+    hooks = [{"name": name, "pattern": failed, "filter": text} for name, text in filters.items()]
+    await teams.drain(await teams.start(token, *hooks))
+    await teams.drain(await teams.start(wide, {**hooks[0], "name": "wide"}))
+    await teams.start(wide, {"name": "next", "pattern": failed, "after": "shop.right"})
+    await teams.admin.publish("vault.a", b"", correlation_id=SECRET)
+    await teams.eventually(lambda: bool(teams.cluster.events(failed)))
+    (event,) = teams.cluster.events(failed)
+
+    team = await teams.connect(token)
+    for name, lag in {"shop.right": 0, "shop.wrong": 0, "shop.open": 1, "wide": 1}.items():
+        assert (await team.hooks.info(name))["lag"] == lag
+        waited = await team.request("hooks.wait", [name, event.revision, 100])
+        assert waited["state"] == ("pending" if lag else "no_match")
+    assert await teams.outcome(event.revision, "next") == "done"
+    with pytest.raises(Forbidden):
+        await team.request("events.query", [{"pattern": failed, "correlation_id": SECRET}])
+
+
 async def fail_at_first(request: Request, delivery: Delivery) -> Outcome:
     return DONE if delivery.redrives else Failed(f"no {delivery.order_key}", final=True)
 

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import apsw
 import trio
 
+from cluster.core.access.worker_view import FilterView
 from cluster.core.config import NodeConfig
 from cluster.core.machine import kv
 from cluster.core.net.network import Network
@@ -38,6 +39,7 @@ from tremula.events.event import Event
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
+from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.loading.registry import Registry
 from tremula.values import read_sets
 
@@ -229,6 +231,9 @@ class HookPort:
 
     def may_read_key(self, key: str) -> bool:
         return True
+
+    def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
+        return FilterView(self.connection, handler)(delivery)
 
     @property
     def tracks_failed_changes(self) -> bool:

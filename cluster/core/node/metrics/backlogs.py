@@ -17,9 +17,9 @@ from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.node.metrics import groups
 from cluster.core.node.metrics.groups import Values
 from cluster.core.node.metrics.handlers import shown_handlers
+from cluster.core.server.backlogs import backlog_counter
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
-from cluster.core.storage.backlogs import backlog_counter
 from hooks.configuration.definition import group_name
 from hooks.control.counts import job_counts
 from hooks.execution.runtime import HookRuntime

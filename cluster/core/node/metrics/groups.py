@@ -15,7 +15,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.metrics.registry import CORE_METRICS
-from cluster.core.storage.backlogs import CountBacklog
+from cluster.core.server.backlogs import CountBacklog
 from hooks.configuration.definition import group_name, handler_of
 from pubsub import groups
 from pubsub.consumer_groups import sleeping

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.core.access.worker_view import FilterView
 from cluster.core.storage.indexing import IndexView
 from hooks.configuration.definition import handler_of
 from hooks.control.selection import selector_of
@@ -124,7 +125,7 @@ def _count(
         return EMPTY_BACKLOG
     inherited = inheritance.inherited(state, group.name, floor)
     handler = handler_of(group.name)
-    selects = None if handler is None else selector_of(state, handler)
+    selects = None if handler is None else selector_of(state, handler, FilterView(state, handler))
     # Without a filter, every matching event after the last completed one is waiting.
     last = None if selects else max(own.last_revision, inherited.last_revision)
     if last == floor:

@@ -1,0 +1,65 @@
+"""Events as the hook of a worker gets them.
+
+A worker's principal chooses the hook's filter. Whatever depends on its result, such as a lag or the
+end of a wait, would confirm guesses at redacted data, unless the filter sees only this view.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import apsw
+
+from cluster.core.access.event_permissions import all_quotes, needs_for_pattern, needs_for_topic
+from cluster.core.access.redaction import redact_events
+from cluster.core.access.rules import Grants
+from cluster.core.machine.access import state as access_state
+from cluster.core.machine.access.grants import first_missing
+from hooks.replicated import worker_hooks
+from tremula.runtime.api.delivery import Delivery
+
+
+def redact_delivery(delivery: Delivery, grants: Grants) -> Delivery | None:
+    """Return an event as a subscriber with these grants would get it, or None if it would not."""
+    topic = delivery.topic
+    if first_missing(grants, needs_for_topic(topic, delivery.event.key)) is None:
+        return delivery
+    is_redactable = topic in all_quotes() and not delivery.triggered
+    if not is_redactable or first_missing(grants, needs_for_pattern(topic, is_redacted=True)):
+        return None
+    (event,) = redact_events([delivery.event], grants)
+    return delivery._replace(event=event)
+
+
+class FilterView:
+    """What the filter of one handler may see, where none of its workers is connected."""
+
+    def __init__(self, connection: apsw.Connection, handler: str) -> None:
+        self._connection = connection
+        self._handler = handler
+
+    def __call__(self, delivery: Delivery) -> Delivery | None:
+        """Return an event that matches the handler, a redacted copy, or None if all is hidden."""
+        topic = delivery.topic
+        lacks_key = topic.startswith("hooks.kv.") and delivery.event.key is None  # a trigger
+        if topic not in all_quotes() and not lacks_key:
+            return delivery  # deploying the hook needed the grants for all of it
+        return delivery if self._grants is None else redact_delivery(delivery, self._grants)
+
+    @cached_property
+    def _grants(self) -> Grants | None:
+        """Those of the handler's owner. None means all, as for a handler of the nodes."""
+        connection = self._connection
+        owner = worker_hooks.owner_of(connection, self._handler)
+        if owner is None:
+            return None
+        if owner.startswith("jwt:"):  # only its connections know its roles
+            return ()
+        snapshot = access_state.load_snapshot(connection)
+        if owner.startswith("token:"):
+            row = access_state.find(connection, owner.removeprefix("token:"))
+            return () if row is None else access_state.TokenView(row, snapshot.roles).grants
+        holder = snapshot.certificates.get(owner.removeprefix("certificate:"))
+        if holder is not None:
+            return holder.grants
+        return snapshot.roles.get(snapshot.certificate_role, ())

@@ -1,0 +1,84 @@
+"""Keep the values that an operation only compares out of the Raft log.
+
+A value may be erased between its read and the write based on it. So a node replaces it with its
+digest before it proposes the operation, whichever client or worker has sent it. Parts of a wrong
+shape are left for apply to reject. Arguments are copied, because their sender may use them again.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Any, Final
+
+from cluster.core.machine.plugins import plugins
+from pubsub.group_state.effect_unit import operations_of, replace_operations
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.requests import REQUESTS
+from tremula.values.read_sets import CHECK, DIGEST_BYTES
+
+SINCE: Final = 14  # entry version
+_EQUALITIES: Final = ("=", "!=")
+
+
+def digest(value: bytes) -> bytes:
+    return sha256(value).digest()
+
+
+def with_digests(name: str, args: Any, version: int) -> Any:
+    """Return the arguments of an operation as they are logged. Hot path."""
+    row = REQUESTS.get(name)
+    if row is None or not (row.nests or name == CHECK) or version < SINCE:
+        return args
+    match row.nests, args:
+        case "effects", [first, second, third, [*units], *rest]:
+            return [first, second, third, [*map(_unit, units)], *rest]
+        case "request", [reason, str(inner), arguments] if inner != name:
+            return [reason, inner, with_digests(inner, arguments, version)]
+    if (nesting := plugins().nestings.get(row.nests)) is not None:
+        return nesting.with_digests(args)
+    return _arguments(name, args)
+
+
+def digested_compare(compare: Any) -> Any:
+    """Turn `[..., "value", "=", value]` into `[..., "value", "=", [digest]]`, and so for `!=`."""
+    match compare:
+        case [*keys, "value", "=" | "!=" as operator, bytes(value)]:
+            if len(value) <= VALUE_BYTES_MAX:
+                return [*keys, "value", operator, [digest(value)]]
+    return compare
+
+
+def is_digested(operator: str, operand: Any, version: int) -> bool:
+    """Return whether a comparison of a value has the form that `digested_compare` gives it."""
+    match operand:
+        case [bytes(found)] if len(found) == DIGEST_BYTES:
+            return version >= SINCE and operator in _EQUALITIES
+    return False
+
+
+def _unit(unit: Any) -> Any:
+    try:
+        operations = operations_of(unit)
+        if not any(name in (CHECK, "txn") for name, _ in operations):
+            return unit
+        copy = [*unit]
+        replace_operations(copy, [[name, _arguments(name, args)] for name, args in operations])
+    except (LookupError, TypeError, ValueError):
+        return unit
+    return copy
+
+
+def _arguments(name: str, args: Any) -> Any:
+    match args:
+        case [[*reads], *rest] if name == CHECK:
+            return [[*map(_read, reads)], *rest]
+        case [[*compares], *rest] if name == "txn":
+            return [[*map(digested_compare, compares)], *rest]
+    return args
+
+
+def _read(read: Any) -> Any:
+    match read:
+        case [key, bytes(value)] if len(value) < DIGEST_BYTES:  # a longer one is a digest already
+            return [key, digest(value)]
+    return read
