@@ -8,7 +8,7 @@ from hooks.execution import conditional_writes
 from hooks.execution.progress import Progress
 from hooks.execution.transactions import Transactions
 from hooks.execution.uncommitted import Uncommitted
-from pubsub.consumer_groups.checkpoint import _Progress
+from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
 from pubsub.consumer_groups.conflicts import Conflicts
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
@@ -40,6 +40,8 @@ PROGRAM_MUTANTS = [
          "min(floor, lowest.get(p, floor + 1) - 1)", "floor", "goes back"),
         ("a_lost_race_is_a_dead_letter", conditional_writes.can_never_hold,
          "changed <= since", "True", "needless dead letter"),
+        ("effects_have_no_source", _apply_effects,
+         "source=apply.source", "source=None", "has the source"),
         ("writers_never_wait", WriteDelays.must_wait,
          "return self._left_s(write) > 0", "return False", "starves"),
     )

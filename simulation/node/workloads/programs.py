@@ -11,10 +11,12 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
+import apsw
 import trio
 
 from hooks.configuration.definition import group_name
 from pubsub import groups
+from pubsub.lookup import EventLookup
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import programs
@@ -23,7 +25,7 @@ from simulation.node.workloads.handler_checks import check_key_order, check_once
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.events import decoded
+from tremula.events import decoded, sources
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
@@ -90,6 +92,17 @@ class Programs(ClientsWorkload):
                 if event.revision in dead and not programs.gives_up(event):
                     raise Violation(f"{name}: a needless dead letter: {dead[event.revision]}")
             check_once(name, [*dead, *(each for _, each in done)], (e.revision for e in sent))
+            _check_sources(connection, name, {event.revision for event in sent}, events)
+
+
+def _check_sources(
+    connection: apsw.Connection, handler: str, handled: set[int], events: Sequence[Event]
+) -> None:
+    """Every retained effect names the handler that returned it."""
+    caused = [each.revision for each in events if each.causation_id in handled and each.hops]
+    for revision, meta in EventLookup().metas_at(connection, caused).items():
+        if sources.in_meta(meta) != sources.of_hook(handler):
+            raise Violation(f"{handler}: event {revision} has the source {sources.in_meta(meta)}")
 
 
 class Writer(RoundsClient[Programs]):
