@@ -76,6 +76,7 @@ class _TrioLoop:
 class _AsyncioLoop:
     def __init__(self) -> None:
         self._loop: Any = None
+        self._thread_id: int | None = None  # of the loop
         self._waiting: deque[Task] = deque()
         self._is_scheduled = False
         self._tasks: set[object] = set()  # the loop has only weak references
@@ -90,11 +91,14 @@ class _AsyncioLoop:
     def start(self, task: Task) -> None:
         """Start tasks in order, from any thread. Hot path."""
         self._waiting.append(task)
-        if not self._is_scheduled:
+        if threading.get_ident() == self._thread_id:  # waking the loop takes three system calls
+            self._start_waiting()
+        elif not self._is_scheduled:
             self._is_scheduled = True
             self.call_soon(self._start_waiting)
 
     def _start_waiting(self) -> None:
+        self._thread_id = threading.get_ident()
         self._is_scheduled = False
         try:
             while self._waiting:
