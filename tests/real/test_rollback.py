@@ -28,7 +28,7 @@ NEVER_LEADS = {
     "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
     "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
 }
-OLDER_VERSIONS = [pytest.param(version, marks=pytest.mark.full) for version in (9, 10, 11)]
+OLDER_VERSIONS = [pytest.param(version, marks=pytest.mark.full) for version in (9, 10, 11, 12)]
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
