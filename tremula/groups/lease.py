@@ -15,7 +15,7 @@ from tremula.groups.steps import verdict_steps
 from tremula.limits.events import CHECKPOINT_STEPS_MAX, FETCH_EVENTS_MAX, SETTLE_ITEMS_MAX
 
 LINGER_S: Final = 0.02
-"""How long a verdict that no caller awaits may be delayed, so that it is batched with others."""
+"""How long a plain ack may wait for those of the prefetched events."""
 SETTLE_EVENTS: Final = 256
 """This many verdicts are sent at once."""
 JOBS_AHEAD_MAX: Final = 256
@@ -202,7 +202,7 @@ class LeasedEvents(Generic[W]):
             return 0.0
         return self._unsent_at + LINGER_S
 
-    def take_acks(self, now: float) -> list[tuple[int, list[int]]]:
+    def take_acks(self) -> list[tuple[int, list[int]]]:
         """Take the `leases` of one `group.ack`. There are none if other verdicts wait too."""
         taken: list[tuple[int, list[int]]] = []
         capacity = 0 if self.unsent else SETTLE_ITEMS_MAX
@@ -211,7 +211,6 @@ class LeasedEvents(Generic[W]):
                 capacity -= len(revisions)
                 self._ack_count -= len(revisions)
                 taken.append((token, self._acks.pop(token)))
-                self._unsent_at = now
         return taken
 
     def take_newest(self) -> QueuedVerdict[W]:
@@ -220,7 +219,7 @@ class LeasedEvents(Generic[W]):
         self._awaited -= queued[2] is not None
         return queued
 
-    def take_batch(self, now: float) -> list[QueuedVerdict[W]]:
+    def take_batch(self) -> list[QueuedVerdict[W]]:
         """Take as many verdicts as fit into one request, with each event at most once."""
         self._queue_acks()
         batch: list[QueuedVerdict[W]] = []
@@ -241,7 +240,6 @@ class LeasedEvents(Generic[W]):
             if waiter is not None:
                 self._awaited -= 1
             batch.append(unsent.popleft())
-        self._unsent_at = now
         return batch
 
 
@@ -280,18 +278,6 @@ class LeasedJobs(LeasedEvents[W]):
         self.events_max = self.concurrency + int(min(ahead, JOBS_AHEAD_MAX))
         self._fetched_at = inf
         return min(super().fetch_size(now), FETCH_EVENTS_MAX)
-
-    def queue_verdict(self, queued: QueuedVerdict[W], now: float) -> bool:
-        """See `LeasedEvents`.
-
-        The verdict of the last job in flight is due at once: nothing is left to batch it with, and
-        a client may be waiting for the job. Hot path.
-        """
-        is_due = super().queue_verdict(queued, now)
-        if self.in_flight:
-            return is_due
-        self.expedite()
-        return True
 
     def tokens(self) -> dict[int, int]:
         """Return the token of each job that is in flight or has an unsent verdict. Thread-safe."""

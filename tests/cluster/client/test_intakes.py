@@ -13,6 +13,7 @@ from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX, PartitionedIntake
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.dispatcher import Dispatcher
+from tremula.effects import put
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.groups.assignment import ASSIGNED
 
@@ -170,6 +171,35 @@ async def test_the_lease_of_a_late_response_is_extended(autojump_clock: Any) -> 
         submitted = [item for _, (_, _, items, _) in cluster.submitted for item in items]
         assert 0 < len(submitted) < 10
         assert {item[2] for item in submitted} == {"extend"}
+
+
+async def test_effects_do_not_wait_for_a_batch(mock_clock: Any) -> None:
+    cluster = Cluster()
+    cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
+    cluster.may_answer.set()
+    partitioned = PartitionedIntake(cast("Dispatcher", None), cluster, 8, stores_failures=True)  # type: ignore[arg-type]
+    partitioned.take_change(ASSIGNED, 0, 1)
+    partitioned.take_events(1, [[0, 1, _event(5)]])
+    async with _fetching(cluster) as competing, trio.open_nursery() as nursery:
+        nursery.start_soon(partitioned.run)
+        for intake in (partitioned, competing):
+            delivery = intake.next_nowait()
+            assert delivery is not None
+            delivery.ack_nowait([put("k", b"v")])
+            await trio.testing.wait_all_tasks_blocked()
+        assert [name for name, _ in cluster.submitted] == ["group.checkpoint", "group.settle"]
+        nursery.cancel_scope.cancel()
+
+
+async def test_an_ack_does_not_wait_for_an_event_in_progress(mock_clock: Any) -> None:
+    cluster = Cluster()
+    cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
+    cluster.may_answer.set()
+    async with _fetching(cluster) as intake:
+        _slow, quick = iter(intake.next_nowait, None)
+        quick.ack_nowait()
+        await trio.testing.wait_all_tasks_blocked()
+        assert [name for name, _ in cluster.submitted] == ["group.ack"]
 
 
 async def test_expedited_acks_do_not_wait_for_a_batch(mock_clock: Any) -> None:

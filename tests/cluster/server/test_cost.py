@@ -83,7 +83,7 @@ def test_a_consumer_splits_its_results_and_errors(verdict: str, argument: Any) -
     leased: LeasedEvents[None] = LeasedEvents(1_000, 60.0)
     for revision in range(1_000):
         leased.queue_verdict(([revision, 1, verdict, argument], None, None), 0.0)
-    batches = [[item for item, _, _ in batch] for batch in iter(lambda: leased.take_batch(0.0), [])]
+    batches = [[item for item, _, _ in batch] for batch in iter(leased.take_batch, [])]
     assert len(batches) > 1
     assert sum(map(len, batches)) == 1_000
     for items in batches:

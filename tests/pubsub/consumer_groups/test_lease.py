@@ -51,7 +51,7 @@ def test_an_event_is_settled_once_and_under_its_own_lease() -> None:
     assert events.in_flight == 0
     with pytest.raises(KeyError):
         events.settle(first, make_ack(3), 0.0)
-    assert [item[0] for item, _, _ in events.take_batch(0.0)] == [1, 2]
+    assert [item[0] for item, _, _ in events.take_batch()] == [1, 2]
 
 
 def test_settles_linger_unless_awaited() -> None:
@@ -64,7 +64,7 @@ def test_settles_linger_unless_awaited() -> None:
     assert (events.due_at(), events.due_at(is_ending=True)) == (5.0 + LINGER_S, 0.0)
     assert events.queue_verdict(make_ack(3, waiter="somebody"), 5.01)
     assert events.due_at() == 0.0
-    assert len(events.take_batch(5.01)) == 3
+    assert len(events.take_batch()) == 3
     assert events.due_at() == inf
     news = [events.queue_verdict(make_ack(revision), 6.0) for revision in range(SETTLE_EVENTS)]
     assert (sum(news), news[0], news[-1], events.due_at()) == (2, True, True, 0.0)
@@ -102,7 +102,7 @@ def test_an_extension_is_requested_at_half_the_lease() -> None:
     assert not events.extend(14.0)
     assert events.extend(15.0)
     assert not events.extend(16.0)
-    assert [item for item, _, _ in events.take_batch(16.0)] == [
+    assert [item for item, _, _ in events.take_batch()] == [
         [1, 7, "extend", None],
         [2, 7, "extend", None],
     ]
@@ -124,7 +124,7 @@ def test_a_settle_batch_is_bounded_and_has_no_duplicates() -> None:
         make_ack(4),
     ):
         events.queue_verdict(outcome, 0.0)
-    batches = [[item[0] for item, _, _ in events.take_batch(0.0)] for _ in range(4)]
+    batches = [[item[0] for item, _, _ in events.take_batch()] for _ in range(4)]
     assert batches == [[1, 2], [1], [3], [4]]
 
 
@@ -137,9 +137,9 @@ def test_plain_acks_are_sent_by_token() -> None:
         for revision in revisions:
             events.ack(lease, token, revision, float)
 
-    assert events.take_acks(0.0) == [(1, [*leases[1]]), (3, [*leases[3]])]
+    assert events.take_acks() == [(1, [*leases[1]]), (3, [*leases[3]])]
     assert (events.in_flight, events.due_at()) == (0, 0.0)
-    assert events.take_acks(0.0) == [(2, [*leases[2]])]
+    assert events.take_acks() == [(2, [*leases[2]])]
     assert not events.has_unsent
 
 
@@ -151,7 +151,7 @@ def test_plain_acks_keep_their_place_among_other_verdicts() -> None:
     events.extend(16.0)
     events.ack(lease, 1, 2, float)
 
-    assert events.take_acks(16.0) == []
-    batches = [[(item[0], item[2]) for item, _, _ in events.take_batch(16.0)] for _ in range(2)]
+    assert events.take_acks() == []
+    batches = [[(item[0], item[2]) for item, _, _ in events.take_batch()] for _ in range(2)]
     assert batches == [[(1, "ack"), (2, "extend")], [(2, "ack")]]
     assert not events.has_unsent

@@ -210,13 +210,17 @@ class CompetingIntake:
         except KeyError:
             raise Fenced(self._host.group, delivery.revision) from None
         self._on_settled(delivery, is_due)
+        if verdict is not None and verdict.operations:
+            self.expedite()
 
     def _on_settled(self, delivery: Delivery, is_due: bool) -> None:
         delivery.is_settled = True
         if self._awaits_capacity and self._leased.should_fetch:
             self._awaits_capacity = False
             self._has_capacity.set()
-        if is_due:
+        if not self._ready:  # a client, or the next event of its key, may be waiting for this one
+            self.expedite()
+        elif is_due:
             self._work.set()
 
     def _queue_settlement(
@@ -358,10 +362,10 @@ class CompetingIntake:
     async def _settle(self) -> None:
         sent_at = trio.current_time()
         self._settling = True
-        if self._sends_acks and (acks := self._leased.take_acks(sent_at)):
+        if self._sends_acks and (acks := self._leased.take_acks()):
             await self._send_acks(acks, sent_at)
         else:
-            self._in_flight = self._leased.take_batch(sent_at)
+            self._in_flight = self._leased.take_batch()
             await self._send(self._in_flight, sent_at, is_certain=True)
         self._settling = False
         self._in_flight = []

@@ -44,7 +44,7 @@ from tremula.groups.failures import Failure, size_of, to_wire, with_failure
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX
 
 LINGER_S: Final = 0.05
-"""How long an ack that is not awaited may wait for a batch. A crash causes a redelivery."""
+"""How long an ack may wait for a batch, unless it is awaited or has effects."""
 CHECKPOINT_EVENTS: Final = 1_000
 """This many settlements trigger a checkpoint at once."""
 UNCONFIRMED_MAX: Final = 8_192
@@ -204,7 +204,9 @@ class PartitionedIntake:
                 self.ready.extendleft(reversed(behind))
                 self._host.tell_news()
         is_last = cursor.releasing and not cursor.open
-        if waiter or self._settled == 1 or self._settled == CHECKPOINT_EVENTS or is_last:
+        if verdict is not None:
+            self.expedite()
+        elif waiter or self._settled == 1 or self._settled == CHECKPOINT_EVENTS or is_last:
             self._work.set()
 
     def redeliver(
@@ -444,7 +446,6 @@ class PartitionedIntake:
         in_flight = sum(len(row.revisions) for row in rows.values())
         self._settled -= in_flight
         self._settled_max = UNCONFIRMED_MAX - in_flight
-        self._settled_at = now
         arguments = [
             self._host.group,
             self._host.member,

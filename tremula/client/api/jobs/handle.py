@@ -275,7 +275,7 @@ class Job(metaclass=LeasedJobType):
                 settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, None)
         except Fenced:
             log.warning("%r was lost: its lease has ended", self, extra={"job_id": self.id})
-        if not isinstance(outcome, Succeeded) or outcome.effects:
+        if not isinstance(outcome, Succeeded):
             self._holder.expedite()  # further work waits for this outcome
 
     def report_nowait(self, report: Report | None) -> None:
