@@ -166,6 +166,9 @@ class ClusterPort(Keys, Protocol):
     def jobs(self, queue: str, slots: int) -> "Jobs":
         """Lease jobs from a queue, up to `slots` at a time."""
 
+    def count_cancellations(self) -> int:
+        """Return a number that changes when a running job is cancelled."""
+
     def watch_applied(
         self, callback: Callable[[], None], needs_events: Callable[[], bool] | None = None
     ) -> Callable[[], None]:

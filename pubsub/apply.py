@@ -22,6 +22,7 @@ from pubsub.job_extension import JobExtension
 from pubsub.job_statistics import JobStatistics
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
+from pubsub.wakeups import Wakeups
 from pubsub.wall_clock import NO_CORRECTION, Correction
 from tremula.events.event import Event, Meta, array_header
 from tremula.limits.events import EFFECT_HOPS_MAX
@@ -74,6 +75,7 @@ class Apply:
         "summaries",
         "trimmed_to",
         "version",
+        "wakeups",
         "wall_ms",
         "warnings",
         "withdrawn_patterns",
@@ -94,7 +96,8 @@ class Apply:
         self.jobs = JobExtension()
         self.job_statistics = JobStatistics()
         self.warnings: deque[tuple[str, dict[str, object]]] = deque(maxlen=_WARNINGS_MAX)
-        # Wakes this node's tasks that wait for the end of a job, by id. It is not state.
+        self.wakeups = Wakeups()
+        # Wakes this node's tasks that wait for a change of a job, by id. It is not state.
         self.job_waiters: dict[int, list[Callable[[], None]]] = {}
         # The state machine's callback that measures the stored values that operations would free.
         self.replaced_bytes: Callable[[Any], int] = lambda operations: 0
@@ -126,6 +129,10 @@ class Apply:
         self.withdrawn_patterns: list[str] = []  # to be removed from them
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self.begin(0, 0, 0, 0)
+
+    def wake_job_waiters(self, job_id: int) -> None:
+        for wake in self.job_waiters.get(job_id, ()):
+            wake()
 
     def begin(self, log_index: int, steady_ms: int, elapsed_ms: int, revision: int) -> None:
         """Start an entry. `revision` is the revision of the newest event before it."""

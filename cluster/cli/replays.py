@@ -103,6 +103,7 @@ async def _cancel(
 
 async def wait_for_replay(cli: Cli, client: Client, replay_id: int) -> dict[str, Any]:
     reported = 0
+    began = trio.current_time()
     while True:
         try:
             replays = await client.request("replay.show", [replay_id])
@@ -116,7 +117,8 @@ async def wait_for_replay(cli: Cli, client: Client, replay_id: int) -> dict[str,
         if found["emitted"] != reported:
             reported = found["emitted"]
             cli.out.note(f"{reported} events, at revision {found['next_revision']}")
-        await trio.sleep(POLL_INTERVAL_S)
+        # The pauses double, so that a short replay does not take a whole interval.
+        await trio.sleep(min(trio.current_time() - began, POLL_INTERVAL_S))
 
 
 async def check_retained(

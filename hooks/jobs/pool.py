@@ -60,10 +60,13 @@ class Pool:
         self._claim_scope = trio.CancelScope()
         self._retired = trio.Event()
         self._changed = trio.Event()
+        self._pause = trio.CancelScope()  # of `_watch_leases`
+        self._cancellations = 0
 
     async def run(self) -> None:
         """Work until `retire`. Return once all taken jobs have ended and been reported."""
         logged = None
+        unwatch = self._port.watch_applied(self._on_applied)
         try:
             while not self._retired.is_set():
                 problem = await self._work()
@@ -73,7 +76,12 @@ class Pool:
                 with trio.move_on_after(RETRY_S):
                     await self._retired.wait()
         finally:
+            unwatch()
             self.ended.set()
+
+    def _on_applied(self) -> None:
+        if self.in_flight and self._cancellations != self._port.count_cancellations():
+            self._pause.cancel()
 
     def retire(self) -> None:
         """Stop taking jobs."""
@@ -129,7 +137,9 @@ class Pool:
         while True:
             now = trio.current_time()
             next_stop = min(map(_stop_at, self.in_flight), default=now + POLL_S - LEASE_MARGIN_S)
-            await trio.sleep(min(max(next_stop - now, LEASE_MARGIN_S / 2), POLL_S))
+            with trio.CancelScope() as self._pause:
+                await trio.sleep(min(max(next_stop - now, LEASE_MARGIN_S / 2), POLL_S))
+            self._cancellations = self._port.count_cancellations()
             for job, scope in self.in_flight.items():
                 job.report_nowait(job.output.take_if_due(trio.current_time()))
                 is_running, is_cancelling = tables.running_state(self._port.connection, job.id)

@@ -134,6 +134,8 @@ def start(
     _store(apply.connection, replay)
     if apply.version >= IMMEDIATE_SINCE and from_revision == last <= apply.base_revision:
         step(apply, replay_id, 1)
+    else:
+        apply.wakeups.leader_work += 1
     return replay_id
 
 

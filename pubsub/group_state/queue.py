@@ -439,6 +439,7 @@ class Queue(CompetingGroup):
 
     def make_ready(self, job: Job) -> None:
         """Make a job available to workers, unless its rate holds it."""
+        self._apply.wakeups.ready_jobs += 1
         # A job with an order key joins its rate's line in a claim, once it is first of its key.
         if job.order_key is not None or rates.admit_or_hold(self._apply, job.id):
             turn = fairness.next_turn(self._apply, self.id, job.priority, job.tenant, job.order_key)
@@ -513,8 +514,7 @@ class Queue(CompetingGroup):
             meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)
-            for wake in self._apply.job_waiters.get(job_id, ()):
-                wake()
+            self._apply.wake_job_waiters(job_id)
             if order_key is not None or limit_key is not None:
                 for overtaken in failed_changes.end_job(self._apply, self.id, job_id, state):
                     self._dead_letter_job(overtaken, failed_changes.SUPERSEDED_ERROR)

@@ -209,6 +209,7 @@ def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
         "SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)
     ).get
     meta = tables.job_event_meta(expand_meta(apply.meta)[0], job.id, correlation, hops)
+    apply.wakeups.cancelled_jobs += 1
     apply.emit(JOB_CANCELLING, str(job.id), (queue.queue, job.id, job.name), meta)
     return True
 

@@ -107,6 +107,7 @@ class Machine:
         self._apply = ApplyContext(connection, self._run, self._run_nested, self._sessions)
         self._apply.members, self._apply.next_client_id = meta.members, meta.next_client_id
         self.states, self.job_waiters = self._apply.states, self._apply.job_waiters
+        self.wakeups = self._apply.wakeups
         self.deferred, self.alarms = self._apply.deferred, self._apply.alarms
         self._apply.replaced_bytes = self._replaced_bytes
         self._loops = LoopGuard(self._apply)

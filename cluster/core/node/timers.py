@@ -115,13 +115,20 @@ class LeaderTimers:
         self._due_times_index = -1  # the applied index at which they were read
         self._pause = trio.CancelScope()
         self._poll_at: float | None = None  # the next poll if an idle pause is cut short
+        self._leader_work = 0  # see `Wakeups`
+        self._is_waiting = True  # false while it leaves time for other work
 
     def applied(self) -> None:
-        """Shorten an idle pause, because new entries may have set timers. Hot path."""
+        """Shorten the pause, because new entries may have set timers. Hot path."""
+        if self._is_waiting and self._has_new_work():
+            self._pause.cancel()
         if self._poll_at is not None and self._clocks.stamps() is not None:
             # Not immediately, which would delay the hooks of those entries.
             poll_at = max(self._poll_at, trio.current_time() + POLL_INTERVAL_MIN_S)
             self._pause.deadline, self._poll_at = min(self._pause.deadline, poll_at), None
+
+    def _has_new_work(self) -> bool:
+        return self._machine().wakeups.leader_work != self._leader_work
 
     async def run(self) -> None:
         """Propose due operations until cancelled."""
@@ -131,13 +138,18 @@ class LeaderTimers:
             with trio.move_on_after(pause_s) as self._pause:
                 await trio.sleep_forever()
             index = self._machine().applied_index
+            self._leader_work = self._machine().wakeups.leader_work
             if (offset_ms := self._clocks.new_offset()) is not None:
                 await self._propose("clock.correct", [offset_ms])
             began = trio.current_time()
             proposed = [await self._poll(poller) for poller in self.pollers]
             has_more = await self._propose_due() or any(proposed)
             took_s = trio.current_time() - began
-            pause_s = max(took_s, PAUSE_MIN_S) if has_more else self._time_to_next_poll(index)
+            self._is_waiting = not (has_more or self._has_new_work())
+            if self._is_waiting:
+                pause_s = self._time_to_next_poll(index)
+            else:
+                pause_s = max(took_s, PAUSE_MIN_S)
 
     async def _poll(self, poller: Poller) -> bool:
         """Propose a poller's operation if it is due, and return whether it was applied."""

@@ -49,7 +49,7 @@ from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
 POLL_INTERVAL_S: Final = 0.05
-"""The longest delay in noticing a change that has no event, such as a redelivery becoming due."""
+"""The longest delay in noticing a change that has no entry, such as a redelivery becoming due."""
 RESPONSE_MARGIN_MS: Final = round(2_000 * POLL_INTERVAL_S)
 """A fetch stops waiting at least this long before its timeout, because only a poll ends it."""
 LEADERLESS_S: Final = 2.0
@@ -185,6 +185,7 @@ class Fetches:
             return
         counts = machine.operations
         silent_changes = sum(counts[name][0] for name in _SILENT_OPERATIONS if name in counts)
+        silent_changes += machine.wakeups.ready_jobs
         wake_all = silent_changes != self._silent_changes
         self._silent_changes = silent_changes
         topics: dict[str, None] = {}
@@ -195,7 +196,8 @@ class Fetches:
         self._seen = machine.revision
         woken, self._woken = self._woken, {}
         for group in list(self._awake):
-            if group.parked and (
+            # A member whose fetch was empty may not have sent the next one yet.
+            if (group.parked or group.retry_at) and (
                 wake_all
                 or group in woken
                 or group.pattern is None

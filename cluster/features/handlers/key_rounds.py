@@ -165,6 +165,7 @@ def resync(apply: ApplyContext, handler: Any) -> bool | Rejection:
         return malformed(f'handler: "{handler}" is not a hook on keys, or has not started yet')
     for feed in feeds:
         key_feeds.store(connection, feed.with_new_pass(apply.revision))
+    apply.wakeups.leader_work += 1
     return True
 
 

@@ -192,6 +192,12 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         queue.make_ready(job)
 
 
+def start_task(apply: ApplyContext, task: Task, run_id: int, number: int = 0) -> None:
+    """Add a task that a run waits for, so that it must not wait for the leader's next poll."""
+    table.add_task(apply.connection, task, run_id, number)
+    apply.wakeups.leader_work += 1
+
+
 def cancel_waiting(apply: ApplyContext, run_id: int, *, spare_compensation: bool = False) -> int:
     """Cancel the waiting entries of a run and their children, and return how many entries."""
     query = f"SELECT * FROM {table.WAITING_ENTRIES} ORDER BY number"
@@ -203,7 +209,7 @@ def cancel_waiting(apply: ApplyContext, run_id: int, *, spare_compensation: bool
     for entry in entries:
         resolve(apply, entry, CANCELLED)
         if entry.started:
-            table.add_task(apply.connection, Task.CANCEL_CHILDREN, run_id, entry.number)
+            start_task(apply, Task.CANCEL_CHILDREN, run_id, entry.number)
     return len(entries)
 
 

@@ -54,7 +54,7 @@ class Runs(JobExtension):
         if run.is_woken:
             return 0
         if run.cancellation == table.REQUESTED:
-            table.add_task(connection, Task.INTERRUPT, job_id)
+            journal.start_task(self._apply, Task.INTERRUPT, job_id)
         return None if table.count_waiting(connection, job_id) else requested_ms
 
     def request_cancel(self, job_id: int) -> bool | None:
@@ -66,7 +66,7 @@ class Runs(JobExtension):
             return False
         run.cancellation = table.REQUESTED
         table.store(connection, run)
-        table.add_task(connection, Task.INTERRUPT, job_id)
+        journal.start_task(self._apply, Task.INTERRUPT, job_id)
         return True
 
     def has_begun(self, job_id: int) -> bool:

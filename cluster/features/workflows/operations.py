@@ -145,7 +145,7 @@ def spawn(
         return malformed(f'"{name}" has started {entry.started} of {entry.total} children')
     if not call.is_cleanup and journal.is_cancelled(run, call):
         entry.total = total
-        table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
+        journal.start_task(apply, Task.CANCEL_CHILDREN, run.id, entry.number)
         return journal.save(apply, run, entry, CANCELLED, call)
     if apply.version >= deadlocks.SINCE and deadlocks.would_deadlock(
         apply.connection, run.id, _keys_of(apply, jobs)

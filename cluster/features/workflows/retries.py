@@ -122,7 +122,7 @@ def reopen_fatal_entries(apply: ApplyContext, run: Run) -> None:
         elif entry.completed < entry.total:
             entry.state = WAITING
             entry.ended_ms = None
-            table.add_task(apply.connection, Task.RETRY_CHILDREN, run.id, entry.number)
+            journal.start_task(apply, Task.RETRY_CHILDREN, run.id, entry.number)
         else:  # only the wait for the children was interrupted
             entry.state = COMPLETED
         table.store(apply.connection, entry)

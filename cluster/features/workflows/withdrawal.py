@@ -37,7 +37,7 @@ def interrupt(
         entry.attempts += 1
         entry.started_ms = min(entry.started_ms, apply.wall_ms - took_ms)
     if entry.started:
-        table.add_task(apply.connection, Task.CANCEL_CHILDREN, run.id, entry.number)
+        journal.start_task(apply, Task.CANCEL_CHILDREN, run.id, entry.number)
     size = journal.add_failure(apply, entry, INTERRUPTED_ERROR)
     response = journal.save(apply, run, entry, FAILED, call, size)
     details.set_detail(apply, run, name, "interrupted_after_ms", after_ms)

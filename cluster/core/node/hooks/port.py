@@ -332,6 +332,9 @@ class HookPort:
         assert self._nursery is not None, "it runs"
         return self.open_jobs(queue, places, self._nursery)
 
+    def count_cancellations(self) -> int:
+        return self._replica.machine.wakeups.cancelled_jobs
+
     def watch_applied(
         self, callback: Callable[[], None], needs_events: Callable[[], bool] | None = None
     ) -> Callable[[], None]:

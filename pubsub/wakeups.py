@@ -1,0 +1,16 @@
+"""Count the changes for which a node's tasks would otherwise have to poll."""
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class Wakeups:
+    """After an entry, a task compares its counter with the value that it has last seen.
+
+    This is not state. A rollback or a snapshot can change a counter needlessly, or fail to, so the
+    task reads the state to learn what has happened, and still polls now and then.
+    """
+
+    ready_jobs: int = 0  # that have waited
+    cancelled_jobs: int = 0  # that are running
+    leader_work: int = 0  # that is due at once, and that a client waits for
