@@ -196,6 +196,7 @@ EXAMPLES: dict[str, list[Any]] = {
         {"backoff_ms": [10], "keep_ms": 10, "rate_jobs": 1, "rate_ms": 1},
     ],
     "workflow.show": ["mail", Id.JOB, 0, 10],
+    "workflow.watch": ["mail", Id.JOB, [1], False, 1],
     "workflow.children": ["mail", Id.JOB, 1, 0, 10],
     "workflow.signal": ["mail", "go", b"{}", JSON, {"h": "v"}, Id.JOB],
     "workflow.begin": RUN,

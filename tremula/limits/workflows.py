@@ -19,3 +19,5 @@ WORKFLOW_SLICE_MAX: Final = 100  # wake-ups, timeouts and cancellations by one c
 LOOK_BACK_COST_MAX: Final = 10_000  # about microseconds in which one log entry's waits scan the log
 RECEIPTS_MAX: Final = 100  # received outcomes, or warnings, that one request of a worker reports
 WARNING_BYTES_MAX: Final = 512  # the warning of a journal entry
+RUN_WATCH_MS: Final = 2_000  # how long `workflow.watch` waits at most
+RUN_WATCH_PENDING_MAX: Final = 128  # open requests of a connection, above which it does not wait

@@ -6,7 +6,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tremula.requests.row import ALL_EFFECTS, BOUNDED, GROWS, INTERNAL, MUTATION, PAGE, Request
+from tremula.requests.row import (
+    ALL_EFFECTS,
+    BOUNDED,
+    GROWS,
+    INTERNAL,
+    MUTATION,
+    PAGE,
+    QUERY,
+    Request,
+)
 
 if TYPE_CHECKING:
     from tremula.requests.row import Growth
@@ -74,6 +83,26 @@ def workflow_children(
     limit: Limit | None = None,
 ) -> list[t.Child]:
     """List the children of a journal entry in order. Only an empty page is the last."""
+
+
+@Request(
+    "workflow.watch",
+    QUERY,
+    "cluster.features.workflows.watching:watch",
+    "jobs.read queue",
+    BOUNDED,
+    also="moved job",
+    gets_caller=True,
+)
+def workflow_watch(
+    queue: str,
+    run: Count,
+    waiting: list[Count],
+    is_cancelling: bool,
+    timeout_ms: Count | None = None,
+) -> bool:
+    """Wait up to 2 seconds until a leased run is cancelled, or an entry stops waiting. `waiting`
+    and `is_cancelling` are as `workflow.show` last had them. Return whether that may have news."""
 
 
 @Request(

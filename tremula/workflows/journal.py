@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from tremula.errors import TremulaError
-from tremula.limits.workflows import JOURNAL_ENTRIES_MAX, RECEIPTS_MAX, WARNING_BYTES_MAX
+from tremula.limits.workflows import (
+    JOURNAL_ENTRIES_MAX,
+    RECEIPTS_MAX,
+    RUN_WATCH_MS,
+    WARNING_BYTES_MAX,
+)
 from tremula.values.encoding import shorten
 from tremula.workflows.attempt import Attempt, log
 from tremula.workflows.entries import RESTART_ENTRY, TIMER_PREFIX, WAITING, Entry
@@ -46,6 +52,8 @@ class Journal:
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
         self._published_status: str | None = None
         self._warnings: list[tuple[str, str]] = []
+        self._is_cancelling = self.begun.is_cancelled  # as of the last poll
+        self._has_poll_failed = False
 
     async def load(self) -> None:
         """Read what earlier attempts have recorded."""
@@ -83,13 +91,30 @@ class Journal:
         try:
             run = await self.attempt.runtime.request("workflow.show", arguments)
         except TremulaError:
+            self._has_poll_failed = True
             return False  # no reason to abandon the steps that are running
+        self._has_poll_failed = False
+        self._is_cancelling = bool(run["is_cancelling"])
         still_waiting = run.get("waiting", ())  # a node of release 0.4 does not list them
         for name in waiting:
             entry = self.entries[name]
             if entry.state == WAITING and entry.number not in still_waiting:
                 await self.reload(name)
-        return bool(run["is_cancelling"])
+        return self._is_cancelling
+
+    async def watch(self, waiting: Sequence[str]) -> bool:
+        """Return True as soon as `poll` may have news, or else False after a while."""
+        attempt = self.attempt
+        ends_at = attempt.runtime.now() + RUN_WATCH_MS / 1000
+        entries = [self.entries[name] for name in waiting]
+        numbers = [entry.number for entry in entries if entry.state == WAITING]
+        arguments = [attempt.queue, attempt.job_id, numbers, self._is_cancelling]
+        if not self._has_poll_failed:  # or the same news would arrive again and again
+            with suppress(TremulaError):  # nodes before release 0.7 do not have this request
+                if await attempt.runtime.request("workflow.watch", arguments):
+                    return True
+        await attempt.runtime.sleep(max(0, ends_at - attempt.runtime.now()))
+        return False
 
     @property
     def is_full(self) -> bool:

@@ -41,6 +41,7 @@ SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested
 START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their first call
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
+WATCH_AFTER_S: Final = 0.1  # a shorter attempt without waits saves the request of a watch
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
@@ -60,6 +61,8 @@ class TaskScheduler(Scheduler):
         self._has_seen_exception = False  # without one there are no orphans
         self._wakeup = runtime.new_event()
         self._changed_at = runtime.now()
+        self._is_watching = False
+        self._has_news = False  # from a watch, since the last poll began
         self._quiet_rounds = 0  # since the last change
         self._rounds_due = 0  # before the next decision
         self._restart: Event | None = None
@@ -205,10 +208,29 @@ class TaskScheduler(Scheduler):
             self._attempt.check()
             if self._result is not None and not self._calls.all:
                 return
-            if self._runtime.now() >= self._polled_at + POLL_S:
+            if self._has_news or self._runtime.now() >= self._polled_at + POLL_S:
                 await self._poll()
-            elif not await self._decide():
-                await self._sleep_until(self._polled_at + POLL_S)
+            elif not await self._decide() and not self._has_news:
+                await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        """Sleep until a task or the cluster has news. The next poll covers a failed watch."""
+        watch_at = self._attempt.started_at + WATCH_AFTER_S
+        if self._runtime.now() < watch_at and not self._waiting_names():
+            await self._sleep_until(watch_at)
+            return
+        if not self._is_watching and (self._calls.all or self._waiting_names()):
+            self._is_watching = True
+            self._runtime.start_helper(self._watch)
+        await self._sleep_until(self._polled_at + POLL_S)
+
+    async def _watch(self) -> None:
+        self._has_news = await self._journal.watch(self._waiting_names())
+        self._is_watching = False
+        self._wakeup.set()
+
+    def _waiting_names(self) -> list[str]:
+        return [call.name for call in self._calls[Stage.WAITING]] + self._timers.waiting()
 
     async def _sleep_until(self, moment: float) -> None:
         self._wakeup = self._runtime.new_event()
@@ -217,7 +239,8 @@ class TaskScheduler(Scheduler):
     async def _poll(self) -> None:
         """Resume the waits that have ended, and notice a cancellation of the run."""
         waiting = self._calls[Stage.WAITING]
-        names = [call.name for call in waiting] + self._timers.waiting()
+        names = self._waiting_names()
+        self._has_news = False
         if (self._calls.all or names) and await self._journal.poll(names):
             self._cancellation.on_requested()
         self._polled_at = self._runtime.now()

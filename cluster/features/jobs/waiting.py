@@ -23,13 +23,19 @@ async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | No
                 found = listing.outcome_of(node.machine.connection, queue, identity)
                 if found is not None:
                     return found
-            waiters = node.machine.job_waiters
-            with trio.move_on_after(POLL_S) as pause:
-                waiters.setdefault(identity, []).append(pause.cancel)
-                try:
-                    await trio.sleep_forever()
-                finally:
-                    waiters[identity].remove(pause.cancel)
-                    if not waiters[identity]:
-                        del waiters[identity]
+            with trio.move_on_after(POLL_S):
+                await wait_for_change(node, identity)
     return None
+
+
+async def wait_for_change(node: ServedNode, job_id: int) -> None:
+    """Wait until a job ends, or its run is woken, suspended or cancelled."""
+    waiters = node.machine.job_waiters
+    changed = trio.Event()
+    waiters.setdefault(job_id, []).append(changed.set)
+    try:
+        await changed.wait()
+    finally:
+        waiters[job_id].remove(changed.set)
+        if not waiters[job_id]:
+            del waiters[job_id]

@@ -190,6 +190,8 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
     if found is not None:
         queue, job = found
         queue.make_ready(job)
+    else:
+        apply.wake_job_waiters(run_id)
 
 
 def start_task(apply: ApplyContext, task: Task, run_id: int, number: int = 0) -> None:

@@ -51,6 +51,7 @@ class Runs(JobExtension):
         run = table.find_run(connection, job_id) if is_suspension else None
         if run is None:
             return requested_ms
+        self._apply.wake_job_waiters(job_id)  # ends the watch of this attempt
         if run.is_woken:
             return 0
         if run.cancellation == table.REQUESTED:
@@ -67,6 +68,7 @@ class Runs(JobExtension):
         run.cancellation = table.REQUESTED
         table.store(connection, run)
         journal.start_task(self._apply, Task.INTERRUPT, job_id)
+        self._apply.wake_job_waiters(job_id)
         return True
 
     def has_begun(self, job_id: int) -> bool:

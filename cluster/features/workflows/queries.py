@@ -57,7 +57,7 @@ def timeline(
         "unique_key": job.unique_key,
         "state": NAMES[job.state],
         "is_waiting": job.state == SCHEDULED and job.due_ms is None,
-        "is_cancelling": job.ended_ms is None and bool(run.cancellation or job.is_cancelling),
+        "is_cancelling": table.is_cancelling(job, run),
         "parent": parent,
         "parent_queue": parent_queue,
         "restarts": run.restarts,

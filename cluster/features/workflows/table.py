@@ -254,6 +254,10 @@ def unpack_list(packed: bytes | None) -> list[Any]:
     return [] if packed is None else list(msgpack.unpackb(packed, strict_map_key=False))
 
 
+def is_cancelling(job: job_tables.Job, run: Run | None) -> bool:
+    return job.ended_ms is None and bool(job.is_cancelling or (run and run.cancellation))
+
+
 def find_job(
     connection: apsw.Connection, queue: str, run: object, *, by_generated_id: bool = True
 ) -> tuple[str, job_tables.Job] | Rejection:

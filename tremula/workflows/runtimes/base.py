@@ -181,6 +181,10 @@ class LoopRuntime(Runtime):
         """Run `main` in the root task. If `supervisor` ends first, cancel it and wait for it."""
 
     @abstractmethod
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a task for the supervisor, which is cancelled when the supervisor ends."""
+
+    @abstractmethod
     def new_event(self) -> Event: ...
 
     @abstractmethod

@@ -85,6 +85,11 @@ class AsyncioRuntime(LoopRuntime):
             if root.cancel():
                 await asyncio.wait([root])
 
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = self._loop.create_task(work())
+        self._shielded[task] = None
+        task.add_done_callback(self._shielded.pop)
+
     def is_worker_stopping(self) -> bool:
         # `asyncio.run` cancels all tasks together, so the supervisor may not have noticed yet.
         return self._supervisor.cancelling() > 0

@@ -51,6 +51,7 @@ class TrioRuntime(LoopRuntime):
         super().__init__(request)
         self._supervisor = trio.lowlevel.current_task()
         self._is_stopping = False
+        self._nursery: trio.Nursery | None = None
         self._shields: dict[trio.CancelScope, None] = {}
         self._order = TaskOrder(on_blocked=self._find_scopes)
         self._scope = trio.CancelScope(shield=True)  # around the function
@@ -94,6 +95,7 @@ class TrioRuntime(LoopRuntime):
 
         failure = None
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             nursery.start_soon(run_root)
             try:
                 await supervisor
@@ -104,9 +106,14 @@ class TrioRuntime(LoopRuntime):
                 self._scope.cancel()
             for shield in self._shields:
                 shield.shield = False
+            nursery.cancel_scope.cancel()  # the helpers; the function has a scope of its own
         self._is_stopping = False
         if failure is not None:
             raise failure
+
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        assert self._nursery is not None, "the supervisor is running"
+        self._nursery.start_soon(work)
 
     def is_worker_stopping(self) -> bool:
         return self._is_stopping
