@@ -299,5 +299,10 @@ class Host(Runner, Observer):
                 killed=child.was_killed,
             )
 
+    def on_taint(self, child: Child) -> None:
+        self._log.warning(
+            "handler host is replaced, because a sync function was interrupted", host=_NAME
+        )
+
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         self._output.write(level, message, fields)

@@ -109,6 +109,16 @@ class Attempt:
         if self.outcome is not None or was_stopped or self.runtime.is_worker_stopping():
             raise self.stop(Snooze())
 
+    @property
+    def is_process_tainted(self) -> bool:
+        """See `SupervisedChannel`, for which `isinstance` is too slow here. Hot path."""
+        return getattr(self._channel, "is_process_tainted", False)
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether one of its own steps got `Stopped`."""
+        return getattr(self._channel, "was_interrupted", False)
+
     def ms_since(self, moment: float) -> int:
         return round((self.runtime.now() - moment) * 1000)
 

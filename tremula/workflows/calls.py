@@ -37,6 +37,11 @@ class Call(ABC):
     def entry(self) -> Entry | None:
         return self.journal.entries.get(self.name)
 
+    @property
+    def needs_other_process(self) -> bool:
+        """Whether it must not start here, because sync code was interrupted in this process."""
+        return False
+
     def is_registered(self, entry: Entry) -> bool:
         """Check whether a waiting entry is all that this call needs."""
         return True

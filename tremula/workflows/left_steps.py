@@ -6,24 +6,15 @@ thread or its process has ended.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
-from typing import Final, NamedTuple, Protocol, runtime_checkable
+from typing import Final, NamedTuple
 
-from tremula.runtime.api.context import JobChannel
 from tremula.runtime.calls.logs import CURRENT, log
 from tremula.workflows.runtimes.base import RunningStep, Runtime
 from tremula.workflows.runtimes.step_thread import StepThread
+from tremula.workflows.runtimes.supervision import SupervisedChannel
 
 GRACE_S: Final = 10.0  # how long a step that its run has left behind may take to end by itself
-
-
-@runtime_checkable
-class SupervisedChannel(JobChannel, Protocol):
-    """The channel of a job whose worker can outlast its function."""
-
-    def report_stuck(self, is_running: Callable[[], bool]) -> None:
-        """Ask the worker to settle the job only once a thread, or its process, has ended."""
 
 
 class _LeftStep(NamedTuple):

@@ -50,13 +50,14 @@ class Scheduler:
     async def wait_for_start(self, call: Call) -> None:
         """Wait until a call may start new work."""
         await self.unwind_if_stuck()
+        if call.needs_other_process:
+            raise await self._release()
         await self._journal.send_notes()
 
     async def unwind_if_stuck(self) -> None:
-        """End the attempt if a step has outlasted its grace period. A replay continues the run."""
+        """End the attempt if a step has outlasted its grace period."""
         if self._attempt.left_steps.are_running:
-            await self._journal.send_notes(with_receipts=True)
-            raise self._attempt.stop(Snooze())
+            raise await self._release()
 
     async def wait_for_cluster(self, call: Call) -> None:
         """Wait until a call's entry has stopped waiting, or suspend the run."""
@@ -88,6 +89,11 @@ class Scheduler:
             self._polled_at = now
             if finish(self._journal.poll([])):
                 call.running.stop()
+
+    async def _release(self) -> Suspended:
+        """End the attempt without counting it. A replay continues the run."""
+        await self._journal.send_notes(with_receipts=True)
+        return self._attempt.stop(Snooze())
 
     async def _suspend(self, waiting: Iterable[Call]) -> Suspended:
         journal = self._journal

@@ -13,7 +13,7 @@ from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
-from tremula.runtime.tasks.callables import NotRun
+from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
@@ -86,7 +86,16 @@ class StepCall(Call):
         self._conflicts = 0
         self._stale_failures = 0
 
+    @property
+    def needs_other_process(self) -> bool:
+        """The async steps of other runs go on, as async jobs do."""
+        if not self.attempt.is_process_tainted:
+            return False
+        return self.attempt.was_interrupted or not is_async(self._function)
+
     async def start(self) -> None:
+        if self.needs_other_process:  # since the scheduler has checked, which it now does again
+            return
         entry = self.entry
         if entry is None and self.journal.is_full:
             await self._record(error="not started", retry_ms=0)  # for the cluster's refusal
@@ -117,6 +126,9 @@ class StepCall(Call):
             transaction.close([])
             if isinstance(error, GiveUp | NotRun):
                 retry_ms = None
+            elif not running.should_stop and self._may_be_victim():
+                log.warning('step "%s" runs again in another process', self.name, exc_info=error)
+                return
             is_final = retry_ms is None and not running.should_stop
             if is_final and await self._were_stale(transaction.reads):
                 return
@@ -142,6 +154,11 @@ class StepCall(Call):
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
+
+    def _may_be_victim(self) -> bool:
+        """Check whether a failure does not count, because an interruption may have caused it."""
+        may_repeat = self._policy.max_attempts > 1
+        return may_repeat and self.attempt.is_process_tainted and not is_async(self._function)
 
     async def _were_stale(self, reads: list[read_sets.Read]) -> bool:
         """Check the reads of a failed attempt: several may show a state that never existed."""

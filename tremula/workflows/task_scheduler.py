@@ -6,7 +6,8 @@ The calls block, and the worker's task resumes them by these rules, of which the
    timer of the event loop is such an outcome.
 2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
 3. New calls start once those branches have ended and all interruptions are recorded. If the
-   thread of a step is left running, the other steps finish, and then the attempt ends.
+   thread of a step is left running, or a step needs another process, the other steps finish,
+   and then the attempt ends.
 4. If only waits are left, the pending timers are recorded, and the run is suspended.
 
 Between two decisions the tasks get a few rounds of the event loop to react. A function without
@@ -92,6 +93,7 @@ class TaskScheduler(Scheduler):
 
     async def wait_for_start(self, call: Call) -> None:
         must_wait = self._has_unrecorded() or self._attempt.left_steps.are_running
+        must_wait |= call.needs_other_process
         if self._replay.has_branches or must_wait or self._runtime.is_cancel_pending():
             await self._resumed(self._block(call, Stage.NEW))
 
@@ -298,9 +300,12 @@ class TaskScheduler(Scheduler):
                 return False
             await self.unwind_if_stuck()
         for call in startable:
-            self._resume(call, Stage.BUSY)
+            if not call.needs_other_process:
+                self._resume(call, Stage.BUSY)
         if calls[Stage.BUSY]:
             return False
+        if startable:  # they all need another process
+            raise await self._release()
         return self._settle() or await self._handle_idle()
 
     def _timer_to_fire(self) -> DueTimer | None:

@@ -73,7 +73,7 @@ class Retry(Exception):
 
 
 class Stopped(BaseException):
-    """Raised inside a sync job function that must stop. Clean up, and let it propagate."""
+    """Raised inside a sync function that must stop. Clean up in `finally`, and let it propagate."""
 
 
 def retry_delay_ms(error: BaseException) -> int | None:

@@ -27,7 +27,8 @@ From a runner:
     [CUT, id]               no more attempts of the series will start
     [STUCK, id]             all that is left of it is a thread that it cannot stop; if that ends
                             in time, its outcome is `Postponed`
-    [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running]
+    [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running,
+     whether its sync code was interrupted]     nil means that it was stopped, or has not begun
 """
 
 from __future__ import annotations
@@ -94,6 +95,7 @@ class Board(ctypes.Structure):
         ("begun", ctypes.c_int64),  # the last attempt that was about to begin
         ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S
         ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read
+        ("is_tainted", ctypes.c_int64),  # whether sync code was interrupted; nothing begins then
     )
 
     @classmethod

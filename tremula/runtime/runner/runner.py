@@ -171,6 +171,8 @@ class _Runner:
 
     def _call(self, running: Running, function: Function) -> Running | None:
         """Return the next attempt of its series, if this one ends in this thread. Hot path."""
+        if self._board.is_tainted:
+            return self._end(running, None)
         route = running.request.route
         returned: Outcome | Awaitable[Outcome]
         with nullcontext() if running.span is None else running.span.as_current():
@@ -215,7 +217,9 @@ class _Runner:
     def _advance(self, running: Running, success: Succeeded, took_us: int) -> Running | None:
         """Return the next attempt of a series, if there is one and it may start. Hot path."""
         series = running.series
-        if series is None or self._site.finish(running.context, success) is not success:
+        if series is None or self._board.is_tainted:
+            return None
+        if self._site.finish(running.context, success) is not success:
             return None
         with series.lock:
             if not series.advance(running.context.revision, success, took_us):
@@ -261,7 +265,7 @@ class _Runner:
         if running.span is not None:
             name = _SPAN_OUTCOMES.get(type(outcome), "stopped")
             running.span.end("error" if name == "failed" else None, {"tremula.outcome": name})
-        details = context.traceparent, peak_bytes, is_dirty
+        details = context.traceparent, peak_bytes, is_dirty, running.was_interrupted
         try:
             wire = outcome_to_wire(outcome and self._site.finish(context, outcome), took_us)
             frame = pack(protocol.DONE, running.id, wire, *details)

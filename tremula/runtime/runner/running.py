@@ -39,6 +39,7 @@ class Running:
     """Implements `WorkerChannel`, `SupervisedChannel`, and a `Log` for the supervisor's log."""
 
     is_on_loop = False
+    was_interrupted = False  # its sync function, or one of its sync steps
     began: float | None = None  # when its function was called
     _deadline = Deadline(inf, time.monotonic)  # until then
     _was_cancelled = False
@@ -159,13 +160,21 @@ class Running:
         self._is_overdue = is_overdue
         self._was_stopped = True
         self.cancel(cancels_task=True)
-        if self._interruption is not None:
-            self._interruption.request()
+        self.obey_signal()
 
     def obey_signal(self, *, is_certain: bool = False) -> None:
         """Interrupt the function if it must stop."""
         if self._interruption is not None and (self.was_stopped or is_certain):
-            self._interruption.request()
+            self._interruption.request(self.note_interruption)
+
+    def note_interruption(self) -> None:
+        """A signal handler may call this, so it takes no lock."""
+        self.was_interrupted = True
+        self._board.is_tainted = True
+
+    @property
+    def is_process_tainted(self) -> bool:
+        return bool(self._board.is_tainted)
 
     @property
     def was_stopped(self) -> bool:

@@ -1,6 +1,6 @@
 """An attempt, as a pool of processes sees it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from math import inf
 from typing import Any
 
@@ -22,6 +22,8 @@ class Call:
     deadline = inf  # when it is stopped for the request's timeout
     is_stopped = False
     is_overdue = False  # that was for a timeout
+    was_interrupted = False  # in sync code, which has tainted its process
+    was_excused = False  # it has failed in a tainted process, and that did not count
     is_suspect = False  # it may have brought down a process, and must be isolated
     group_max = 1  # how many suspects may then run together
     stop_number = 0  # of its STOP, among those to its process
@@ -31,6 +33,11 @@ class Call:
         """`on_end` is called once, when the code no longer runs. None means that it was stopped."""
         self.request = request
         self.on_end = on_end
+
+    @property
+    def subject(self) -> Hashable:
+        """The job or the handler that a pool blames for what this call does to its process."""
+        return self.job_id or self.request.handler
 
     def safe_until(self) -> float:
         """Return when the keeper kills its process, even if the supervisor is paused."""

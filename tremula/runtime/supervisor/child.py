@@ -79,6 +79,12 @@ class Observer:
             status = process_tree.describe_status(child.keeper.status)
             log.warning("a process with %d attempts has ended: %s", len(child.calls), status)
 
+    def on_taint(self, child: Child) -> None:
+        """A shared process will be replaced, and its globals with it."""
+        log.warning(
+            "process %s is replaced, because a sync function was interrupted", child.keeper.pid
+        )
+
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         """See `Site.log`."""
 
@@ -97,6 +103,7 @@ class Child:
         self.is_shared = False  # it runs several calls concurrently
         self.is_ready = False
         self.startup_errors: Mapping[str, str] = {}  # by callback; it keeps retrying them
+        self.predecessor: Child | None = None  # it may still hold a port or a lock of the code
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
         self.was_dismissed = False  # it was asked to exit
@@ -127,8 +134,13 @@ class Child:
             template.fork([keepers_end.fileno(), runners_end.fileno(), file.fileno()])
 
     @property
+    def is_tainted(self) -> bool:
+        """Whether sync code was interrupted in it; see `TaintedProcesses`."""
+        return bool(self._board.is_tainted)
+
+    @property
     def is_ending(self) -> bool:
-        return self._is_retired or self.keeper.is_ending
+        return self._is_retired or self.keeper.is_ending or self.is_tainted
 
     @property
     def takes_calls(self) -> bool:
@@ -210,7 +222,7 @@ class Child:
             if now >= call.deadline and not call.is_stopped:
                 call.is_overdue = True
                 grace_s = self._limits.grace_s
-                self.stop(call, min(grace_s, CLEANUP_S) if self._is_async(call) else grace_s)
+                self.stop(call, min(grace_s, CLEANUP_S) if self.is_async(call) else grace_s)
             elif call.is_cancelled() and call.id not in self._cancelled:
                 self._cancelled.add(call.id)
                 self._board.cancelled = call.id
@@ -255,7 +267,7 @@ class Child:
 
     # --- calls ---
 
-    def _is_async(self, call: Call) -> bool:
+    def is_async(self, call: Call) -> bool:
         return call.request.route in self.template.async_routes
 
     def _begin(self, call: Call) -> None:
@@ -274,7 +286,7 @@ class Child:
     def _set_deadline(self, call: Call) -> None:
         if call.request.timeout_ms is not None:
             call.deadline = trio.current_time() + call.request.timeout_ms / 1000
-            if self._is_async(call):  # its event loop cancels it first
+            if self.is_async(call):  # its event loop cancels it first
                 call.deadline += self._limits.grace_s
             if call.request.following:  # another attempt may start before we hear of it
                 call.deadline += SERIES_AGE_MS_MAX / 1000
@@ -295,8 +307,14 @@ class Child:
         self.startup_errors = errors
         if self.is_ready or self.was_killed:
             return
-        if not self._observer.accepts(self, self.template.has_handlers(described)):
+        is_same_code = self.template.has_handlers(described)
+        if not self._observer.accepts(self, is_same_code):
             return self.kill()
+        if self.predecessor is not None:
+            has_new_errors = errors.keys() - self.predecessor.startup_errors.keys()
+            if has_new_errors or not is_same_code:
+                return self.kill()
+            self.predecessor = None
         self.is_ready = True
         self.started.set()
         if not self.was_dismissed:
@@ -305,11 +323,18 @@ class Child:
             self._begin(call)
 
     def _on_done(
-        self, call_id: int, wire: Any, traceparent: str | None, peak_bytes: int, is_dirty: bool
+        self,
+        call_id: int,
+        wire: Any,
+        traceparent: str | None,
+        peak_bytes: int,
+        is_dirty: bool,
+        was_interrupted: bool,
     ) -> None:
         """Hot path."""
         call = self.calls[call_id]
         call.traceparent = traceparent
+        call.was_interrupted = was_interrupted
         outcome = outcome_from_wire(wire, call.output)
         if outcome is None:
             outcome = _timed_out(call, f"cancelled at its timeout of {call.request.timeout_ms} ms")
@@ -345,7 +370,7 @@ class Child:
             return is_alone and not was_our_doing
         if is_alone or call.id in self._held or self._board.on_loop == call.id:
             return True
-        was_loop_blocked = self._board.on_loop and self._is_async(call)
+        was_loop_blocked = self._board.on_loop and self.is_async(call)
         was_gil_held = self._board.stops_read < call.stop_number
         return not (was_loop_blocked or was_gil_held)
 

@@ -1,33 +1,66 @@
-"""Hooks share one process and its globals. It is restarted whenever it ends."""
+"""Hooks share one process and its globals. It is restarted whenever it ends.
+
+A successor starts only afterwards, because the code may hold a port or a lock. But hooks must not
+wait for the long calls of a tainted process, so there a successor tries to start beside it.
+"""
 
 from typing import Final
 
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Fate
 from tremula.runtime.supervisor.pool import Pool
+from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 
 SUSPECT_GROUPS: Final = 4  # more would take longer, and fewer would repeat the innocent more often
+CALLS_WAIT_S: Final = 0.1  # for the calls of a tainted process, before its successor starts
+EXIT_WAIT_S: Final = 1.0  # instead, once they have ended: it may be saving what the successor loads
 
 
 class HookPool(Pool):
     """Runs an interrupted attempt again, unknown to the hook service."""
 
     isolated_max = 1
+    _has_had_process = False
+    _blocker: Child | None = None  # a tainted process beside which no successor has started
+    _evicted: Child | None = None  # the last one that was killed to make way for its successor
 
     @property
     def main(self) -> Child | None:
-        return self._general[0] if self._general else None
+        return self._general[-1] if self._general else None
 
     def start_process(self) -> None:
-        """Start the process before the first call needs it."""
-        self._grow(self._general)
+        """Start the process if it is missing, and need not wait for its predecessor."""
+        predecessor = self.main
+        if predecessor is None or self._may_start_beside(predecessor):
+            child = self._grow(self._general)
+            if child is not None:
+                child.predecessor = predecessor
+
+    def _may_start_beside(self, child: Child) -> bool:
+        if child not in self._tainted.children or self._obstacle() is not None:
+            return False
+        wait_s = EXIT_WAIT_S if child.was_dismissed else CALLS_WAIT_S
+        return self._tainted.age_s(child) >= wait_s
+
+    def _obstacle(self) -> Child | None:
+        """Return the tainted process that must exit before a successor can start."""
+        if self._blocker in self._tainted.children:
+            return self._blocker
+        return next(iter(self._tainted.children)) if self._tainted.is_full else None
+
+    def _on_failed_start(self, child: Child, allowed_s: float) -> None:
+        if child.predecessor is None:
+            super()._on_failed_start(child, allowed_s)
+        else:
+            self._blocker = child.predecessor
 
     def _choose(self, call: Call) -> Child | None:
-        """A successor starts only afterwards, because the code may hold a port or a lock."""
-        child = self.main or self._grow(self._general)
+        if self.main is None:
+            self.start_process()
+        child = self.main
         if child is None or child.is_ending:
             return None
         child.is_shared = True
@@ -48,7 +81,13 @@ class HookPool(Pool):
         return True
 
     def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
-        if fate is Fate.SUSPECTED:
+        if fate is Fate.RETURNED and child.is_tainted and _is_victim(child, call, outcome):
+            call.was_excused |= outcome is not None
+            call.cut()
+            fate = Fate.INNOCENT
+        elif fate is Fate.SUSPECTED and child is self._evicted:
+            fate = Fate.INNOCENT
+        elif fate is Fate.SUSPECTED:
             call.is_suspect = True
             call.group_max = max(1, len(child.calls) // SUSPECT_GROUPS)
         super()._on_end(child, call, outcome, fate)
@@ -61,11 +100,24 @@ class HookPool(Pool):
 
     def _tend(self) -> bool:
         """Restart without waiting for an event: the code may have tasks of its own."""
-        is_missing = self.restarts > 0 and not (self._general or self._is_closing)
+        main = self.main
+        self._has_had_process |= main is not None or self.restarts > 0
+        is_usable = main is not None and not main.is_tainted
+        is_missing = self._has_had_process and not (is_usable or self._is_closing)
         if is_missing:
             self.start_process()
+            self._evict_obstacle()
         self._check_memory()
         return super()._tend() or is_missing
+
+    def _evict_obstacle(self) -> None:
+        """A job in the hooks' process could otherwise hold them up for hours."""
+        child = self._obstacle()
+        if child is None or child.was_dismissed or not self._waiting:
+            return
+        if self._tainted.age_s(child) >= HOOK_WAIT_S_MAX:
+            self._evicted = child
+            child.kill()
 
     def _check_memory(self) -> None:
         """Only after a call, or a process that starts above the limit would restart forever."""
@@ -76,3 +128,15 @@ class HookPool(Pool):
             if pid is not None and resident_bytes(pid) > limit:
                 log.info("process %s is replaced, because it exceeds --max-memory", pid)
                 child.retire()
+
+
+def _is_victim(child: Child, call: Call, outcome: Outcome | None) -> bool:
+    """Return whether a tainted process has refused a hook, or may have made it fail.
+
+    A job's outcome always stands, because it may promise to run once.
+    """
+    if call.is_stopped or call.job_id is not None:
+        return False
+    if isinstance(outcome, Failed):
+        return not (outcome.final or call.was_excused or child.is_async(call))
+    return outcome is None

@@ -61,6 +61,8 @@ class NodeJobPool(JobPool):
 
     def _grow(self, group: list[Child]) -> Child | None:
         """At most double the processes at a time, because the jobs may turn out to be quick."""
+        if self._tainted.is_full:
+            return None
         starting = sum(not each.is_ready for each in group)
         return super()._grow(group) if starting < max(1, len(group) - starting) else None
 

@@ -19,6 +19,7 @@ from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Fate, Observer
 from tremula.runtime.supervisor.settings import ProcessLimits
+from tremula.runtime.supervisor.tainted import TaintedProcesses
 from tremula.runtime.supervisor.template import START_S_MAX, Template
 
 CHECK_INTERVAL_S: Final = 0.05
@@ -45,7 +46,8 @@ class Pool(ABC):
         self._general: list[Child] = []  # those that may get any call
         self._isolated: list[Child] = []
         self._waiting: dict[Call, None] = {}
-        self._suspects: dict[Hashable, None] = {}
+        self._suspects: dict[Hashable, None] = {}  # until one of their attempts ends normally
+        self._tainted = TaintedProcesses()
         self._backoff_s = limits.restart_s_first
         self._fork_at = -inf  # no process starts earlier, because the last one has failed to
         self._is_closing = False
@@ -138,14 +140,16 @@ class Pool(ABC):
         return group[-1]
 
     def _add_suspect(self, call: Call) -> None:
-        self._suspects[_subject_of(call)] = None
+        self._suspects[call.subject] = None
         if len(self._suspects) > SUSPECTS_MAX:
             del self._suspects[next(iter(self._suspects))]
 
     # --- calls ---
 
     def _place(self, call: Call) -> bool:
-        if call.is_suspect or (self._suspects and _subject_of(call) in self._suspects):
+        if self._tainted.children and self._tainted.delays(call):
+            return False
+        if call.is_suspect or (self._suspects and call.subject in self._suspects):
             child = next((each for each in self._isolated if each.is_idle), None)
             if child is None and len(self._isolated) < self.isolated_max:
                 child = self._grow(self._isolated)
@@ -162,11 +166,16 @@ class Pool(ABC):
 
     def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
         """Hot path."""
-        if fate is Fate.AT_FAULT and child.is_shared:
+        if call.was_interrupted and fate is Fate.RETURNED and child.is_tainted:
+            self._retire_if_tainted(child)
+            self._tainted.blame(child, call)
+            if len(self._tainted.blamed_on(call)) > 1:  # or it could fill the pool with them
+                self._add_suspect(call)
+        elif fate is Fate.AT_FAULT and child.is_shared:
             self._add_suspect(call)
         elif fate is Fate.RETURNED and child in self._isolated:
             if child.is_ready:  # otherwise the call was withdrawn, and proves nothing
-                self._suspects.pop(_subject_of(call), None)
+                self._suspects.pop(call.subject, None)
             self._place_waiting()
             if child.is_idle and sum(each.is_idle for each in self._isolated) > 1:
                 child.retire()
@@ -195,10 +204,8 @@ class Pool(ABC):
                 self.can_start = True
                 self._backoff_s = self._limits.restart_s_first
             elif template is self.template and not child.was_dismissed:
-                self._back_off()
-                template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
-                if not template.is_outdated:
-                    self._observer.on_failed_start(allowed_s)
+                self._on_failed_start(child, allowed_s)
+        self._tainted.discard(child)
         for group in (self.children, self._general, self._isolated):
             if child in group:
                 group.remove(child)
@@ -207,6 +214,19 @@ class Pool(ABC):
             self._observer.on_death(child)
         child.end_calls()
         self._has_work.set()
+
+    def _retire_if_tainted(self, child: Child) -> None:
+        if child.is_tainted and child not in self._tainted.children:
+            self._tainted.add(child)
+            child.retire()
+            if child.is_shared:
+                self._observer.on_taint(child)
+
+    def _on_failed_start(self, child: Child, allowed_s: float) -> None:
+        self._back_off()
+        child.template.start_s_max = min(2 * allowed_s, START_S_MAX)  # it may just be slow
+        if not child.template.is_outdated:
+            self._observer.on_failed_start(allowed_s)
 
     def _back_off(self) -> None:
         self.can_start = False
@@ -221,10 +241,6 @@ class Pool(ABC):
             now = trio.current_time()
             for child in self.children:
                 child.check(now)
+                self._retire_if_tainted(child)
             if not (self._tend() or any(each.needs_checks for each in self.children)):
                 self._has_work = trio.Event()
-
-
-def _subject_of(call: Call) -> Hashable:
-    """A handler stays a suspect until one of its attempts ends normally."""
-    return call.job_id or call.request.handler

@@ -56,10 +56,15 @@ class Interruption:
                 self._thread = None
             _receive_pending_exception()
 
-    def request(self) -> None:
-        """Raise the exception between two lines of Python, as soon as that is safe."""
+    def request(self, on_interrupt: Callable[[], None] | None = None) -> None:
+        """Raise the exception between two lines of Python, as soon as that is safe.
+
+        `on_interrupt` is called before that, unless the function has ended or will never begin.
+        """
         is_repeated = self._is_requested
         self._is_requested = True
+        if on_interrupt is not None and self._thread is not None:
+            on_interrupt()
         if self._thread == threading.get_ident():
             self._raise_in_signal_handler()
         elif not is_repeated:

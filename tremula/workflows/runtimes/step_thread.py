@@ -12,7 +12,9 @@ import outcome
 
 from tremula.lazy_imports import trio
 from tremula.runtime.api.exceptions import Stopped
+from tremula.runtime.calls.logs import CURRENT
 from tremula.runtime.tasks.interruption import Interruption
+from tremula.workflows.runtimes.supervision import SupervisedChannel
 
 T = TypeVar("T")
 
@@ -22,11 +24,16 @@ class StepThread:
 
     def __init__(self, function: Callable[[], Any]) -> None:
         self._interruption = Interruption(Stopped)
+        self._context = CURRENT.get()
         self.ended = start_thread(partial(self._interruption.run, function))
 
     def stop(self) -> None:
         """Raise `Stopped` in the function, once, as soon as it executes Python code."""
-        self._interruption.request()
+        self._interruption.request(self._note_interruption)
+
+    def _note_interruption(self) -> None:
+        if self._context is not None and isinstance(self._context.job, SupervisedChannel):
+            self._context.job.note_interruption()
 
 
 def start_thread(function: Callable[[], T]) -> Future[T]:

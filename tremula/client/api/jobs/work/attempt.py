@@ -12,6 +12,7 @@ from tremula.client.api.jobs.handle import Job
 from tremula.groups.lease import EventsLease
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import JobChannel
+from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Outcome
 
 MARGIN_S: Final = 0.5
@@ -44,6 +45,8 @@ class WorkerChannel(JobChannel, Protocol):
 class Attempt:
     """A claimed job until its code has ended. Implements `WorkerChannel`, `SupervisedChannel`."""
 
+    is_process_tainted = False  # nothing could replace the user's own process
+
     def __init__(
         self, job: Job, policy: Policy, on_end: Callable[[Attempt, Outcome | None], None]
     ) -> None:
@@ -55,6 +58,7 @@ class Attempt:
         self.cancelled_at = inf  # when the worker noticed the job's cancellation
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
+        self.was_interrupted = False
         self.has_left_threads: Callable[[], bool] = lambda: False  # see `report_stuck`
         self.margin_s = margin_s(job)
         self._on_end = on_end
@@ -92,6 +96,17 @@ class Attempt:
 
     def set_policy(self, policy: Policy) -> None:
         self.policy = policy
+
+    def note_interruption(self) -> None:
+        if not self.was_interrupted:
+            self.was_interrupted = True
+            log.warning(
+                "%r: a sync function is interrupted with Stopped, which skips `except Exception`."
+                " Later jobs of this process may find half a transaction or a broken connection:"
+                " clean up in `finally`, or use tremula-worker, which replaces the process",
+                self.job,
+                extra={"job_id": self.job.id},
+            )
 
     def report_stuck(self, is_running: Callable[[], bool]) -> None:
         self.has_left_threads = is_running

@@ -29,7 +29,7 @@ class JobThread:
         self._thread = threading.Thread(target=self._run, name="tremula-job", daemon=True)
         self._thread.start()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run(self, function: Callable[[], T], on_interrupt: Callable[[], None]) -> T:
         """Run a function and return its result. A cancellation raises `Stopped` in it."""
         self._finished = trio.Event()
         interruption = Interruption(Stopped)
@@ -37,7 +37,7 @@ class JobThread:
         try:
             await self._finished.wait()
         except trio.Cancelled:
-            interruption.request()
+            interruption.request(on_interrupt)
             self.end()
             raise
         if self._error is not None:

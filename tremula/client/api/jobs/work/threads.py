@@ -184,7 +184,8 @@ class ThreadExecutor:
             thread = self._idle.pop() if self._idle else JobThread()
             call.wait = thread.wait
             returned = await thread.run(
-                partial(copy_context().run, call_sync, function, context, is_overdue)
+                partial(copy_context().run, call_sync, function, context, is_overdue),
+                attempt.note_interruption,
             )
             call.wait = None
             self._idle.append(thread)
