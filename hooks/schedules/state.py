@@ -22,14 +22,17 @@ from hooks import authors
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
 from pubsub import history
 from pubsub.apply import Apply
+from pubsub.group_state import job_definitions
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.effect_unit import STORED_BYTES_SINCE, run_atomically, validate_operations
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.job_schedules import HAS_NO_WORKER
+from pubsub.jobs import no_defaults
 from pubsub.wall_clock import correction_at
 from tremula.events.event import compress_meta, expand_meta
 from tremula.events.topics import validate_name
 from tremula.jobs.states import HELD, READY, SCHEDULED
+from tremula.jobs.validation import NO_DEFAULTS_SINCE
 from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -112,6 +115,8 @@ def define(
         return refused
     if apply.version >= IDEMPOTENT_SINCE and isinstance(name, str) and _is_definition(definition):
         known = find(apply.connection, name)
+        if known is not None and apply.version >= NO_DEFAULTS_SINCE:
+            known = _adopt_marks(apply, known, definition, starts_now is True)
         if known is not None and is_identical(known.definition, definition, starts_now is True):
             apply.connection.execute(
                 "UPDATE schedules SET actor = ? WHERE name = ?", (expand_meta(apply.meta)[0], name)
@@ -119,6 +124,42 @@ def define(
             authors.record(apply, authors.SCHEDULE, name)
             return False
     return store(apply, name, definition, slot_ms, due_ms, local_ms)
+
+
+def with_marks(definition: dict[str, Any]) -> dict[str, Any]:
+    """Return a definition as it is stored for a client of release 0.5; see `no_defaults`."""
+    if validate_operations(definition["effects"]):
+        return definition
+    effects = [[name, no_defaults.marked(name, args)] for name, args in definition["effects"]]
+    return {**definition, "effects": effects}
+
+
+def mark_older_submissions(apply: Apply, previous_version: int) -> None:
+    """At an upgrade from a release without job definitions, mark what its clients have added."""
+    if previous_version < job_definitions.SINCE and apply.version >= NO_DEFAULTS_SINCE:
+        rows: list[Any] = apply.connection.execute(
+            "SELECT name FROM schedules EXCEPT SELECT name FROM schedule_files ORDER BY name"
+        ).fetchall()
+        for (name,) in rows:
+            known = find(apply.connection, name)
+            assert known is not None, "it was just listed"
+            _replace_definition(apply, known, with_marks(known.definition))
+
+
+def _adopt_marks(
+    apply: Apply, known: Schedule, new: dict[str, Any], ignores_start: bool
+) -> Schedule:
+    """Keep a schedule from starting over when an upgraded program adds it again."""
+    if not is_identical(with_marks(known.definition), with_marks(new), ignores_start):
+        return known
+    return _replace_definition(apply, known, {**known.definition, "effects": new["effects"]})
+
+
+def _replace_definition(apply: Apply, known: Schedule, definition: dict[str, Any]) -> Schedule:
+    if definition != known.definition:
+        query = "UPDATE schedules SET definition = ? WHERE name = ?"
+        apply.connection.execute(query, (msgpack.packb(definition), known.name))
+    return known._replace(definition=definition)
 
 
 def is_identical(old: dict[str, Any], new: dict[str, Any], ignores_start: bool) -> bool:

@@ -14,8 +14,8 @@ from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
 from tremula.jobs.defaults import UNIQUENESS, with_defaults
-from tremula.jobs.states import HELD, READY, RUNNING, SCHEDULED, priority_of, rank_of
-from tremula.jobs.validation import POLICY
+from tremula.jobs.states import COMPLETED, HELD, READY, RUNNING, SCHEDULED, priority_of, rank_of
+from tremula.jobs.validation import NO_DEFAULTS, NO_DEFAULTS_SINCE, POLICY
 from tremula.limits.events import (
     DELAY_MS_MAX,
     JOBS_BACKFILL_SCANNED_MAX,
@@ -32,11 +32,21 @@ def record_overrides(apply: Apply, job_id: int, options: dict[str, Any]) -> None
     overrides = {
         name: value
         for name, value in options.items()
-        if name not in UNIQUENESS and (not value or value == _NORMAL or name == "at_ms")
+        if name not in UNIQUENESS
+        and (not value or value == _NORMAL or name in ("at_ms", NO_DEFAULTS))
     }
     if overrides:
         query = "INSERT INTO job_overrides VALUES(?, ?)"
         apply.connection.execute(query, (job_id, msgpack.packb(overrides)))
+
+
+def exempt_older_jobs(apply: Apply, previous_version: int) -> None:
+    """At an upgrade from a release without definitions, let its jobs keep their options."""
+    if previous_version < job_definitions.SINCE and apply.version >= NO_DEFAULTS_SINCE:
+        apply.connection.execute(
+            "INSERT OR REPLACE INTO job_overrides SELECT id, ? FROM jobs WHERE state != ?",
+            (msgpack.packb({NO_DEFAULTS: True}), COMPLETED),
+        )
 
 
 def next_due(connection: apsw.Connection) -> int | None:
@@ -88,6 +98,8 @@ def _fill(apply: Apply, queue: Queue, job: Job, defaults: dict[str, Any]) -> Non
     if job.attempt or apply.jobs.has_begun(job.id):
         defaults = {name: defaults[name] for name in defaults if name not in _ONLY_BEFORE_START}
     own = _options_of(apply.connection, job)
+    if NO_DEFAULTS in own:
+        return
     options = with_defaults(own, defaults, job.name, b"")
     added = {name: value for name, value in options.items() if name not in own}
     if not added:

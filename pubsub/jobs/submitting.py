@@ -8,6 +8,7 @@ from pubsub.group_state import deadlines, fairness, job_definitions, leasing_gro
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import Content, Job
 from pubsub.group_state.queue import Queue
+from pubsub.jobs import no_defaults
 from pubsub.jobs.backfill import record_overrides
 from pubsub.jobs.changes import cancel_one, load_job
 from pubsub.jobs.queues import is_full, open_queue
@@ -17,6 +18,7 @@ from tremula.jobs.defaults import with_defaults
 from tremula.jobs.states import HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import (
     CANCEL,
+    NO_DEFAULTS,
     POLICY,
     REFUSE,
     REPLACE,
@@ -53,6 +55,9 @@ def submit(
 
     The caller has validated the content and the name, which is a topic.
     """
+    takes_defaults = not no_defaults.is_marked(options, apply.version)
+    if not takes_defaults:
+        options = {option: value for option, value in options.items() if option != NO_DEFAULTS}
     if options is None:
         options = {}
     elif problem := validate_options(options, job_options_at(apply.version)):
@@ -60,7 +65,9 @@ def submit(
     group_id = open_queue(apply, queue)
     if isinstance(group_id, Rejection):
         return group_id
-    if defaults := job_definitions.defaults_of(apply.connection, group_id, name):
+    if not takes_defaults:
+        options[NO_DEFAULTS] = True  # for `record_overrides`
+    elif defaults := job_definitions.defaults_of(apply.connection, group_id, name):
         options = with_defaults(options, defaults, name, payload)
     if not options:
         content = Content(payload, content_type, headers, {}, apply.meta)

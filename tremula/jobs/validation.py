@@ -110,6 +110,9 @@ JOB_OPTIONS: Final[dict[str, Option]] = {
     "debounce_ms": _count(1, JOB_KEEP_MS_MAX),
     "debounce_max_ms": _count(1, DELAY_MS_MAX),
 }
+NO_DEFAULTS: Final = "no_defaults"
+"""True among the options of a submission that gets none from its definition. Nodes add it."""
+NO_DEFAULTS_SINCE: Final = 14  # entry version
 JOB_OPTIONS_SINCE_12: Final = (
     "deadline_ms", "expires_ms", "backoff_max_ms", "rate_jobs", "rate_ms", "rate_key",
     "debounce_ms", "debounce_max_ms",

@@ -60,6 +60,7 @@ class Caller:
         "credentials",
         "draining",
         "is_leaving",
+        "is_older_submitter",
         "pending",
         "pending_bytes",
         "principal",
@@ -78,6 +79,7 @@ class Caller:
         self.authorizer: Authorizer  # set by `admit`
         self.principal = ""
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
+        self.is_older_submitter = False  # its greeting names a release without job definitions
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}

@@ -23,6 +23,7 @@ from cluster.core.server.dispatch import Dispatcher, serve_one_way
 from cluster.core.server.handshake import Handshake, send_and_linger
 from cluster.core.server.idempotency import unwrap
 from cluster.core.server.node import ServedNode
+from cluster.core.server.older_submitters import mark_submissions
 from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import GET, Read, ReadScheduler
 from cluster.core.server.series import Series
@@ -35,6 +36,7 @@ from tremula.errors import (
     TremulaError,
     UnknownRequest,
 )
+from tremula.jobs.validation import NO_DEFAULTS_SINCE
 from tremula.protocol import (
     ERROR,
     IDEMPOTENT,
@@ -195,6 +197,8 @@ class Connection:
                 if not is_get and not SCALARS.issuperset(map(type, args)):
                     check_counts(name, args, self._callers.limits.batch_operations_max)
                     check_structure(args)
+                if caller.is_older_submitter:
+                    self._mark_submissions(name, args)
                 if (
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
@@ -224,6 +228,10 @@ class Connection:
         is_full = name in PROPOSED and self._proposer.is_full(self._caller, name, now)
         self._refused += is_full
         return is_full
+
+    def _mark_submissions(self, name: str, args: list[Any]) -> None:
+        if self._node.machine.entry_version >= NO_DEFAULTS_SINCE:
+            mark_submissions(name, args)
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
         grants = self._caller.authorizer.admitted.grants
@@ -344,6 +352,8 @@ class Connection:
         try:
             if name in self._resolvers:
                 self._resolve_name(name, args)
+            if caller.is_older_submitter:  # this node may only now know the entry version
+                self._mark_submissions(name, args)
             rights = caller.authorizer.check(name, args)
             if self._dispatcher.is_stopping or rights is not caller.rights:
                 raise Stopping  # the connection is about to close, and the client reconnects

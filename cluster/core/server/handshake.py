@@ -15,6 +15,7 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.counters import Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
+from cluster.core.server.older_submitters import is_older_submitter
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula import protocol
 from tremula.errors import Malformed, NoLeader, TremulaError
@@ -47,6 +48,7 @@ class Handshake:
             raise violation.error from None
         details = protocol.client_details(greeting)
         credentials = Credentials.of(session.peer.subject, details)
+        caller.is_older_submitter = is_older_submitter(details.get("client"))
         # A proxy passes on the requests of clients that may not split them.
         caller.reads_leases = bool(details.get("reads_leases"))
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others

@@ -7,6 +7,7 @@ from typing import Final
 from cluster.core.machine.plugins import MachinePlugin
 from cluster.features.jobs import operations
 from pubsub.group_state import job_tables as tables
+from pubsub.jobs import backfill
 
 PLUGIN: Final = MachinePlugin(
     # Ending a job costs far more than its few bytes, so an entry ends only a few hundred.
@@ -20,5 +21,6 @@ PLUGIN: Final = MachinePlugin(
         ("job_definitions", "owner"),
         ("job_schedules", "owner"),
     ),
+    on_upgrade=(backfill.exempt_older_jobs,),
     views={"moved jobs": tables.moved_to},
 )

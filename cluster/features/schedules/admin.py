@@ -53,7 +53,11 @@ async def add(
     if times[0] is None:
         await catch_up(node)  # another node may just have added it
         known = schedule_state.find(node.machine.connection, name)
-        if known is not None and schedule_state.is_identical(known.definition, definition, False):
+        if known is not None and schedule_state.is_identical(
+            schedule_state.with_marks(known.definition),
+            schedule_state.with_marks(definition),
+            False,
+        ):
             return False  # it was added before its time
         raise Malformed("the time is in the past: it would never fire")
     try:

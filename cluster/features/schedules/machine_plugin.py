@@ -33,6 +33,7 @@ PLUGIN: Final = MachinePlugin(
     payer_columns=(("schedules", "actor"),),
     on_open=(_observe_jobs,),
     on_node_removed=(lambda apply, node: file_state.forget_node(apply.connection, node),),
+    on_upgrade=(state.mark_older_submissions,),
     views={"schedule": _schedule_view},
     nestings={"schedule": Nesting(_effects)},
 )

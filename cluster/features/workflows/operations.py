@@ -18,6 +18,7 @@ from pubsub.group_state import deadlines, job_definitions, job_tables, rates
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.queue import Queue
+from pubsub.jobs import no_defaults
 from pubsub.jobs.changes import load_job
 from tremula.jobs.options import PARENT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX, REFUSE
@@ -246,6 +247,8 @@ def _keys_of(apply: ApplyContext, jobs: list[Any]) -> Iterator[tuple[str, str]]:
             continue
         group = load_group(apply.connection, QUEUE_PREFIX + queue)
         defaults = job_definitions.defaults_of(apply.connection, group.id, name) if group else {}
+        if no_defaults.is_marked(options, apply.version):
+            defaults = {}
         key = (options or {}).get("key", defaults.get("key"))
         if isinstance(key, str):
             yield queue, key
