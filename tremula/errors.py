@@ -10,7 +10,7 @@ This module must not depend on sockets or trio.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
@@ -497,16 +497,29 @@ class RetryRefused(OutcomeUnknown):
 
 @dataclass(eq=False)
 class PartlyApplied(OutcomeUnknown):
-    """A request that takes several steps failed after it had changed something."""
+    """A request or a method that takes several steps failed after it had changed something.
+
+    `reason` is the code of the error that ended it.
+    """
 
     kind = "partly_applied"
     reason: str
     detail: str = ""
-    _template = "the request was applied only in part ({reason}: {detail}); send it again"
+    _done = cast("tuple[int, ...]", ())  # no field, because nodes do not send it
+
+    @property
+    def done(self) -> list[int]:
+        """The ids of the jobs that `submit_many` has submitted, or the id of the request that
+        `emit_and_wait` has published. It is empty for calls that can simply be repeated."""
+        return list(self._done)
+
+    def message(self) -> str:
+        advice = "see its `done` before you repeat it" if self._done else "send it again"
+        return f"the request was applied only in part ({self.reason}: {self.detail}); {advice}"
 
 
 @contextmanager
-def partly_applied_if(has_committed: bool) -> Iterator[None]:
+def partly_applied_if(has_committed: bool, done: Iterable[int] = ()) -> Iterator[None]:
     """Turn a definite error into `PartlyApplied` if an earlier step of the request is committed."""
     try:
         yield
@@ -514,7 +527,9 @@ def partly_applied_if(has_committed: bool) -> Iterator[None]:
         if not has_committed:
             raise
         # A suggested name may be one that the caller must not learn.
-        raise PartlyApplied(error.code, split_hint(error.message())[0]) from error
+        partial = PartlyApplied(error.code, split_hint(error.message())[0])
+        partial._done = tuple(done)
+        raise partial from error
 
 
 @dataclass(eq=False)

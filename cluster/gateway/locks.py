@@ -18,7 +18,7 @@ from cluster.gateway.headers import ENDS_AT_EOF
 from tremula.client.api.locks import Contender, LockOptions
 from tremula.client.effects import lease_id
 from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLock
-from tremula.errors import Malformed, Stopping
+from tremula.errors import Malformed, Stopping, partly_applied_if
 from tremula.values.lease_ids import format_lease_id
 
 
@@ -40,9 +40,10 @@ async def acquire(call: Call) -> Response:
     else:
         lock = call.client.lock(name, value=value, **options)
     held = await (_wait(call, lock) if options["timeout_ms"] else lock.acquire())
-    await held.detach()
-    if options["timeout_ms"]:  # The caller gets the whole TTL.
-        await call.send_request("lease.renew", [held.lease])
+    with partly_applied_if(True):  # it is held until its lease expires
+        await held.detach()
+        if options["timeout_ms"]:  # The caller gets the whole TTL.
+            await call.send_request("lease.renew", [held.lease])
     return json_response(
         {"key": held.key, "token": held.token, "lease": format_lease_id(held.lease)}
     )

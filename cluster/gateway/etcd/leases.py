@@ -9,7 +9,7 @@ from typing import Final
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, EtcdError
-from tremula.errors import Malformed
+from tremula.errors import Malformed, partly_applied_if
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX, TTL_MS_MAX
 from tremula.protocol import LOCAL
 
@@ -26,14 +26,16 @@ async def grant(call: Call, request: pb.Message) -> pb.Message:
         raise Malformed("a lease id must be positive, or 0 to let the cluster choose one")
     ttl_s = min(max(request.TTL, TTL_S_MIN), TTL_MS_MAX // 1000)
     lease_id = await call.request("lease.grant", [ttl_s * 1000, request.ID or None])
-    return pb.LeaseGrantResponse(header=await _header(call), ID=lease_id, TTL=ttl_s)
+    with partly_applied_if(True):
+        return pb.LeaseGrantResponse(header=await _header(call), ID=lease_id, TTL=ttl_s)
 
 
 async def revoke(call: Call, request: pb.Message) -> pb.Message:
     if request.ID <= 0:
         raise EtcdError(*LEASE_NOT_FOUND)
     await call.request("lease.revoke", [request.ID])
-    return pb.LeaseRevokeResponse(header=await _header(call))
+    with partly_applied_if(True):
+        return pb.LeaseRevokeResponse(header=await _header(call))
 
 
 async def time_to_live(call: Call, request: pb.Message) -> pb.Message:

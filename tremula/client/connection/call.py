@@ -7,6 +7,7 @@ an earlier attempt may have been applied. This module does not use connections o
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from enum import Enum
 from math import inf
 from typing import Any
@@ -42,6 +43,9 @@ _TEMPORARY = (
 )  # fmt: skip
 
 Done = Callable[[Any], None]
+
+HAS_WRITTEN: ContextVar[bool] = ContextVar("has_written", default=False)
+"""Whether this trio task has started a write. If a close cancels it, the outcome is unknown."""
 
 
 class Kind(Enum):

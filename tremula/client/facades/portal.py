@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from tremula.client.api.client import Client, open_trio_client, record_exit_error
 from tremula.client.api.groups.delivery import Delivery, Effect, verdict_of
 from tremula.client.connection import forks
-from tremula.client.connection.call import is_permanent
+from tremula.client.connection.call import HAS_WRITTEN, is_permanent
 from tremula.client.connection.connector import Affinity, Endpoint
 from tremula.client.connection.drivers import REENTERED
 from tremula.client.connection.options import ClientOptions
-from tremula.errors import Closed, TremulaError, explain, unwrap_single
+from tremula.errors import Closed, ConnectionLost, TremulaError, explain, unwrap_single
 from tremula.lazy_imports import trio
 from tremula.runtime.tasks import causes, tracing
 
@@ -266,6 +266,7 @@ class Portal:
             self._resolve(future, error=self._closed_error())
 
     async def _work(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
+        HAS_WRITTEN.set(False)
         try:
             with trio.CancelScope() as scope:
                 future.add_done_callback(partial(self._abandon, scope))
@@ -282,7 +283,9 @@ class Portal:
             raise
         finally:
             if future in self._unfinished:
-                self._resolve(future, error=self._closed_error())
+                closed = self._closed_error()
+                lost = ConnectionLost(closed.message())
+                self._resolve(future, error=lost if HAS_WRITTEN.get() else closed)
 
     def _resolve(
         self, future: Future[Any], *, result: Any = None, error: Exception | None = None

@@ -21,7 +21,7 @@ from tremula.client.api.events.publishing import trace_of, with_defaults
 from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms, wait_for
 from tremula.client.api.results import Event, Reply
 from tremula.client.connection.connector import log
-from tremula.errors import Malformed
+from tremula.errors import Malformed, partly_applied_if
 from tremula.limits.events import REPLY_MS_MAX
 from tremula.runtime.tasks import tracing
 from tremula.values.traceparent import normalized
@@ -116,7 +116,8 @@ class RequestReply(Requesting):
         identity = await self.emit(topic, payload, reply_within_ms=timeout_ms, **how)
         left_ms = int((until - self.dispatcher.now()) * 1000)
         is_repeatable = how.get("message_id") is not None
-        return await self.reply(identity, keep=is_repeatable, timeout_ms=left_ms)
+        with partly_applied_if(True, done=[identity]):
+            return await self.reply(identity, keep=is_repeatable, timeout_ms=left_ms)
 
     async def respond(
         self,

@@ -398,6 +398,8 @@ class CompetingIntake:
         arguments = [self._host.group, self._host.member, items, effects]
         response, is_definite = await self._host.submit("group.settle", arguments)
         is_certain = is_certain and is_definite
+        if isinstance(response, TremulaError) and not is_certain:
+            _mark_uncertain(batch)
         is_forbidden = isinstance(response, Forbidden) and any(unit[1] for unit in effects)
         if is_forbidden and len(batch) == 1:
             await self._dead_letter_forbidden(batch[0], response, sent_at, is_certain=is_certain)
@@ -461,3 +463,9 @@ class CompetingIntake:
             if waiter is not None:
                 waiter.resolve(error)
         self._host.lose_session(error)
+
+
+def _mark_uncertain(batch: list[QueuedVerdict[Waiter]]) -> None:
+    for _, _, waiter in batch:
+        if waiter is not None:
+            waiter.is_certain = False

@@ -14,7 +14,8 @@ import msgpack
 from tremula import effects
 from tremula.client.api.requesting import in_ms
 from tremula.client.api.results import Event
-from tremula.errors import LimitExceeded, Malformed, TremulaError
+from tremula.client.connection.call import HAS_WRITTEN
+from tremula.errors import DefiniteError, LimitExceeded, Malformed, RetryRefused, TremulaError
 from tremula.groups.cursor import Verdict
 from tremula.lazy_imports import trio
 from tremula.limits.events import (
@@ -61,19 +62,23 @@ CLOSED: Final = "the consumer was closed"
 class Waiter:
     """Lets a task wait until the settlement of an event is committed."""
 
-    __slots__ = ("_error", "_event")
+    __slots__ = ("_error", "_event", "is_certain")
 
     def __init__(self) -> None:
+        self.is_certain = True  # until it was sent with an unknown outcome
         self._event = trio.Event()
         self._error: TremulaError | None = None
 
     def resolve(self, error: TremulaError | None) -> None:
         """Report success, or the error."""
+        if isinstance(error, DefiniteError) and not self.is_certain:
+            error = RetryRefused(error.code, error.message())
         self._error = error
         self._event.set()
 
     async def wait(self) -> None:
         """Wait for `resolve`, and raise its error."""
+        HAS_WRITTEN.set(True)
         await self._event.wait()
         if self._error is not None:
             raise self._error

@@ -482,6 +482,9 @@ class PartitionedIntake:
         """Handle a rejected checkpoint. Its settlements wait for the next one."""
         for cursor, row in rows.items():
             cursor.on_refused()
+            for revision in row.revisions:
+                if waiter := self._waiters.get((cursor, revision)):
+                    waiter.is_certain &= is_certain
             if self.cursors.get(cursor.number) is cursor:
                 self._settled += len(row.revisions)
             else:

@@ -34,7 +34,7 @@ from tremula.client.api.requesting import (
     wait_for,
 )
 from tremula.effects import Effect
-from tremula.errors import JobFailed, Malformed, Timeout
+from tremula.errors import JobFailed, Malformed, Timeout, partly_applied_if
 from tremula.groups.steps import REQUEST_STEPS_MAX, operation_steps
 from tremula.jobs.functions import Submittable, shows_first_overload
 from tremula.lazy_imports import trio
@@ -253,8 +253,10 @@ class Queue:
 
     async def remove(self, **wait: Unpack[TimeoutOptions]) -> None:
         """Delete the queue and its jobs, a thousand per request."""
-        while await self._requesting.request("queue.remove", [self.name], **wait):
-            pass
+        has_more = await self._requesting.request("queue.remove", [self.name], **wait)
+        with partly_applied_if(True):
+            while has_more:
+                has_more = await self._requesting.request("queue.remove", [self.name], **wait)
 
     async def list(
         self, after: int = 0, limit: int | None = None, **filters: Unpack[Filters]
@@ -352,12 +354,16 @@ class Queueing(Requesting):
     async def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[JobHandle]:
-        """Submit many `submit(...)` effects, in atomic batches of 500."""
+        """Submit many `submit(...)` effects, in atomic batches of 500.
+
+        If a batch after the first is refused, this raises PartlyApplied.
+        """
         waiting, handles = effects.items(jobs), list[JobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
             raise Malformed("submit_many: expected only submit(...) effects")
         for part in _transactions(waiting):
-            _, results = await self.request("txn", [[], part, []], **wait)
+            with partly_applied_if(bool(handles), done=(each.id for each in handles)):
+                _, results = await self.request("txn", [[], part, []], **wait)
             handles += [
                 JobHandle(self, str(item[1]), job_id, is_new)
                 for item, (job_id, is_new) in zip(part, results, strict=True)

@@ -23,10 +23,12 @@ from typing import Any, Final, NamedTuple, Self, Unpack
 from tremula.client.api import effects
 from tremula.client.api.leases.lease import Lease, revoke_or_abandon
 from tremula.client.api.requesting import WAIT_ROUND_MS, Requesting, TimeoutOptions
-from tremula.client.connection.call import is_permanent
+from tremula.client.connection.call import HAS_WRITTEN, is_permanent
 from tremula.effects import compare
 from tremula.errors import (
     Closed,
+    ConnectionLost,
+    DefiniteError,
     LimitExceeded,
     LockLost,
     LockTimeout,
@@ -133,6 +135,7 @@ class HeldLock:
         """
         if self._is_leaving:
             return
+        HAS_WRITTEN.set(True)
         await self._abandon()
         if self._loss is None:
             await self._left.wait()
@@ -215,7 +218,9 @@ class HeldLock:
         except TremulaError as error:
             self._error = self._error or (None if self._loss else error)
         except trio.Cancelled:
-            self._error = self._error or Closed()
+            is_releasing = self._is_holder and self._is_leaving
+            closed = ConnectionLost("the client was closed") if is_releasing else Closed()
+            self._error = self._error or closed
             if self._is_holder and not self._is_leaving:
                 self._lose("the client was closed")
             raise
@@ -227,8 +232,8 @@ class HeldLock:
         """Join the queue, wait, hold, and leave. Return whether to start again."""
         try:
             is_granted = await self._join()
-        except RetryRefused:  # The session did not survive a reconnect.
-            await self._send_release()
+        except RetryRefused as error:  # The session did not survive a reconnect.
+            await self._release_after(error)
             return not self._is_leaving
         except OutcomeUnknown as error:
             self._error = error
@@ -333,7 +338,7 @@ class HeldLock:
         release, self._release = self._release or self._start_release(), None
         result: Any = await release.wait()
         if isinstance(result, RetryRefused):
-            await self._send_release()  # This is harmless, but cannot say what the first one found.
+            await self._release_after(result)  # harmless, but cannot say what the first one found
             return True
         if isinstance(result, TremulaError):
             raise result
@@ -341,6 +346,13 @@ class HeldLock:
         if not is_revoked:
             await revoke_or_abandon(self._client, self.lease)
         return bool(was_holder)
+
+    async def _release_after(self, unknown: RetryRefused) -> None:
+        """Settle a request with an unknown outcome, which it keeps if the release is refused."""
+        try:
+            await self._send_release()
+        except DefiniteError as error:
+            raise unknown from error
 
     def _start_release(self) -> CallbackResult[object]:
         release: CallbackResult[object] = CallbackResult()

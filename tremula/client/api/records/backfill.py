@@ -23,6 +23,7 @@ from tremula.client.api.records.optimistic import Transaction, read_keys, read_p
 from tremula.client.api.requesting import Requesting
 from tremula.client.api.results import Entry
 from tremula.effects import delete, put
+from tremula.errors import partly_applied_if
 
 STEP_KEYS: Final = 100  # records and entries per transaction; a node accepts 1,000 operations
 BACKFILL_VIOLATIONS_MAX: Final = 1_000  # a backfill stops after the step that reaches this
@@ -45,8 +46,11 @@ class Backfill:
 
     async def run(self, client: Requesting) -> None:
         """Make the index ready. Raises UniqueViolation."""
+        has_written = False
         while True:
-            step, _ = await transact(client, self._prepare)
+            with partly_applied_if(has_written):
+                step, results = await transact(client, self._prepare)
+            has_written |= bool(results)
             if step is None:
                 return
             self._after, violations, more = step
@@ -115,9 +119,11 @@ class Backfill:
 
 async def drop(client: Requesting, layout: Layout, name: str) -> None:
     """Remove an index. If a backfill adds it again meanwhile, the new one stays."""
-    may_start = True
-    while (await transact(client, partial(_prepare_drop, layout, name, may_start=may_start)))[0]:
-        may_start = False
+    prepare = partial(_prepare_drop, layout, name)
+    has_more, _ = await transact(client, partial(prepare, may_start=True))
+    with partly_applied_if(True):
+        while has_more:
+            has_more, _ = await transact(client, partial(prepare, may_start=False))
 
 
 async def _prepare_drop(layout: Layout, name: str, txn: Transaction, *, may_start: bool) -> bool:

@@ -14,6 +14,7 @@ import outcome
 import trio
 
 from tremula import protocol
+from tremula.client.connection.call import HAS_WRITTEN, READ
 from tremula.client.connection.connector import ATTEMPT_ERRORS, Connector, Endpoint
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.drivers.exchange import Request
@@ -72,6 +73,8 @@ class TrioDriver:
         call = self.dispatcher.start(name, args, done, timeout_ms, trace, identity)
         if results:
             return results[0]
+        if call.kind is not READ:
+            HAS_WRITTEN.set(True)
         is_waiting = True
         return await trio.lowlevel.wait_task_rescheduled(abandon)
 
