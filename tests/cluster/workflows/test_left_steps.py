@@ -1,6 +1,7 @@
 """A sync step that is still blocked when its run restarts or dies."""
 
 import threading
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -8,7 +9,7 @@ import trio
 
 from tests.cluster.workflows.workers import LONG, fails, working
 from tests.waiting import TIMEOUT_S, until
-from tremula import Run, workflow
+from tremula import Run, StepFailed, workflow
 from tremula.workflows import left_steps, task_scheduler
 
 
@@ -89,3 +90,22 @@ async def test_a_run_dies_only_after_the_step(endpoint: str, stops: list[object]
         assert (await handle.info())["state"] == "running"
         charge.gate.release()
         await fails(handle, "int")
+
+
+async def test_an_interruption_in_the_users_process_is_reported(endpoint: str, caplog: Any) -> None:
+    """That process cannot be replaced, so the run goes on in it."""
+
+    def overrun() -> None:
+        while True:
+            threading.Event().wait(0.01)
+
+    @workflow("outlasting")
+    async def overruns(run: Run) -> int:
+        with suppress(StepFailed):
+            await run.step("charge", overrun, timeout="200ms", max_attempts=1)
+        return await run.step("refund", lambda: 1)
+
+    async with working(endpoint, overruns) as client:
+        handle = await client.start_workflow(overruns)
+        assert await handle.wait(timeout=LONG) == 1
+    assert caplog.text.count("half a transaction") == 1
