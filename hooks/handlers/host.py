@@ -63,8 +63,8 @@ class _HostCall(Call):
         self._safe_until = max(self._safe_until, self._attempt.safe_until())
         return self._safe_until
 
-    def is_cancelled(self) -> bool:
-        return self._attempt.cancel_signal is not None and self._attempt.cancel_signal.is_set()
+    async def wait_cancelled(self) -> None:
+        await (self._attempt.cancel_signal or trio.Event()).wait()
 
     def report(self, text: str, percent: int | None) -> None:
         super().report(text, percent)

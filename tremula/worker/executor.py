@@ -49,8 +49,8 @@ class _JobCall(Call):
         """A supervisor that is running acts earlier."""
         return self._attempt.job.until - self._attempt.margin_s * 0.75
 
-    def is_cancelled(self) -> bool:
-        return self._attempt.job.cancelling.is_set()
+    async def wait_cancelled(self) -> None:
+        await self._attempt.job.cancelling.wait()
 
     def on_begin(self) -> None:
         self._attempt.begin()

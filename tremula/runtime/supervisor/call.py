@@ -43,8 +43,9 @@ class Call:
         """Return when the keeper kills its process, even if the supervisor is paused."""
         return inf
 
-    def is_cancelled(self) -> bool:
-        return False
+    async def wait_cancelled(self) -> None:
+        """Wait until its job is cancelled."""
+        raise NotImplementedError("a source of jobs must report this")
 
     def on_begin(self) -> None:
         """It is sent to a process that is ready."""

@@ -118,7 +118,8 @@ class Child:
         self._stops_sent = 0
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._stuck: set[int] = set()  # it is killed for these once the others have ended
-        self._cancelled: set[int] = set()
+        self._nursery: trio.Nursery | None = None  # while the process runs
+        self._forwarding: dict[int, trio.CancelScope] = {}  # of cancellations, by call
         self._kill_at = trio.current_time() + template.start_s_max
         self._fault: str | None = None  # why it was killed, if a call is to blame
         self._reader = FrameReader(limits.frame_bytes_max or protocol.FRAME_BYTES_MAX)
@@ -223,10 +224,10 @@ class Child:
                 call.is_overdue = True
                 grace_s = self._limits.grace_s
                 self.stop(call, min(grace_s, CLEANUP_S) if self.is_async(call) else grace_s)
-            elif call.is_cancelled() and call.id not in self._cancelled:
-                self._cancelled.add(call.id)
-                self._board.cancelled = call.id
-                self.send(protocol.CANCEL, call.id, call.cancels_task)
+            elif call.job_id is not None and call.id not in self._forwarding and self._nursery:
+                # Only now, so that a quick job needs no task.
+                scope = self._forwarding[call.id] = trio.CancelScope()
+                self._nursery.start_soon(self._forward_cancellation, call, scope)
         limit = self._limits.kill_memory
         are_all_stuck = self._stuck and self._stuck >= self.calls.keys() and not self.was_dismissed
         if are_all_stuck or now >= min([self._kill_at, *self._stopping.values()]):
@@ -234,13 +235,24 @@ class Child:
         elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
+    async def _forward_cancellation(self, call: Call, scope: trio.CancelScope) -> None:
+        with scope:
+            await call.wait_cancelled()
+        if not scope.cancel_called:
+            self._board.cancelled = call.id
+            self.send(protocol.CANCEL, call.id, call.cancels_task)
+
     async def run(self) -> None:
         """Serve the process until it is gone. Then call `end_calls`."""
         with self._runner:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
-                await self.keeper.wait_ended()
+                self._nursery = nursery
+                try:
+                    await self.keeper.wait_ended()
+                finally:
+                    self._nursery = None
                 nursery.cancel_scope.cancel()
             with suppress(BlockingIOError):
                 while self._receive():
@@ -354,7 +366,8 @@ class Child:
         del self.calls[call.id]
         self._stopping.pop(call.id, None)
         self._stuck.discard(call.id)
-        self._cancelled.discard(call.id)
+        if call.id in self._forwarding:
+            self._forwarding.pop(call.id).cancel()
         if self._is_retired:
             self.retire()
         self._on_end(self, call, outcome, fate)
