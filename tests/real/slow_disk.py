@@ -32,7 +32,8 @@ _ALLOW, _USER_NOTIF = 0x7FFF0000, 0x7FC00000
 _NEW_LISTENER, _WAIT_KILLABLE_RECV = 8, 32
 _NOTIF_RECV, _NOTIF_SEND, _NOTIF_BYTES, _CONTINUE = 0xC0502100, 0xC0182101, 80, 1
 
-_DELAY = struct.Struct("d")
+_DELAY = struct.Struct("dd64p")  # see `set_delay`
+_NOTIFICATION = struct.Struct("QI20xi")  # its id, the thread, and the call's first argument
 
 
 class SlowDisk:
@@ -44,10 +45,10 @@ class SlowDisk:
         self.wrapper = (sys.executable, "-I", __file__, self._file)
         self.set_delay(0)
 
-    def set_delay(self, seconds: float) -> None:
-        """Add this time to each call that begins from now on."""
+    def set_delay(self, seconds: float, *, file_name: str = "", file_s: float = 0) -> None:
+        """Add `seconds` to each call that begins from now on, or `file_s` for the named file."""
         with open(self._file, "r+b") as file:
-            file.write(_DELAY.pack(seconds))
+            file.write(_DELAY.pack(seconds, file_s, file_name.encode()))
 
 
 def _install_filter() -> int:
@@ -71,6 +72,10 @@ def _install_filter() -> int:
     return listener
 
 
+def _file_name(thread: int, descriptor: int) -> str:
+    return Path(f"/proc/{thread}/fd/{descriptor}").readlink().name
+
+
 def _supervise(listener: int, server: int, delay: mmap.mmap) -> None:
     """Let each call continue when it is due, until the pidfd `server` reports an exit."""
     calls: list[tuple[float, int]] = []  # a heap of due times and ids
@@ -82,8 +87,10 @@ def _supervise(listener: int, server: int, delay: mmap.mmap) -> None:
         with suppress(FileNotFoundError):  # the caller was interrupted or killed
             if readable:
                 notification = fcntl.ioctl(listener, _NOTIF_RECV, bytes(_NOTIF_BYTES))
-                (call,) = struct.unpack_from("Q", notification)
-                (delay_s,) = _DELAY.unpack(delay)
+                call, thread, descriptor = _NOTIFICATION.unpack_from(notification)
+                delay_s, file_s, file_name = _DELAY.unpack(delay)
+                if file_name and file_name.decode() == _file_name(thread, descriptor):
+                    delay_s = file_s
                 heapq.heappush(calls, (time.monotonic() + delay_s, call))
             while calls and calls[0][0] <= time.monotonic():
                 _, call = heapq.heappop(calls)

@@ -9,6 +9,7 @@ import trio
 
 from tests.real.processes import RealCluster
 from tests.real.slow_disk import SlowDisk
+from tests.waiting import until
 
 
 @pytest.mark.slow
@@ -35,3 +36,25 @@ async def test_a_node_with_a_slow_disk_responds_and_reports_it(tmp_path: Path) -
         await cluster.kill("a")
         await cluster.start("a")
         assert await client.get("last", timeout="60s") is not None
+
+
+@pytest.mark.slow
+async def test_a_leader_whose_checkpoint_hangs_is_replaced(tmp_path: Path) -> None:
+    """Its disk is slow, so the checkpoint runs in a thread. Its Raft log still works."""
+    cluster = RealCluster(tmp_path)
+    disks = {name: SlowDisk(tmp_path) for name in cluster.nodes}
+    for name, disk in disks.items():
+        cluster.nodes[name].wrapper = disk.wrapper
+    async with cluster:
+        leader = await cluster.leader()
+        async with cluster.client(*(cluster.nodes.keys() - {leader})) as client:
+
+            async def has_new_leader() -> bool:
+                await client.put("k", b"v")
+                return (await client.status())["leader"] not in (leader, None)
+
+            disks[leader].set_delay(0.01)
+            for _ in range(20):
+                await client.put("k", b"v")
+            disks[leader].set_delay(0.01, file_name="state.db", file_s=4)
+            await until(has_new_leader)

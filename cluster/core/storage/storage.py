@@ -255,8 +255,25 @@ class Storage:
         if not self.disk.is_slow:
             return state.checkpoint(self.machine.connection).applied_index
         with self.pause_apply():
-            done = await self._blocking(partial(self._checkpoint_in_thread, restarts_wal=True))
+            watchdog = trio.CancelScope()
+            self.start_task(self._block_if_hanging, watchdog)
+            try:
+                done = await self._blocking(partial(self._checkpoint_in_thread, restarts_wal=True))
+            finally:
+                watchdog.cancel()
         return None if done is None else done.applied_index
+
+    async def _block_if_hanging(self, scope: trio.CancelScope) -> None:
+        """Block the event loop until a hanging checkpoint ends, as the driver does for a commit.
+
+        A node that can apply nothing must fall silent, so that its peers elect another leader and
+        its clients move.
+        """
+        with scope:
+            while True:
+                await trio.sleep(self.disk.hang_s)
+                with self._lock:  # the checkpoint's thread holds it, once it has started
+                    pass
 
     def _limit_truncation(self) -> None:
         """Shrink a large write-ahead file in steps. The first commit after a complete checkpoint
