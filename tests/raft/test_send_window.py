@@ -20,7 +20,7 @@ def transfer(
     now = link_free_at = longest_wait_s = 0.0
     most_bytes = 0
     while window.acknowledged < TOTAL_BYTES:
-        size = CHUNK_BYTES if window.is_measured else FIRST_CHUNK_BYTES
+        size = min(window.chunk_bytes, CHUNK_BYTES) if window.is_measured else FIRST_CHUNK_BYTES
         for _ in range(CHUNKS_PER_REPLY_MAX):
             if window.has_space:
                 wire_bytes = 100 if window.sent < empty_bytes else size
@@ -49,3 +49,10 @@ def test_chunks_that_compress_well_do_not_inflate_the_window() -> None:
     _, wait_s, most_bytes = transfer(1e6, 0.06, empty_bytes=TOTAL_BYTES // 2)
     assert wait_s < 0.1 + CHUNK_BYTES / 1e6
     assert most_bytes <= WINDOW_BYTES_MAX + CHUNK_BYTES
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0002, 0.06])
+def test_a_slow_link_gets_small_chunks(round_trip_s: float) -> None:
+    """At 3 Mbit/s, a heartbeat waits for less than an election timeout."""
+    _, wait_s, _ = transfer(375_000, round_trip_s)
+    assert wait_s < 0.3

@@ -33,16 +33,19 @@ _SOCKET_OPTIONS: Final = (
 )
 # struct tcp_info: probes, unacknowledged packets, acknowledged bytes, the shortest round trip in us
 _INFO: Final = struct.Struct("=3xB20xI92xQ20xI")
+# Since Linux 4.18, the number of delivered packets. It includes those behind a lost one, whose
+# retransmission waits long in the queue of a slow link.
+_DELIVERED: Final = slice(192, 196)
 
 
 class SilenceDetector:
     """Monitors one connected socket. Call `is_silent` every `POLL_INTERVAL_S`."""
 
-    __slots__ = ("_acknowledged", "_silent_polls", "_socket")
+    __slots__ = ("_progress", "_silent_polls", "_socket")
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
-        self._acknowledged = 0
+        self._progress = (0, b"")
         self._silent_polls = 0  # consecutive polls with unacknowledged data and no progress
         for option, value in _SOCKET_OPTIONS:
             number = getattr(socket, option, None) if isinstance(option, str) else option
@@ -54,13 +57,15 @@ class SilenceDetector:
         """Return whether the host stopped responding. Without TCP_INFO, kernel timeouts apply."""
         if not hasattr(socket, "TCP_INFO"):
             return False
-        info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
+        info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
         if len(info) < _INFO.size:
             return False
-        probes, waiting, acknowledged, round_trip_us = _INFO.unpack(info)
-        if waiting and acknowledged == self._acknowledged:
+        probes, waiting, acknowledged, round_trip_us = _INFO.unpack_from(info)
+        progress = acknowledged, info[_DELIVERED]
+        if waiting and progress == self._progress:
             self._silent_polls += 1
         else:
-            self._acknowledged, self._silent_polls = acknowledged, 0
+            self._progress = progress
+            self._silent_polls = 0
         distance_s = 2 * min(round_trip_us, 1_000_000) / 1_000_000
         return self._silent_polls >= SILENT_POLLS + distance_s / POLL_INTERVAL_S or probes >= PROBES

@@ -183,7 +183,7 @@ class RaftSection:
         " both limits in memory, or up to 32 times if that is less than an eighth of the state.",
     )
     snapshot_chunk_bytes: int = setting(
-        integer(16 << 10, 4 << 20), 256 << 10, "The chunk size for sending a snapshot."
+        integer(16 << 10, 4 << 20), 256 << 10, "The largest chunk of a sent snapshot."
     )
 
 

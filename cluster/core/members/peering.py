@@ -363,7 +363,7 @@ class Peering:
             self._log.warning("unauthenticated connection refused", port=port, reason=reason)
 
     def received(self, sender: str, messages: Sequence[Message]) -> None:
-        """Route a peer's messages. Hot path."""
+        """Route a peer's messages. There are none if only a part of one has arrived. Hot path."""
         if self.engine is None or self.administration is None:
             for message in messages:
                 if handler := self.handlers.get(message["type"]):
@@ -383,6 +383,8 @@ class Peering:
                 self.administration.receive(sender, message)
         if rest:
             self.engine.received(sender, rest)
+        elif not messages:
+            self.engine.received_part(sender)
 
     def link_up(self, name: str) -> None:
         self._log.info("peer connected", peer=name)

@@ -123,6 +123,13 @@ class Engine:
         elif not self._has_ended:
             self._inbox += zip(repeat(sender), messages)
 
+    def received_part(self, sender: str) -> None:
+        """See `Core.receive_part`."""
+        if self._is_running:
+            self.core.receive_part(self._now(), sender)
+            if self.core.after_fsync:
+                self.wake()
+
     def _waits_for_batch(self) -> bool:
         """Return whether the pending proposals wait for more, and if so set the timer."""
         if not self.core.delays_append(self._now()):

@@ -11,6 +11,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 WINDOW_BYTES_MAX: Final = 16 << 20
+CHUNK_BYTES_MIN: Final = 32 << 10
 QUEUE_S: Final = 0.02
 """The window holds the data of two round trips and this time, so that it can grow."""
 
@@ -35,6 +36,11 @@ class SendWindow:
     @property
     def is_measured(self) -> bool:
         return self._round_trip_s < inf
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The largest chunk that suits the link."""
+        return max(CHUNK_BYTES_MIN, int(self._size / 2))
 
     @property
     def has_space(self) -> bool:

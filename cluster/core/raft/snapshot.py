@@ -234,9 +234,8 @@ class Snapshots:
         assert source is not None, "a copy is sent once it exists"
         sending.sent_at = now
         self._core.progress()[name].snapshot_percent = 100 * window.acknowledged // source.size
-        size = self._core.bounds.snapshot_chunk_bytes
-        if not window.is_measured:
-            size = min(size, FIRST_CHUNK_BYTES)
+        size = window.chunk_bytes if window.is_measured else FIRST_CHUNK_BYTES
+        size = min(size, self._core.bounds.snapshot_chunk_bytes)
         for _ in range(CHUNKS_PER_REPLY_MAX):
             if window.sent >= source.size or not window.has_space:
                 return
@@ -298,9 +297,11 @@ class Snapshots:
     # --- receiving ---
 
     def receive_chunk(self, now: float, sender: str, message: Message) -> None:
-        if message["term"] != self._core.term or sender != self._core.leader:
+        # A term has one leader, even if this node has given up waiting for it.
+        if message["term"] != self._core.term or self._core.leader not in (sender, None):
             return  # from an old leader, or ahead of the new term's heartbeat and then resent
         core, index = self._core, message["index"]
+        core.receive_part(now, sender)
         if is_covered(core.log, message) or core.commit_index >= index:
             self._chunks.close()
             core.send(sender, reply_to(message, 0, index))

@@ -295,7 +295,8 @@ class Transport:
         self._up[name] = up
         if up:
             self._host.link_up(name)
-            self._host.received(name, self._held.pop(name, []))
+            if held := self._held.pop(name, None):
+                self._host.received(name, held)
         else:
             self._host.link_down(name, reason)
 

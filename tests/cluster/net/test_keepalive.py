@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterator
 
 import pytest
@@ -47,3 +48,23 @@ def test_missing_kernel_support_is_not_reported_as_silence(connection: socket.so
 
     watch = SilenceDetector(Old())  # type: ignore[arg-type]
     assert not any(watch.is_silent() for _ in range(10))
+
+
+def test_packets_that_arrive_behind_a_lost_one_are_progress() -> None:
+    """The acknowledged bytes stand still until its retransmission has passed the link's queue."""
+
+    class Recovering:
+        delivered = 0
+
+        def setsockopt(self, *wish: object) -> None:
+            pass
+
+        def getsockopt(self, level: int, option: int, size: int) -> bytes:
+            return struct.pack("=24xI164xI", 50, self.delivered)[:size]  # 50 are unacknowledged
+
+    sock = Recovering()
+    watch = SilenceDetector(sock)  # type: ignore[arg-type]
+    for _ in range(10):
+        sock.delivered += 1
+        assert not watch.is_silent()
+    assert any(watch.is_silent() for _ in range(10))
