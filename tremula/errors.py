@@ -497,25 +497,13 @@ class RetryRefused(OutcomeUnknown):
 
 @dataclass(eq=False)
 class PartlyApplied(OutcomeUnknown):
-    """A request or a method that takes several steps failed after it had changed something.
-
-    `reason` is the code of the error that ended it.
-    """
+    """A request or a method that takes several steps failed after it had changed something."""
 
     kind = "partly_applied"
     reason: str
     detail: str = ""
-    _done = cast("tuple[int, ...]", ())  # no field, because nodes do not send it
-
-    @property
-    def done(self) -> list[int]:
-        """The ids of the jobs that `submit_many` has submitted, or the id of the request that
-        `emit_and_wait` has published. It is empty for calls that can simply be repeated."""
-        return list(self._done)
-
-    def message(self) -> str:
-        advice = "see its `done` before you repeat it" if self._done else "send it again"
-        return f"the request was applied only in part ({self.reason}: {self.detail}); {advice}"
+    done = cast("tuple[int, ...]", ())  # the ids that `submit_many` or `emit_and_wait` has created
+    _template = "the request was applied only in part ({reason}: {detail}); repeat what is missing"
 
 
 @contextmanager
@@ -528,7 +516,7 @@ def partly_applied_if(has_committed: bool, done: Iterable[int] = ()) -> Iterator
             raise
         # A suggested name may be one that the caller must not learn.
         partial = PartlyApplied(error.code, split_hint(error.message())[0])
-        partial._done = tuple(done)
+        partial.done = tuple(done)
         raise partial from error
 
 

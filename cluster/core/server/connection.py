@@ -194,11 +194,9 @@ class Connection:
                 if has_backlog and self._must_refuse(name, now):
                     raise Overloaded(WRITE_QUEUE)
                 is_get = name == GET and args and type(args[0]) is str
-                if not is_get and not SCALARS.issuperset(map(type, args)):
-                    check_counts(name, args, self._callers.limits.batch_operations_max)
-                    check_structure(args)
-                if caller.is_older_submitter:
-                    self._mark_submissions(name, args)
+                is_nested = not is_get and not SCALARS.issuperset(map(type, args))
+                if is_nested or caller.is_older_submitter:
+                    self._prepare_arguments(name, args)
                 if (
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
@@ -229,8 +227,14 @@ class Connection:
         self._refused += is_full
         return is_full
 
+    def _prepare_arguments(self, name: str, args: list[Any]) -> None:
+        check_counts(name, args, self._callers.limits.batch_operations_max)
+        check_structure(args)
+        self._mark_submissions(name, args)  # last: the client has sized the request without marks
+
     def _mark_submissions(self, name: str, args: list[Any]) -> None:
-        if self._node.machine.entry_version >= NO_DEFAULTS_SINCE:
+        is_supported = self._node.machine.entry_version >= NO_DEFAULTS_SINCE
+        if is_supported and self._caller.is_older_submitter:
             mark_submissions(name, args)
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
@@ -352,8 +356,7 @@ class Connection:
         try:
             if name in self._resolvers:
                 self._resolve_name(name, args)
-            if caller.is_older_submitter:  # this node may only now know the entry version
-                self._mark_submissions(name, args)
+            self._mark_submissions(name, args)  # this node may only now know the entry version
             rights = caller.authorizer.check(name, args)
             if self._dispatcher.is_stopping or rights is not caller.rights:
                 raise Stopping  # the connection is about to close, and the client reconnects

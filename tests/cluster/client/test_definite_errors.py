@@ -113,7 +113,7 @@ async def test_a_failed_wait_does_not_deny_the_request() -> None:
     async def call(client: Client) -> None:
         with pytest.raises(PartlyApplied) as raised:
             await client.emit_and_wait("prices", b"", timeout="1m")
-        assert raised.value.done == [cluster.node.machine.revision]
+        assert raised.value.done == (cluster.node.machine.revision,)
 
     async with (
         cluster_of(1) as cluster,
