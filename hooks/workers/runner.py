@@ -51,7 +51,10 @@ class WorkerRunner(Runner):
     Even a stopped attempt lasts until the worker reports its end, so that no other overlaps it.
     """
 
-    def __init__(self, send: Send, redact: Redact, limits: HookLimits) -> None:
+    def __init__(
+        self, send: Send, redact: Redact, limits: HookLimits, *, reads_traceparents: bool = True
+    ) -> None:
+        self.reads_traceparents = reads_traceparents
         self.redact = redact
         self._send = send
         self._limits = limits

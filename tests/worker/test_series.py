@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.cluster.cli_node import running_node
+from tests.real.previous_release import previous_release
 from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import Client, open_client, publish
 
@@ -145,8 +146,7 @@ def test_only_the_culprit_uses_up_attempts(quick: Quick, plan: str) -> None:
     assert {quick.value(f"done/{each}") for each in (before, *after)} == {"1"}
 
 
-@pytest.mark.parametrize("name", SYNC)
-def test_each_attempt_has_the_traceparent_of_its_own_event(quick: Quick, tmp_path: Path) -> None:
+def check_traceparents(quick: Quick, tmp_path: Path) -> None:
     """The events gather behind one that waits, and then run in series."""
     quick.send(("k", str(tmp_path / "go")))
     traces = [f"00-{number:032x}-{'b' * 16}-00" if number % 3 else None for number in range(1, 9)]
@@ -155,3 +155,24 @@ def test_each_attempt_has_the_traceparent_of_its_own_event(quick: Quick, tmp_pat
     (tmp_path / "go").touch()
     assert quick.states(revisions[-1:]) == ["done"]
     assert [quick.value(f"trace/{each}") for each in revisions] == list(map(str, traces))
+
+
+@pytest.mark.parametrize("name", SYNC)
+def test_each_attempt_has_the_traceparent_of_its_own_event(quick: Quick, tmp_path: Path) -> None:
+    """The node sends none with a series."""
+    check_traceparents(quick, tmp_path)
+
+
+def test_a_released_worker_still_gets_each_traceparent(tmp_path: Path) -> None:
+    """It does not read them from the events."""
+    (tmp_path / "team.py").write_text(HOOKS)
+    release = previous_release(tmp_path / "release", 13)
+    with (
+        running_node(tmp_path) as address,
+        WorkerProcess(address, tmp_path, *SUPERVISED, "team", **release) as worker,
+        open_client(address) as client,
+    ):
+        worker.wait_for(HOOKS_READY)
+        quick = Quick(client, "team-sync")
+        quick.states(quick.send(*[("warm", "nothing")] * WARM_UP)[-1:])
+        check_traceparents(quick, tmp_path)

@@ -65,6 +65,7 @@ class Caller:
         "pending_bytes",
         "principal",
         "reads_leases",
+        "reads_traceparents",
         "responses",
         "rights",
         "session",
@@ -80,6 +81,7 @@ class Caller:
         self.principal = ""
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
         self.is_older_submitter = False  # its greeting names a release without job definitions
+        self.reads_traceparents = True  # as a worker: see `Runner.reads_traceparents`
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,7 +16,6 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.counters import Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.node import ServedNode
-from cluster.core.server.older_submitters import is_older_submitter
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula import protocol
 from tremula.errors import Malformed, NoLeader, TremulaError
@@ -48,7 +48,8 @@ class Handshake:
             raise violation.error from None
         details = protocol.client_details(greeting)
         credentials = Credentials.of(session.peer.subject, details)
-        caller.is_older_submitter = is_older_submitter(details.get("client"))
+        caller.is_older_submitter = _is_python_before(details.get("client"), 6)
+        caller.reads_traceparents = not _is_python_before(details.get("client"), 7)
         # A proxy passes on the requests of clients that may not split them.
         caller.reads_leases = bool(details.get("reads_leases"))
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others
@@ -136,3 +137,9 @@ async def send_and_linger(session: Session, message: bytes) -> None:
             chunk = b""
             with trio.move_on_after(LINGER_QUIET_S):
                 chunk = await session.receive()
+
+
+def _is_python_before(client: object, minor: int) -> bool:
+    """Return whether the `client` of a greeting is our Python client before release 0.`minor`."""
+    found = re.match(r"tremula-python/0\.(\d{1,3})\b", client) if isinstance(client, str) else None
+    return found is not None and int(found[1]) < minor

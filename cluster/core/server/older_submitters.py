@@ -1,18 +1,8 @@
-"""Recognize the Python clients of release 0.5 and older; see pubsub/jobs/no_defaults.py."""
-
-import re
-from typing import Final
+"""Mark the submissions of Python clients before release 0.6; see pubsub/jobs/no_defaults.py."""
 
 from cluster.core.machine.nesting import contents
 from pubsub.jobs import no_defaults
 from tremula.requests import REQUESTS
-
-_OLDER_CLIENT: Final = re.compile(r"tremula-python/0\.[0-5](\.|$)")
-
-
-def is_older_submitter(client: object) -> bool:
-    """Check the field `client` of a greeting."""
-    return isinstance(client, str) and _OLDER_CLIENT.match(client) is not None
 
 
 def mark_submissions(name: object, args: object) -> None:

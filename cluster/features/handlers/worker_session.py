@@ -45,7 +45,9 @@ class WorkerSession:
         self._caller = caller
         self._request_id = request_id
         self._limits = limits = node.config.limits.hooks
-        self._runner = WorkerRunner(self._send, self.port.redact, limits)
+        self._runner = WorkerRunner(
+            self._send, self.port.redact, limits, reads_traceparents=caller.reads_traceparents
+        )
         self._service: WorkerService | None = None
         self._outbox: list[Sequence[object]] = []
         self._outbox_bytes = 0
