@@ -428,11 +428,11 @@ class LockTimeout(DefiniteError):
 
 @dataclass(eq=False)
 class NodeFault(DefiniteError):
-    """The request hit a bug in the node; nothing was changed."""
+    """The request hit a bug in the node, or damaged data; nothing was changed."""
 
     kind = "node_fault"
     request: str
-    _template = "{request} hit a bug in the node; its log has the details: please report it"
+    _template = "{request} hit a bug in the node, or damaged data; its log has the details"
 
 
 @dataclass(eq=False)

@@ -86,7 +86,7 @@ class ObservedProcess:
 
     @property
     def core(self) -> Core | None:
-        return self.node.core
+        return self.node.peering.core  # also while it votes without a state
 
     @property
     def skew_ms(self) -> int:
@@ -136,6 +136,10 @@ class Observer:
         redial = node.transport.redial
 
         def watched_redial() -> None:  # called once the log is open, before the first tick
+            if node.repair.damage is not None:
+                redial()
+                return
+            life.committed = 0  # a repair ends with a new core
             self.identity = self.identity or node.directory.identity
             if self._founders.get(machine.name) == "":
                 self._founders[machine.name] = node.uid
@@ -224,7 +228,7 @@ class Observer:
         self.raise_violation()
         rows: dict[int, tuple[str, dict[str, str]]] = {}  # applied index -> node, its tables
         for life in self._processes.values():
-            if life.core is None or not life.is_current:
+            if life.node.core is None or not life.is_current:
                 continue
             if not life.machine.is_damaged and (problem := life.node.comparisons.problem):
                 raise Violation(f"a false alarm on {life.name}: {problem}")
@@ -251,6 +255,8 @@ class Observer:
         with self._recording_violations():
             self._check_recovered_log(life, core)
             self.invariants.check_send(life, to, message)
+        if life.node.storage is None:  # it has no `on_flush`
+            self.check(life.machine)
 
     def _check_read(
         self,
@@ -343,7 +349,7 @@ class Observer:
         invariants.check_append(life)
         if core.is_leader and core.commit_index > invariants.committed_index:
             invariants.check_commit_advance(life)
-        if core.applied_index != life.applied:
+        if core.applied_index != life.applied and life.node.storage is not None:
             self._check_applied(life, core)
         life.term, life.committed, life.was_leader = core.term, core.commit_index, core.is_leader
         log = self._disks[life.uid].log

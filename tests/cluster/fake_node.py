@@ -153,6 +153,9 @@ class FakeNode:
         """See `ServedNode`."""
         self.reported.append((principal, "refused", grant))
 
+    def survive_damage(self, error: BaseException) -> bool:
+        return False
+
     def report_fault(self, request: str, error: Exception) -> None:
         """See `ServedNode`."""
         self.reported.append(("fault", request, str(error)))

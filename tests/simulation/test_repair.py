@@ -1,4 +1,4 @@
-"""Whole nodes find a lost write by comparing their rows, and repair it only with a majority."""
+"""Whole nodes find a lost write by comparing their rows, and repair damage without losing a quorum."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ import trio
 from cluster.core.machine import state
 from cluster.core.node import doctor
 from cluster.core.node.node import Node
+from cluster.core.node.repair_scheduler import RepairScheduler
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import comparison, repairs
+from cluster.core.storage.damaged_peers import DamagedPeers
 from cluster.core.storage.storage import Disputed
 from simulation.node.sqlite_disk import WriteFault
 from simulation.node.world import World
+from tests.simulation.mutant import Plant, edit
 from tests.simulation.scripted import Scripted, leader, until
 
 pytestmark = pytest.mark.slow
@@ -205,3 +208,134 @@ def test_another_release_is_not_compared() -> None:
         node_of(world, name).machine.connection.execute("DELETE FROM authors WHERE kind = 'test'")
 
     Scripted(script).run()
+
+
+async def write(world: World, key: str = "written", value: bytes = b"") -> None:
+    async with world.open_client(1_730, world.fork_random()) as client:
+        await client.put(key, value, timeout_ms=5_000)
+
+
+async def flip_unread_page(world: World, *names: str) -> None:
+    for name in names:
+        world.machines[name].damage_state(WriteFault("flipped", "state.db", PAGE))
+    await write(world, "unread", PAGE * 4)
+    await until(lambda: all(world.machines[name].disk.write_fault is None for name in names))
+
+
+async def restart_marked(world: World, name: str) -> None:
+    machine = world.machines[name]
+    machine.crash()
+    await machine.wait_exited()
+    (folder_of(world, name) / "damaged").touch()
+    machine.start()
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_node_that_the_quorum_needs_waits_for_its_repair(role: str) -> None:
+    """The same process serves until the third node is back."""
+
+    async def script(world: World) -> None:
+        follower, absent = await followers(world)
+        name = follower if role == "follower" else await leader(world)
+        node = node_of(world, name)
+        world.machines[absent].crash()
+        await flip_unread_page(world, name)
+        assert (await doctor.scan(node, "test"))["problems"]
+        await trio.sleep(4)
+        await write(world)
+        assert node_of(world, name) is node, "it has restarted"
+        world.machines[absent].start()
+        await repaired(world, name)
+
+    Scripted(script).run()
+
+
+def test_two_damaged_nodes_take_turns() -> None:
+    """One of them leads. A majority serves at every moment."""
+
+    async def script(world: World) -> None:
+        names = (await followers(world))[0], await leader(world)
+        await flip_unread_page(world, *names)
+        await doctor.scan(node_of(world, names[1]), "test")
+        with trio.fail_after(20):
+            while not all(has(world, name, lambda node: node.repair.repaired) for name in names):
+                assert any(has(world, name, lambda node: node.core) for name in names), "both left"
+                await trio.sleep(0.005)
+        await ready(world, *names)
+
+    Scripted(script).run()
+
+
+def test_a_node_without_a_state_keeps_the_quorum() -> None:
+    """Only it has the last write, so it must win the election, and then hand over."""
+
+    async def script(world: World) -> None:
+        damaged, lagging = await followers(world)
+        absent = await leader(world)
+        await trio.sleep(2)  # for a checkpoint
+        world.machines[lagging].crash()
+        await write(world, "missed")
+        world.machines[absent].crash()
+        await restart_marked(world, damaged)
+        world.machines[lagging].start()
+        await until(partial(has, world, lagging, lambda node: node.leader == lagging), "it leads")
+        await write(world)
+        assert node_of(world, lagging).machine.get("missed") is not None
+        await trio.sleep(3)
+        assert node_of(world, damaged).repair.damage, "a snapshot was not confirmed"
+        world.machines[absent].start()
+        await repaired(world, damaged)
+
+    Scripted(script).run()
+
+
+def test_the_operator_decides_between_three_states() -> None:
+    """The first marked node gets no snapshot while the other two differ."""
+
+    async def script(world: World) -> None:
+        first, second = (await followers(world))[0], await leader(world)
+        change_row(world, first)
+        change_row(world, second)
+        await restart_marked(world, first)
+        await trio.sleep(3)
+        assert node_of(world, first).repair.damage
+        await restart_marked(world, second)
+        await repaired(world, first)
+        await repaired(world, second)
+
+    Scripted(script).run()
+
+
+REPAIR_MUTANTS = [
+    (
+        edit("a_check_stops_its_node", comparison.Comparisons.report_damage,
+             "not isinstance(damage, UnreadablePage)", "True"),
+        partial(test_a_node_that_the_quorum_needs_waits_for_its_repair, "follower"), "restarted",
+    ),
+    (
+        edit("no_node_waits_for_its_turn", RepairScheduler.run,
+             "not self._has_turn.is_set()", "False"),
+        test_two_damaged_nodes_take_turns, "both left",
+    ),
+    (
+        edit("a_damaged_leader_stays", DamagedPeers.hand_over, "not core.is_leader", "True"),
+        test_a_node_without_a_state_keeps_the_quorum, "it leads",
+    ),
+    (
+        edit("an_absent_voter_counts_as_damaged", comparison.Comparisons._are_others_damaged,
+             "others.issubset(self._damaged_peers.reports())", "True"),
+        test_a_node_without_a_state_keeps_the_quorum, "not confirmed",
+    ),
+]  # fmt: skip
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("plant", "test", "message"), REPAIR_MUTANTS)
+def test_a_bug_in_the_repair_is_caught(
+    plant: Plant, test: Callable[[], None], message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test of the broken rule fails."""
+    plant(monkeypatch)
+    with pytest.raises(ExceptionGroup) as raised:
+        test()
+    assert raised.group_contains(AssertionError, match=message)

@@ -54,6 +54,14 @@ Paused = Annotated[
         "backups until `cluster backup resume`. Use it for a rehearsal.",
     ),
 ]
+IgnoreChecksums = Annotated[
+    bool,
+    typer.Option(
+        "--ignore-checksums",
+        help="Accept a state whose page checksums are wrong, as after another SQLite program has "
+        "opened it. Its structure is still verified, but a value that the disk changed is kept.",
+    ),
+]
 
 
 def restore(
@@ -92,6 +100,7 @@ def recover(
     yes: Yes = False,
     paused: Paused = False,
     margin: Margin = None,
+    ignore_checksums: IgnoreChecksums = False,
 ) -> None:
     """Create a new single-node cluster from this node's data directory.
 
@@ -108,12 +117,14 @@ def recover(
         _storage_errors(node.data_dir),
         closing(DataDir.open_copy(node.data_dir, node.name)) as directory,
     ):
-        source = recovery.preview(directory)
+        source = recovery.preview(directory, ignores_checksums=ignore_checksums)
         if not yes:
             if not out.is_interactive:
                 raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
             typer.confirm(f"{_recovery_warning(source)} Continue?", abort=True)
         with out.progress("recovering"):
+            if ignore_checksums:
+                recovery.rewrite_checksums(directory)
             done = recovery.recover(directory, _plan(node_config, margin, paused))
     state = f"revision {done.source.revision}, written {show_time(done.source.wall_ms)}"
     _report(out, node_config, done, f"recovered {state}")

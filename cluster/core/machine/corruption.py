@@ -6,8 +6,10 @@ SQLite's exceptions are translated only here.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
 
 import apsw
+import msgpack
 
 from cluster.core.raft.log import LOCKED, StorageFailed
 
@@ -16,22 +18,32 @@ RECOVERY_ADVICE = (
     "again with `cluster member replace`; it then gets the state from its peers."
 )
 REPAIR_ADVICE = (
-    "A node repairs its state from a majority of its peers. Without them, restore a backup: see "
-    "`cluster docs runbooks/damaged-state`."
+    "A node repairs its state from a majority of its peers. Without them, restore a backup. If "
+    "another SQLite program has opened the file, `cluster node recover --ignore-checksums` brings "
+    "it back. See `cluster docs runbooks/damaged-state`."
 )
+SYMPTOMS: Final = (
+    apsw.Error, msgpack.UnpackException, ArithmeticError, AssertionError, AttributeError,
+    LookupError, TypeError, ValueError,
+)  # fmt: skip
+"""What code raises if it reads rows that make no sense. A bug raises the same."""
 
 
 class CorruptState(Exception):
-    """`state.db` is damaged, and the node must stop using it.
+    """`state.db` is damaged.
 
-    This is the only way to report damage: raise it while the state is opened, or in any task of the
-    node. The check that found it needs to do nothing else (cluster/core/node/repair.py).
+    Raising it while the state is opened, or in any task, makes the node give up its state
+    (cluster/core/node/repair.py). A mere check passes it to `Comparisons.report_damage` instead.
     """
 
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {REPAIR_ADVICE}")
         self.path = path
         self.detail = detail
+
+
+class UnreadablePage(CorruptState):
+    """A page fails its checksum. Any query that needs it fails too, so none gets a wrong result."""
 
 
 class UnsupportedState(Exception):
@@ -74,7 +86,7 @@ def storage_error(path: str, error: apsw.Error) -> Exception:
         return CorruptState(path, str(error))
     # The checksum VFS returns this code for a page with a wrong checksum.
     if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
-        return CorruptState(path, "the checksum of a page does not match")
+        return UnreadablePage(path, "the checksum of a page does not match")
     if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHORT_READ:
         return CorruptState(path, "its write-ahead file is truncated")
     if isinstance(error, apsw.BusyError):

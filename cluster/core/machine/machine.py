@@ -216,6 +216,8 @@ class Machine:
             raise self._disk_error or AssertionError("what was applied is rolled back")
         if not self._uncommitted:
             return
+        if not self.connection.in_transaction:
+            raise self._fail_after_rollback()
         try:
             self.deferred.write()
             self._store_published()
@@ -247,6 +249,15 @@ class Machine:
         self._roll_back()
         self._disk_error = storage_error(self.connection.filename, error)
         return self._disk_error
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is between two entries, and has not failed."""
+        return not self._failed
+
+    def _fail_after_rollback(self) -> Exception:
+        """Fail instead of skipping entries: SQLite rolls back if even a read gets an I/O error."""
+        return self.fail(apsw.IOError("a failed read has rolled back the applied entries"))
 
     def _store_published(self) -> None:
         published = self._apply.published
@@ -311,6 +322,8 @@ class Machine:
         """Execute a command, with the clocks of its entry."""
         if not self._uncommitted:
             self.connection.execute("BEGIN IMMEDIATE")
+        elif not self.connection.in_transaction:
+            raise self._fail_after_rollback()
         kind = command[0] if command else REGULAR
         if kind > MEMBERSHIP:
             raise UnsupportedEntry("kind", kind, MEMBERSHIP)

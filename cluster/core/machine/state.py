@@ -25,6 +25,7 @@ from cluster.core.machine.access import quota_table, revocations, tickets
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.corruption import (
     CorruptState,
+    UnreadablePage,
     UnsupportedState,
     storage_error,
     translate_errors,
@@ -340,6 +341,19 @@ def backup(
             connection.set_progress_handler(None)
 
 
+def connect_unverified(path: Path) -> apsw.Connection:
+    """Open a connection that ignores the checksums of pages. It must only read."""
+    return connect(path, vfs=apsw.vfs_names()[0], is_secondary=True)
+
+
+def copy_with_new_checksums(source: Path, target: Path) -> None:
+    """Copy a state whatever its checksums are, and verify all else. Raises like `open_state`."""
+    with translate_errors(source), closing(connect_unverified(source)) as connection:
+        verified_wal.verify_recovery(connection, _POSITION)
+        verify_structure(connection)
+        _copy_pages(connection, target, lambda: None, syncs=True)
+
+
 def _is_sparse(size: int, free: int) -> bool:
     return free > size // SPARSE_SHARE
 
@@ -396,7 +410,7 @@ def verify_pages(connection: apsw.Connection, on_page: Callable[[], None] = lamb
         while number * page_bytes < Path(path).stat().st_size:
             on_page()
             if not any(_is_page_intact(connection, number, page_bytes) for _ in range(3)):
-                raise CorruptState(path, f"the checksum of page {number + 1} does not match")
+                raise UnreadablePage(path, f"the checksum of page {number + 1} does not match")
             number += 1
     return number
 

@@ -48,9 +48,9 @@ _MISSING_REMEDY = (
 class Peering:
     """Connects one node to its peers.
 
-    `engine` and `administration` are set once the node belongs to a cluster. `on_digest(peer,
-    index, digest)` receives the peers' state digests, and `on_room(peer, is_short)` their disk
-    space reports.
+    `engine` is set once the node belongs to a cluster, and `administration` once it has a state.
+    `on_digest(peer, index, digest)` receives the peers' state digests, and `on_disk_report(peer,
+    is_short)` their disk space reports.
     """
 
     def __init__(
@@ -70,10 +70,10 @@ class Peering:
     ) -> None:
         self.engine: Engine | None = None
         self.administration: Administration | None = None
-        # By type, for messages that are not for Raft. They also work before the node has a state.
+        # By type, for messages that are not for Raft.
         self.handlers: dict[str, Callable[[str, Message], None]] = {}
+        self.on_link_up: Callable[[str], None] = lambda name: None
         self.on_link_down: Callable[[str], None] = lambda name: None
-        self._dials_known_nodes = False
         self._config = config
         self._name: str = config.node.name
         self._address = str(own_address(config))
@@ -206,14 +206,6 @@ class Peering:
             return len(self.core.members.members) > 1
         return bool(self._addresses.routes()) or not self._is_configured_alone()
 
-    def dial_known_nodes(self) -> None:
-        """Dial every node that this one has heard of, until a state names the members."""
-        self._dials_known_nodes = True
-        routes = self._addresses.routes()
-        for name, addresses in self._configured_peers().items():
-            routes.setdefault(name, []).extend(addresses)
-        self.transport.dial(routes, self._configured_members())
-
     def _dial_members(self, core: Core) -> None:
         """Dial each member at its Raft address, its advertised addresses and its configured one.
 
@@ -233,6 +225,9 @@ class Peering:
             if core.role == "outsider" or other.members_index > core.members_index:
                 for name, _, address, _ in other.members:
                     routes.setdefault(name, []).append(address)
+        if not core.members.members:  # its state is too damaged to name them
+            for name, addresses in self._addresses.routes().items():
+                routes.setdefault(name, []).extend([*addresses, *configured.get(name, [])])
         if core.role == "outsider":
             routes = configured | routes
         routes.pop(self._name, None)
@@ -330,8 +325,6 @@ class Peering:
         if self.core is not None:
             self.core.log.set_meta(ADDRESSES_NOTE, self._addresses.encode())
             self._dial_members(self.core)
-        elif self._dials_known_nodes:
-            self.dial_known_nodes()
         if self._addresses.has_ungossiped():
             self.transport.broadcast(self._addresses.advertisement())
 
@@ -364,10 +357,7 @@ class Peering:
 
     def received(self, sender: str, messages: Sequence[Message]) -> None:
         """Route a peer's messages. There are none if only a part of one has arrived. Hot path."""
-        if self.engine is None or self.administration is None:
-            for message in messages:
-                if handler := self.handlers.get(message["type"]):
-                    handler(sender, message)
+        if self.engine is None:
             return
         rest: list[Message] = []
         for message in messages:
@@ -379,7 +369,7 @@ class Peering:
                 self._on_disk_report(sender, message["short"])
             elif handler := self.handlers.get(message["type"]):
                 handler(sender, message)
-            else:
+            elif self.administration is not None:
                 self.administration.receive(sender, message)
         if rest:
             self.engine.received(sender, rest)
@@ -390,14 +380,16 @@ class Peering:
         self._log.info("peer connected", peer=name)
         self._refusals.pop(("missing", name), None)
         self._finish_bootstrap()
+        self.on_link_up(name)
         if self.engine is not None:
             self.engine.link_up(name)
 
     def link_down(self, name: str, reason: str) -> None:
         self._log.info("peer disconnected", peer=name, reason=reason)
         self.on_link_down(name)
-        if self.engine is not None and self.administration is not None:
+        if self.engine is not None:
             self.engine.link_down(name)
+        if self.administration is not None:
             self.administration.link_down(name)
 
     def _should_log(self, refusal: tuple[str, ...]) -> bool:

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cluster.core.config import NodeConfig
+from cluster.core.machine.corruption import SYMPTOMS, CorruptState
 from cluster.core.members.peering import own_address
+from cluster.core.raft.core import Core
 from cluster.core.storage import recovery, stamp
 from cluster.core.storage.datadir import DataDir
 from cluster.core.system.blocking import in_thread
@@ -30,7 +32,7 @@ async def open_directory(
     """Raises like `recovery.recover`. If that is interrupted, the next start repeats it."""
     directory = DataDir.open(config.node.data_dir, config.node.name, new_uid)
     if directory.identity.cluster_id is not None and stamp.is_copy(directory.path):
-        if not recovery.is_only_voter(directory):
+        if not _can_start_history(directory):
             directory.is_copy = True
             log.warning(UNCONFIRMED)
             return directory
@@ -52,6 +54,20 @@ async def open_directory(
             )
     adopt(directory, log)
     return directory
+
+
+def _can_start_history(directory: DataDir) -> bool:
+    try:
+        return recovery.is_only_voter(directory)
+    except (CorruptState, *SYMPTOMS):
+        return False  # the node meets the damage again, and repairs it if it has peers
+
+
+def adopt_if_confirmed(directory: DataDir, core: Core, log: NodeLog) -> None:
+    """Make a copy the original once Raft has confirmed it. Call it when the log is persisted."""
+    if directory.is_copy and core.copy is None:
+        adopt(directory, log)
+        log.info("the copied data directory is confirmed: this node votes again")
 
 
 def adopt(directory: DataDir, log: NodeLog) -> None:

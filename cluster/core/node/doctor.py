@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Iterator
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,21 +32,32 @@ from tremula.errors import Overloaded
 if TYPE_CHECKING:
     from cluster.core.node.node import Node
 
+_INCOMPLETE = Finding("damage", "problem", "its state is damaged, so some checks could not run")
+
 
 async def findings(node: Node) -> list[dict[str, Any]]:
     """`doctor.node`: run all checks of the node and return their findings."""
     found: list[Finding] = []
-    for check in node.checks:
-        result = check()
-        found += await result if isinstance(result, Awaitable) else result
+    for check in [*node.checks, partial(_general_findings, node)]:
+        try:
+            result = check()
+            found += await result if isinstance(result, Awaitable) else result
+        except (CorruptState, apsw.Error) as error:
+            if not node.replica.contain_damage(error):
+                raise
+            if _INCOMPLETE not in found:
+                found.append(_INCOMPLETE)
         await trio.lowlevel.checkpoint()
-    if history.is_paused(node.machine.connection):
-        found.append(PAUSED)
-    found += _idempotency_findings(node)
-    found += permission_findings(_private_paths(node))
-    if node.config.tls.enabled:
-        found.append(certificate_role_finding(node.machine))
     return [asdict(finding) for finding in found]
+
+
+def _general_findings(node: Node) -> Iterator[Finding]:
+    if history.is_paused(node.machine.connection):
+        yield PAUSED
+    yield from _idempotency_findings(node)
+    yield from permission_findings(_private_paths(node))
+    if node.config.tls.enabled:
+        yield certificate_role_finding(node.machine)
 
 
 def _idempotency_findings(node: Node) -> Iterator[Finding]:

@@ -252,7 +252,7 @@ class Node:
             await self.peering.find_cluster()
         raft_log = self.replica.open_log()
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
-        await self.repair.run(raft_log)
+        await self.repair.run(raft_log, self._make_core)
         storage, engine = self.replica.open(raft_log, self.transport, self._make_core)
         if self.ports.preallocates_files:
             raft_log.preallocate()
@@ -327,7 +327,7 @@ class Node:
         self.on_applied.append(self.timers.applied)
         self.tasks[Stage.RAFT] += engine.run, self.housekeeping.run, self.timers.run
         self.tasks[Stage.RAFT].append(partial(engine.run_commits, self.blocking))
-        self.comparisons = install_comparisons(
+        self.comparisons, repair_scheduler = install_comparisons(
             self.replica,
             self.peering,
             self.checks,
@@ -336,7 +336,7 @@ class Node:
             self.random,
             self.log,
         )
-        self.tasks[Stage.RAFT].append(self.comparisons.run)
+        self.tasks[Stage.RAFT] += self.comparisons.run, repair_scheduler.run
         self.supervise(self.gateway)
         for plugin in load_plugins("node_plugin"):
             plugin.install(self)
@@ -413,7 +413,7 @@ class Node:
         self.replica.on_leader.append(leader_changed)
         return reporting
 
-    def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
+    def _make_core(self, raft_log: SqliteLog, applied_index: int, members: Membership) -> Core:
         raft = self.config.raft
         noted = raft_log.get_meta(CLOCK_NOTE)
         remembered_ms = noted if isinstance(noted, int) else None
@@ -422,8 +422,8 @@ class Node:
             name=self.name,
             uid=self.directory.identity.uid,
             log=raft_log,
-            applied_index=machine.applied_index,
-            members=Membership.decode(machine.members),
+            applied_index=applied_index,
+            members=members,
             clock=ClusterClock(self.name, self.ports.wall_ms, remembered_ms, self.ports.asleep_ms),
             random=self.ports.random,
             timing=Timing(
@@ -552,6 +552,10 @@ class Node:
     def report_fault(self, request: str, error: Exception) -> None:
         """See `ServedNode`."""
         self.log.error("a request met a fault", error, request=request)
+
+    def survive_damage(self, error: BaseException) -> bool:
+        """See `ServedNode`."""
+        return not self.comparisons.has_intact_peer and self.replica.contain_damage(error)
 
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None

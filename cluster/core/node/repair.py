@@ -1,8 +1,8 @@
 """Replace a damaged state with a snapshot (docs/adr/0086-comparing-and-repairing-states.md).
 
-A node that finds damage marks its directory and starts again. Before it opens the state, it asks
-its peers for a snapshot that a majority has confirmed. Until then it takes no part in Raft, like a
-node that is down, so its log, term and vote stay as they are.
+A node gives up its state by marking its directory and starting again. Before it opens the state, it
+asks the leader for a confirmed snapshot. Meanwhile it serves no clients, but keeps voting and
+storing entries (stateless_voter.py).
 """
 
 from __future__ import annotations
@@ -14,41 +14,41 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import apsw
-import msgpack
 import trio
 
 from cluster.core.machine import corruption, state
-from cluster.core.machine.corruption import CorruptState
+from cluster.core.machine.corruption import SYMPTOMS, CorruptState
 from cluster.core.members.peering import Peering
-from cluster.core.raft.engine import Engine
+from cluster.core.node import stateless_voter
+from cluster.core.node.copied_directory import adopt_if_confirmed
 from cluster.core.raft.log import LogEntry, StorageFailed
 from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import ChunkReceiver, SnapshotSink, install, is_covered, reply_to
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage import repairs
-from cluster.core.storage.comparison import Comparisons
-from cluster.core.storage.datadir import DAMAGED, DataDir, replace_database
+from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, Report
+from cluster.core.storage.datadir import DAMAGED, DataDir
 from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.storage import FileSink
 from cluster.core.system.findings import Finding, format_seconds
 from cluster.core.system.logs import NodeLog
 from tremula.runtime.tasks.callables import errors_in
 
-REQUEST_EVERY_S: Final = 0.5
-REQUEST_EXPIRES_S: Final = 5.0
 LOG_WAITING_EVERY_S: Final = 30.0
-RETRY_S_FIRST, RETRY_S_MAX = 2.0, 300.0  # between two snapshots for one node; each reads everything
 RUNBOOK: Final = "cluster docs runbooks/damaged-state"
 _WAITING: Final = "waiting for a majority that runs this release and agrees on the state"
-_SYMPTOMS: Final = (
-    apsw.Error, msgpack.UnpackException, ArithmeticError, AssertionError, AttributeError,
-    LookupError, TypeError, ValueError,
-)  # fmt: skip
-"""What code raises if it reads rows that make no sense. A bug raises the same."""
 
 
 class RepairDue(CorruptState):
     """The directory is marked as damaged. Start the node again, and it repairs itself."""
+
+
+class _Received(NamedTuple):
+    """A complete snapshot."""
+
+    sender: str
+    last_chunk: Message
+    sink: SnapshotSink
 
 
 class Repair:
@@ -72,7 +72,7 @@ class Repair:
         self._status = _WAITING
         self._chunks = ChunkReceiver(self._open_sink)
         self._keeps_old_state = True
-        self._is_done = trio.Event()
+        self._received: _Received | None = None
 
     def problem(self) -> str | None:
         """Return why the node does not serve, while its state is damaged."""
@@ -96,7 +96,7 @@ class Repair:
         if self.damage is not None:
             return None  # the state was not open
         damage = corruption.find_damage(error, self._directory.state_path)
-        if damage is None and any(isinstance(each, _SYMPTOMS) for each in errors_in(error)):
+        if damage is None and any(isinstance(each, SYMPTOMS) for each in errors_in(error)):
             damage = self._verify()
         if damage is None or not self._peering.knows_other_nodes:
             return damage
@@ -119,7 +119,7 @@ class Repair:
             pass  # the first error is the one to report
         return None
 
-    async def run(self, log: SqliteLog) -> None:
+    async def run(self, log: SqliteLog, make_core: stateless_voter.MakeCore) -> None:
         """Wait until the state is repaired, if it is damaged. Raises CorruptState without peers."""
         if self.damage is None:
             return
@@ -127,46 +127,77 @@ class Repair:
         if not peering.knows_other_nodes:
             mark = self._directory.path / DAMAGED
             raise CorruptState(str(self._directory.state_path), f"{self.damage}, says {mark}")
-        peering.dial_known_nodes()
-        is_wanted = len(self.recent()) < repairs.RECENT_REPAIRS_MAX
-        if is_wanted:
-            peering.handlers["snapshot_chunk"] = partial(self._receive, log)
-        else:
+        with closing(self._chunks):
+            sender, chunk, sink = await self._vote_until_received(log, make_core)
+        install(log, sink, chunk, lambda: _continue_log_at(log, chunk))
+        self.repaired = repairs.Repaired(self._wall_ms(), self.damage, sender)
+        repairs.mark_repaired(self._directory.path, self.repaired)
+        self._log.warning("repaired the state", source=sender, index=chunk["index"])
+        self.damage = None
+        peering.transport.send(sender, reply_to(chunk, 0, chunk["index"]))
+
+    async def _vote_until_received(
+        self, log: SqliteLog, make_core: stateless_voter.MakeCore
+    ) -> _Received:
+        peering, peers = self._peering, DamagedPeers()
+        index_min: int | None = log.first.index  # the state must not end before the log begins
+        if len(self.recent()) >= repairs.RECENT_REPAIRS_MAX:
+            index_min = None
             count = repairs.RECENT_REPAIRS_MAX
             self._status = f"it was repaired {count} times in a day, so check its disk"
-        with closing(self._chunks):
-            try:
-                await self._request(log.first.index if is_wanted else None)
-            finally:
-                peering.handlers.pop("snapshot_chunk", None)
 
-    async def _request(self, index_min: int | None) -> None:
+        def after_step() -> None:
+            adopt_if_confirmed(self._directory, engine.core, self._log)
+            peering.sync_members()
+
+        def greet(name: str) -> None:
+            """Report before the first acknowledgement, or the peer takes this node for intact."""
+            if problem := self.problem():
+                peering.transport.send(name, Report(problem, index_min).encode())
+
+        engine = peering.engine = stateless_voter.make_engine(
+            self._directory,
+            log,
+            make_core,
+            send=peering.transport.send,
+            receive_chunk=partial(self._receive, index_min),
+            after_step=after_step,
+        )
+        peering.handlers["repair"] = peers.receive
+        peering.on_link_up = greet
+        peering.on_link_down = peers.link_down
+        peering.sync_members()
+        peering.transport.redial()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(engine.run)
+            nursery.start_soon(self._report, index_min)
+            while self._received is None:
+                peers.hand_over(engine.core, is_serving=False)
+                await trio.sleep(engine.core.timing.heartbeat)
+            nursery.cancel_scope.cancel()
+        peering.engine = None
+        return self._received
+
+    async def _report(self, index_min: int | None) -> None:
         """Keep the peers informed. Without `index_min`, they send no snapshot."""
         log_at = trio.current_time()
-        while not self._is_done.is_set():
-            message = {"type": "repair", "problem": self.problem(), "index_min": index_min}
-            self._peering.transport.broadcast(message)
+        while problem := self.problem():
+            self._peering.transport.broadcast(Report(problem, index_min).encode())
             if trio.current_time() >= log_at:
                 log_at += LOG_WAITING_EVERY_S
-                self._log.error("not serving", problem=self.problem(), runbook=RUNBOOK)
-            with trio.move_on_after(REQUEST_EVERY_S):
-                await self._is_done.wait()
+                self._log.error("not serving", problem=problem, runbook=RUNBOOK)
+            await trio.sleep(REPORT_EVERY_S)
 
-    def _receive(self, log: SqliteLog, sender: str, chunk: Message) -> None:
-        # The state must not end before the log begins.
-        if self.damage is None or not chunk.get("confirmed") or chunk["index"] < log.first.index:
+    def _receive(self, index_min: int | None, sender: str, chunk: Message) -> None:
+        is_wanted = index_min is not None and chunk["index"] >= index_min
+        if not is_wanted or not chunk.get("confirmed") or self._received is not None:
             return
         self._status = f"receiving a snapshot from {sender}"
         offset, sink = self._chunks.receive(sender, chunk)
-        if sink is not None:
-            install(log, sink, chunk, lambda: _continue_log_at(log, chunk))
-            self.repaired = repairs.Repaired(self._wall_ms(), self.damage, sender)
-            repairs.mark_repaired(self._directory.path, self.repaired)
-            self._log.warning("repaired the state", source=sender, index=chunk["index"])
-            self.damage = None
-            self._is_done.set()
-        installed = None if sink is None else chunk["index"]
-        self._peering.transport.send(sender, reply_to(chunk, offset, installed))
+        if sink is None:
+            self._peering.transport.send(sender, reply_to(chunk, offset, None))
+        else:
+            self._received = _Received(sender, chunk, sink)
 
     def _open_sink(self) -> SnapshotSink:
         """Make space for a snapshot. It is confirmed, so the old state is expendable."""
@@ -183,9 +214,7 @@ class Repair:
         directory = self._directory
         if self._keeps_old_state:
             repairs.keep_damaged_state(directory.path)
-        for suffix in ("", "-wal", "-shm"):  # the event index was built from the damaged state
-            directory.path.joinpath(directory.index_path.name + suffix).unlink(missing_ok=True)
-        replace_database(directory.incoming_path, directory.state_path)
+        repairs.replace_state(directory)
 
 
 def _continue_log_at(log: SqliteLog, chunk: Message) -> None:
@@ -195,54 +224,3 @@ def _continue_log_at(log: SqliteLog, chunk: Message) -> None:
         log.reset(LogEntry(b"", chunk["index"], chunk["log_term"]))
     if log.term < chunk["log_term"]:
         log.set_term(chunk["log_term"], None)
-
-
-class _Request(NamedTuple):
-    problem: str
-    heard_at: float
-    retry_at: float
-    retry_s: float
-
-
-class DamagedPeers:
-    """The healthy nodes' side: all report a damaged peer, and the leader sends it a snapshot."""
-
-    def __init__(self, engine: Engine, comparisons: Comparisons) -> None:
-        self._engine = engine
-        self._comparisons = comparisons
-        self._requests: dict[str, _Request] = {}
-
-    def findings(self) -> Iterator[Finding]:
-        """Report the peers that are waiting for a repair, because their client ports are closed."""
-        for name in self._requests:
-            if request := self._current(name):
-                remedy = "It repairs itself. If this message stays, follow the runbook."
-                yield Finding("damage", "problem", f"{name}: {request.problem}", remedy)
-
-    def _current(self, name: str) -> _Request | None:
-        request = self._requests.get(name)
-        if request is None or trio.current_time() > request.heard_at + REQUEST_EXPIRES_S:
-            return None
-        return request
-
-    def link_down(self, name: str) -> None:
-        """A repaired node reconnects, and one that is still damaged repeats its request."""
-        self._requests.pop(name, None)
-
-    def receive(self, sender: str, message: Message) -> None:
-        """Handle a `repair` message."""
-        now, snapshots = trio.current_time(), self._engine.snapshots
-        request = self._current(sender) or _Request("", now, now, RETRY_S_FIRST)
-        request = request._replace(problem=message["problem"], heard_at=now)
-        is_due = now >= request.retry_at and not snapshots.is_repairing(sender)
-        if is_due and self._can_repair(sender, message["index_min"]):
-            retry_s = min(2 * request.retry_s, RETRY_S_MAX)
-            request = request._replace(retry_at=now + request.retry_s, retry_s=retry_s)
-            snapshots.repair(sender)
-        self._requests[sender] = request
-
-    def _can_repair(self, name: str, index_min: int | None) -> bool:
-        core = self._engine.core
-        if index_min is None or name not in core.progress() or core.applied_index < index_min:
-            return False
-        return core.members.is_quorum(set(self._comparisons.witnesses()) - {name})

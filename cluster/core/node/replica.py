@@ -13,11 +13,13 @@ import apsw
 import trio
 
 from cluster.core.config import NodeConfig
+from cluster.core.machine.corruption import find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
 from cluster.core.machine.results import Applied
 from cluster.core.metrics.registry import NodeMetrics
-from cluster.core.node.copied_directory import UNCONFIRMED, UNCONFIRMED_REMEDY, adopt
+from cluster.core.node.copied_directory import UNCONFIRMED, UNCONFIRMED_REMEDY, adopt_if_confirmed
+from cluster.core.node.stateless_voter import MakeCore
 from cluster.core.raft.core import Core
 from cluster.core.raft.driver import Driver
 from cluster.core.raft.engine import Engine
@@ -100,7 +102,7 @@ class Replica:
         self,
         raft_log: SqliteLog,
         transport: Transport,
-        make_core: Callable[[SqliteLog, Machine], Core],
+        make_core: MakeCore,
     ) -> tuple[Storage, Engine]:
         """Open the state, and create the engine."""
         first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
@@ -113,7 +115,8 @@ class Replica:
             self._founding_version,
         )
         self._disk_space.has_alarm = bool(self.storage.machine.alarms)
-        core = make_core(raft_log, self.storage.machine)
+        machine = self.storage.machine
+        core = make_core(raft_log, machine.applied_index, Membership.decode(machine.members))
         self.storage.on_results = partial(self._respond_early, core)
         driver = Driver(
             core,
@@ -210,6 +213,18 @@ class Replica:
         connect = self.storage.connect
         return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
 
+    def contain_damage(self, error: BaseException) -> bool:
+        """Report the damage that a read has met, like a check. Return False for any other error,
+        or if the node cannot go on."""
+        assert self.storage is not None, _NOT_OPEN
+        assert self.core is not None, _NOT_OPEN
+        damage = find_damage(error, self.directory.state_path)
+        if damage is None or not self.machine.is_usable:
+            return False
+        self.storage.reapply_uncommitted(self.core.log)
+        self.storage.report_damage(damage)
+        return True
+
     def findings(self) -> Iterator[Finding]:
         """Report to `cluster doctor` an unconfirmed copy, a slow disk, and failing checkpoints."""
         if self.storage is not None and (seconds := self.storage.disk.median_s) >= SLOW_DISK_S:
@@ -268,9 +283,7 @@ class Replica:
         """Send the remaining responses, and write the state last. Hot path."""
         if core.leader != self._last_leader:
             self._leader_changed(core)
-        if self.directory.is_copy and core.copy is None:  # the step has persisted the log
-            adopt(self.directory, self._log)
-            self._log.info("the copied data directory is confirmed: this node votes again")
+        adopt_if_confirmed(self.directory, core, self._log)
         if core.members is not self._last_members:
             self._last_members = core.members
             self.on_members()

@@ -41,7 +41,7 @@ class SnapshotSource(Protocol):
     term: int
     members: Membership
     size: int
-    is_confirmed: bool  # a quorum of voters had the same state at `index`
+    is_confirmed: bool  # a quorum of voters, or all intact ones, had the same state at `index`
 
     def read(self, offset: int, size: int) -> bytes: ...
     def close(self) -> None: ...
@@ -176,6 +176,7 @@ class Snapshots:
     def drive(self, now: float) -> None:
         """Start, continue or cancel the leader's transfers. Call once per tick."""
         due = self._core.snapshots_due()
+        due += [name for name in self._sending if self.is_repairing(name) and name not in due]
         for name in [n for n in self._sending if n not in due]:
             self._drop(name)
         for name in due:
@@ -198,12 +199,17 @@ class Snapshots:
     # --- sending ---
 
     def repair(self, name: str) -> None:
-        """Send a peer a snapshot whatever its log has, but only one that a quorum has confirmed."""
-        self._core.require_snapshot(self._core.progress()[name])
+        """Send a peer a snapshot whatever its log has, but only a confirmed one.
+
+        It keeps getting entries, because the quorum may need it.
+        """
         self._begin(name, is_repair=True)
 
     def is_repairing(self, name: str) -> bool:
-        return name in self._sending and self._sending[name].is_repair
+        core, sending = self._core, self._sending.get(name)
+        if sending is None or not sending.is_repair or sending.term != core.term:
+            return False
+        return name in core.progress() and core.is_connected(name)
 
     def _begin(self, name: str, is_repair: bool = False) -> None:
         self._drop(name)

@@ -21,7 +21,7 @@ _FATAL: Final = (CorruptState, StorageFailed)
 
 
 def is_storage_failure(error: BaseException) -> bool:
-    """Check whether the disk or the state failed, in which case the node has to stop."""
+    """Check whether the disk or the state failed, which is no bug."""
     error = unwrap_single(error)
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_storage_failure, error.exceptions))

@@ -100,6 +100,10 @@ class ServedNode(Protocol):
     def report_refusal(self, principal: str, grant: str | None) -> None:
         """Count a request that lacked a grant or valid credentials, for periodic audit events."""
 
+    def survive_damage(self, error: BaseException) -> bool:
+        """Return whether a read has met damage with which the node goes on, because no peer could
+        serve its clients better."""
+
     def report_fault(self, request: str, error: Exception) -> None:
         """Log that a request hit a bug."""
 

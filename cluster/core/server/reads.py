@@ -146,7 +146,12 @@ class ReadScheduler:
             if is_slow or has_other_rights:
                 self.start_get(caller, request_id, key)
                 continue
-            row = get(key)
+            try:
+                row = get(key)
+            except Exception as error:
+                respond(request_id, self._contain_fault(GET, error))
+                get = self._node.machine.get  # damage replaces the machine
+                continue
             respond(request_id, row if caller.reads_leases else without_leases(GET, row))
             if row is not None and len(row.value or b"") > LARGE_MESSAGE_BYTES:
                 caller.flush()

@@ -171,14 +171,15 @@ class Server:
 
     def contain_fault(self, name: str, raised: Exception) -> TremulaError:
         """Return the error to send for what the code of a request raised. A bug is logged and
-        counted. Only a storage failure is raised again, and stops the node."""
+        counted. Only a storage failure may be raised again, and stops the node."""
         error = unwrap_single(raised)
         if isinstance(error, TremulaError):
             return error
-        if is_storage_failure(error):
+        if not is_storage_failure(error):
+            self.counts.add("faults")
+            self.node.report_fault(name, error if isinstance(error, Exception) else raised)
+        elif not self.node.survive_damage(error):
             raise raised
-        self.counts.add("faults")
-        self.node.report_fault(name, error if isinstance(error, Exception) else raised)
         row = REQUESTS.get(name)
         return ActionFault(name) if row is not None and row.changes_state else NodeFault(name)
 

@@ -10,7 +10,7 @@ Whoever cannot take part abstains, which never counts against a node.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,13 +22,14 @@ import apsw
 import trio
 
 from cluster.core.machine import state
-from cluster.core.machine.corruption import CorruptState, translate_errors
+from cluster.core.machine.corruption import CorruptState, UnreadablePage, translate_errors
 from cluster.core.raft.core import Core
 from cluster.core.raft.log import StorageFailed
 from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import contents
 from cluster.core.storage.contents import Position, Slice
+from cluster.core.storage.damaged_peers import DamagedPeers
 from cluster.core.storage.divergence import Diverged, Divergence, Verdict, compare_digests
 from cluster.core.storage.storage import Storage, Work
 from cluster.core.storage.throttle import Stopped, Throttle
@@ -80,6 +81,7 @@ class Comparisons:
         core: Core,
         storage: Storage,
         divergence: Divergence,
+        damaged_peers: DamagedPeers,
         *,
         send: Callable[[str, Message], None],
         blocking: Blocking,
@@ -95,6 +97,7 @@ class Comparisons:
         self._core = core
         self._storage = storage
         self._divergence = divergence
+        self._damaged_peers = damaged_peers
         self._transport_send = send
         self._blocking = blocking
         self._witness_threads = trio.CapacityLimiter(WITNESS_THREADS_MAX)
@@ -105,36 +108,61 @@ class Comparisons:
         self._gathered: dict[str, Message] = {}  # on the leader
         self._position: Position = []  # of the next slice; a new leader continues there
         self._pass = _Pass(0, 0.0, frozenset())
-        self._damage: str | None = None
+        self._damage: CorruptState | None = None
+        self._is_damaged = trio.Event()
         self._dispute: str | None = None  # until a whole pass is confirmed
 
     @property
     def problem(self) -> str | None:
-        """What is wrong with this node's state, if no majority can repair it."""
-        return self._damage or self._dispute
+        """What is wrong with this node's state, which it still uses."""
+        if self._damage is not None:
+            return f"its state is damaged: {self._damage.detail}"
+        return self._dispute
 
     def findings(self) -> Iterator[Finding]:
-        """Report damage that this node cannot repair, or the last complete comparison."""
+        """Report damage that is not repaired yet, or the last complete comparison."""
         if self.problem is not None:
-            remedy = "No majority can repair it. Follow the runbook before you change anything."
+            remedy = "Start all nodes. If this message stays, follow the runbook."
             yield Finding("damage", "problem", self.problem, remedy)
         elif self.agreed_at is not None:
             age = format_seconds(trio.current_time() - self.agreed_at)
             yield Finding("damage", "ok", f"all stored data was checked within the last {age}")
 
     def report_damage(self, damage: CorruptState) -> None:
-        """Stop the node for a repair. If its peers are too few for that, only report the damage:
-        no query has met it, and the operator may need the node to export the rest."""
-        members = self._core.members
-        if len(set(members.voters) - {self._core.name}) >= members.quorum:
+        """Record what a check has found. The node serves on until its turn for a repair, unless it
+        could give wrong results where a peer gives right ones."""
+        may_be_wrong = not isinstance(damage, UnreadablePage)
+        if isinstance(damage, Diverged) or (may_be_wrong and self.has_intact_peer):
             self._storage.start_task(_raise, damage)
-        else:
-            self._damage = self._log_first(f"its state is damaged: {damage.detail}")
+        elif self._damage is None:
+            self._log.error("the state is damaged: run `cluster doctor`", damage=damage.detail)
+            self._damage = damage
+            self._is_damaged.set()
 
-    def _log_first(self, problem: str) -> str:
-        if self.problem is None:
-            self._log.error("the state needs an operator: run `cluster doctor`", problem=problem)
-        return problem
+    @property
+    def has_intact_peer(self) -> bool:
+        """Whether this node's clients could move to a voter that knows of no damage."""
+        return bool(self._damaged_peers.intact_voters(self._core))
+
+    async def wait_for_damage(self) -> CorruptState:
+        """Wait for damage with which the node serves on."""
+        while self._damage is None:
+            await self._is_damaged.wait()
+        return self._damage
+
+    def can_confirm_snapshot(self) -> bool:
+        """Return whether enough intact voters would compare a snapshot of this leader."""
+        intact = set(self.witnesses()).difference(self._damaged_peers.reports())
+        is_enough = self._core.members.is_quorum(intact) or self._are_others_damaged(intact)
+        return is_enough and self._damage is None
+
+    def _are_others_damaged(self, names: Iterable[str]) -> bool:
+        """Return whether no better state can exist than that of this node and these peers."""
+        core = self._core
+        if self._damage is not None or core.log.get_meta(UNCONFIRMED_NOTE) is not None:
+            return False
+        others = set(core.members.voters) - {core.name, *names}
+        return bool(others) and others.issubset(self._damaged_peers.reports())
 
     # --- the leader starts them ---
 
@@ -214,7 +242,10 @@ class Comparisons:
             self._requests.pop(request_id, None)
             for round_ in started:
                 self._end(round_)
-        return verdict or await self._storage.read_alone(work, is_paced)
+        verdict = verdict or await self._storage.read_alone(work, is_paced)
+        if not verdict.differing and self._are_others_damaged(verdict.agreeing):
+            return verdict._replace(is_confirmed=True)
+        return verdict
 
     def _can_order(self, leader: str) -> bool:
         support = self._core.versions.find(leader)
@@ -363,8 +394,12 @@ class Comparisons:
         """Count the differences, and follow the progress of the pass."""
         self._divergence.mismatches_with.update(verdict.differing)
         if verdict.is_disputed and not verdict.is_outvoted:
-            peers = ", ".join(verdict.differing)
-            self._dispute = self._log_first(f"its state differs from that of {peers}")
+            problem = f"its state differs from that of {', '.join(verdict.differing)}"
+            if self.problem is None:
+                self._log.error(
+                    "the state needs an operator: run `cluster doctor`", problem=problem
+                )
+            self._dispute = problem
         covered = _Pass(order["index"], began, frozenset(verdict.agreeing))
         if order["bytes"] is not None:
             if order["start"]:

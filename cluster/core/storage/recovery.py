@@ -25,6 +25,7 @@ from cluster.core.machine.plugins import plugins
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.membership import Membership, cluster_id
 from cluster.core.raft.sqlite_log import SqliteLog
+from cluster.core.storage import repairs
 from cluster.core.storage.datadir import DAMAGED, DataDir, DataDirError
 from hooks.replicated import waking
 from pubsub import history
@@ -89,12 +90,29 @@ def default_margin(source: Source, now_ms: int) -> int:
     return max(since_source, (now_ms - EPOCH_MS) * REVISIONS_PER_MS - source.revision)
 
 
-def preview(directory: DataDir) -> Source:
+def preview(directory: DataDir, *, ignores_checksums: bool = False) -> Source:
     """Describe a data directory without changing replicated state. Raises like `recover`."""
     _check(directory)
-    with state.connected(directory.state_path) as connection:
+    path = directory.state_path
+    connect = state.connect_unverified if ignores_checksums else state.connect
+    with translate_errors(path), closing(connect(path)) as connection:
         state.refuse_unsupported(connection)
         return _describe(directory, connection)
+
+
+def rewrite_checksums(directory: DataDir) -> None:
+    """Accept the state's pages as they are, and keep the old file. Raises like `recover`.
+
+    A SQLite without the checksum VFS moves a killed node's write-ahead file into the database. The
+    pages are then right, and their checksums wrong. That cannot be told from a flipped bit.
+    """
+    _check(directory)
+    with closing(SqliteLog.open(directory.log_path)) as log:
+        directory.finish_installation(log)
+    state.copy_with_new_checksums(directory.state_path, directory.incoming_path)
+    repairs.remove_kept_state(directory.path)
+    repairs.keep_damaged_state(directory.path)
+    repairs.replace_state(directory)
 
 
 def is_only_voter(directory: DataDir) -> bool:

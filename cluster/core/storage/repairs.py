@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster.core.storage.datadir import DAMAGED, STATE
+from cluster.core.storage.datadir import DAMAGED, INDEX, STATE, DataDir, replace_database
 from cluster.core.system.private_files import open_private, sync_directory
 
 HISTORY, KEPT = "repairs.json", f"{STATE}.damaged"
@@ -63,6 +63,13 @@ def keep_damaged_state(directory: Path) -> None:
 def remove_kept_state(directory: Path) -> None:
     for suffix in ("", "-wal", "-shm"):
         (directory / f"{KEPT}{suffix}").unlink(missing_ok=True)
+
+
+def replace_state(directory: DataDir) -> None:
+    """Make the incoming file the state, and delete the event index of the damaged one."""
+    for suffix in ("", "-wal", "-shm"):
+        (directory.path / f"{INDEX}{suffix}").unlink(missing_ok=True)
+    replace_database(directory.incoming_path, directory.state_path)
 
 
 def mark_repaired(directory: Path, repaired: Repaired) -> None:

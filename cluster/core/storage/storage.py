@@ -32,7 +32,7 @@ from cluster.core.machine.operations import VERSION
 from cluster.core.machine.results import Applied, OnResults
 from cluster.core.net import descriptors
 from cluster.core.raft.disk_latency import DiskLatency
-from cluster.core.raft.log import StorageFailed
+from cluster.core.raft.log import LogStore, StorageFailed
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.core.storage.datadir import DataDir, replace_database
@@ -91,6 +91,11 @@ def _write_deferred(machine: Machine) -> bool:
     except apsw.Error as error:
         raise machine.fail(error) from error
     return True
+
+
+def _carry_over(old: Machine, new: Machine) -> None:
+    """Keep what a machine has recorded since the node started."""
+    new.digests, new.operations, new.duplicates = old.digests, old.operations, old.duplicates
 
 
 async def commit_in_steps(owner: _HasMachine) -> None:
@@ -202,6 +207,21 @@ class Storage:
         if self._calls_at:
             self._run_due_calls()
         return applied.results
+
+    def reapply_uncommitted(self, log: LogStore) -> None:
+        """Restore the applied state after a read has met damage, which ends the transaction."""
+        old, connection = self.machine, self.machine.connection
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        committed = state.load(connection).applied_index
+        if committed == old.applied_index:
+            return
+        new = Machine(connection)
+        for entry in log.slice(committed + 1, old.applied_index - committed, log.kept_bytes):
+            new.apply(entry.index, entry.term, entry.command)
+        new.commit()
+        _carry_over(old, new)
+        self.machine = new
 
     def call_at(self, index: int, call: Callable[[], None]) -> None:
         """Call a function between two entries, as soon as `index` is applied or was skipped."""
@@ -373,7 +393,7 @@ class Storage:
             self.is_closed = False
         finally:
             self._lock.release()
-        new.digests, new.operations, new.duplicates = old.digests, old.operations, old.duplicates
+        _carry_over(old, new)
         return True
 
     # --- sending a snapshot ---

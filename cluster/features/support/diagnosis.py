@@ -92,9 +92,11 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     if not reachable:
         return
     yield _agreement_on("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
-    yield _agreement_on(
-        "leader", reachable, "leader", "An election may be going on: run this again."
-    )
+    remedy = "An election may be going on: run this again."
+    if any(node.get("leader") for node in reachable):
+        yield _agreement_on("leader", reachable, "leader", remedy)
+    else:
+        yield Finding("leader", "problem", "no node knows a leader", remedy)
     yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
     yield from _hold_findings(reachable)
     known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
