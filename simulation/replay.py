@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from simulation.core.world import World as CoreWorld
+from simulation.fast_paths.comparison import check_fast_paths
 from simulation.node.world import World as NodeWorld
 from simulation.timeline import page
 from simulation.trace import Trace, columns
@@ -84,6 +85,8 @@ def run_world(world: World) -> str:
     """Run a world. Return its failure in one line, or an empty string."""
     try:
         world.run()
+        if isinstance(world, NodeWorld):  # few workloads combine a fast path with other features
+            check_fast_paths(world.seed)
     except (Exception, BaseExceptionGroup) as raised:
         # a violation, or any exception from the product
         problem = next(errors_in(raised))

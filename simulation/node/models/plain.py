@@ -13,18 +13,14 @@ from cluster.core.machine import kv, state
 from cluster.core.machine.operations import VERSION
 from cluster.core.node.node import Node
 from pubsub import log
+from simulation.fast_paths.plain_machine import WITHOUT_SHORTCUTS
 from simulation.limits import overridden
 from simulation.node.models import Model, Replica, expect
 from simulation.node.observer import Observer, digest_tables
 from simulation.violation import Violation
 
-WITHOUT_SHORTCUTS = {
-    "cluster.core.machine.apply_context:ROW_VALUE_BYTES_MAX": -1,
-    "cluster.core.machine.machine:_BULK_OPERATIONS": {},
-    "cluster.core.machine.publishing:_are_plain": lambda items, version: False,
-}
 REOPEN_ENTRIES = 50
-"""After this many entries the replica loses its memory, and with it any cache not listed above."""
+"""After this many entries the replica loses its memory, and with it any cache without a switch."""
 
 
 class PlainState:

@@ -21,7 +21,7 @@ from hooks.replicated import key_feeds
 from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.hook_worker import HookWorker
-from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, RoundsClient
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
@@ -43,6 +43,7 @@ CHANGING_KEYS: Final = KEYS[1::4]  # the hook learns of the others only from its
 BAD: Final = b"bad"
 SESSION_S_MAX: Final = 6.0
 FAILURE_PROBABILITY: Final = 0.1
+SERIES_PROBABILITY: Final = 0.3  # concurrent puts travel together, and may be applied in bulk
 
 
 class Mirrors(ClientsWorkload):
@@ -132,6 +133,11 @@ class Writer(RoundsClient[Mirrors]):
             return
         changes = [self._change(key) for key in self.random.choices(CHANGING_KEYS, k=6)]
         await self.send(client, "txn", [], effects.items(changes), [])
+        if self.random.random() < SERIES_PROBABILITY:
+            async with trio.open_nursery() as nursery:
+                for key in self.random.sample(CHANGING_KEYS, 3):
+                    put = client.put(key, next(self._values), timeout_ms=TIMEOUTS_MS[0])
+                    nursery.start_soon(self.call, "put in a series", put)
 
     def _change(self, key: str) -> effects.Effect:
         written = effects.put(key, next(self._values))

@@ -1,0 +1,1 @@
+"""Compare the fast paths of the state machine with its plain paths, on generated operations."""
