@@ -7,6 +7,11 @@ from simulation.node.workloads.damage import LIMITS
 from tests.simulation.mutant import Mutant, edit
 
 DAMAGE = {"workloads": ("damage",), "limits": LIMITS, "membership_rate": 0.0, "safety_s": 3.0}
+BUSY = {
+    **DAMAGE, "workloads": (), "faults": {}, "think_s": 0.01,
+    "limits": dict.fromkeys(LIMITS, 0.2),
+}  # fmt: skip
+"""Many comparisons begin while the nodes are at different indexes."""
 
 DAMAGE_MUTANTS = [
     Mutant(
@@ -19,6 +24,6 @@ DAMAGE_MUTANTS = [
             Comparisons._receive_order, "round_.order = order",
             'round_.order = order = {**order, "index": self._storage.machine.applied_index}',
         ),
-        "a false alarm", pinned=DAMAGE,
+        "a false alarm", pinned=BUSY,
     ),
 ]  # fmt: skip

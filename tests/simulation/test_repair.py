@@ -1,4 +1,4 @@
-"""Whole nodes find a lost write by comparing their rows, and repair damage without losing a quorum."""
+"""Whole nodes find a lost write by comparing their rows, and a repair costs no quorum."""
 
 from __future__ import annotations
 

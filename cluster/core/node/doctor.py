@@ -25,7 +25,7 @@ from cluster.core.server.reads import read_in_thread
 from cluster.core.storage.storage import Hash
 from cluster.core.system.blocking import cancellation_check
 from cluster.core.system.file_permissions import permission_findings
-from cluster.core.system.findings import PAUSED, Finding
+from cluster.core.system.findings import PAUSED, Check, Finding
 from pubsub import history
 from tremula.errors import Overloaded
 
@@ -38,7 +38,8 @@ _INCOMPLETE = Finding("damage", "problem", "its state is damaged, so some checks
 async def findings(node: Node) -> list[dict[str, Any]]:
     """`doctor.node`: run all checks of the node and return their findings."""
     found: list[Finding] = []
-    for check in [*node.checks, partial(_general_findings, node)]:
+    checks: list[Check] = [*node.checks, partial(_general_findings, node)]
+    for check in checks:
         try:
             result = check()
             found += await result if isinstance(result, Awaitable) else result

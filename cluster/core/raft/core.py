@@ -76,7 +76,7 @@ class Core(Replicator):
         self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
         self._transfer: _Transfer | None = None
         self.versions = EntryVersions(held_version)
-        self.handlers = {
+        self.handlers: dict[str, Callable[[float, str, Message], None]] = {
             "append_entries": self._receive_append_entries,
             "append_reply": self._receive_append_reply,
             "request_vote": self._receive_request_vote,

@@ -20,6 +20,7 @@ CLOCK_SKEW_MS_MAX = 2_000
 LAG_ENTRIES_MAX = 10_000
 LOCAL_CHECKS = ("certificate", "descriptors", "gateway", "log", "node", "permissions", "quorum")
 """The checks whose remedies work without a quorum."""
+_ELECTION = "An election may be going on: run this again."
 _RECOVERY = (
     "Start or reconnect the missing voters. Only if their data is lost for good, stop all nodes "
     "and run `cluster node recover --config FILE` on the one with the highest revision."
@@ -92,11 +93,8 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     if not reachable:
         return
     yield _agreement_on("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
-    remedy = "An election may be going on: run this again."
     if any(node.get("leader") for node in reachable):
-        yield _agreement_on("leader", reachable, "leader", remedy)
-    else:
-        yield Finding("leader", "problem", "no node knows a leader", remedy)
+        yield _agreement_on("leader", reachable, "leader", _ELECTION)
     yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
     yield from _hold_findings(reachable)
     known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
@@ -152,8 +150,10 @@ def own_findings(node: dict[str, Any], response: Any) -> Iterator[Finding]:
 
 
 def _absent_leader_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
-    """Report that the checks which only the leader runs are missing."""
+    """Report that there is no leader, or that the checks which only it runs are missing."""
     leaders = {node["leader"] for node in nodes if node.get("leader")}
+    if not leaders and any("unreachable" not in node for node in nodes):
+        yield Finding("leader", "problem", "no node knows a leader", _ELECTION)
     if leaders and leaders.isdisjoint(node.get("node") for node in nodes):
         text = f"groups, jobs and tokens were not checked: that takes the leader, {min(leaders)}"
         yield Finding("leader", "warning", text, "List all nodes in --endpoints.")

@@ -64,6 +64,12 @@ def test_nodes_with_other_time_zones_are_named() -> None:
     assert finding.detail == "time zone data differs: a says 2024b, b says 2026a"
 
 
+def test_a_missing_leader_is_a_problem_although_all_nodes_agree() -> None:
+    """A majority responds, so the quorum is not reported as lost."""
+    findings = cluster_findings([node(name, leader=None) for name in "abc"], [[], [], []])
+    assert [each.level for each in findings if each.check == "leader"] == ["problem"]
+
+
 def test_without_a_leader_no_node_counts_as_removed() -> None:
     """No node's member list is authoritative then."""
     nodes = [node(name, leader=None, members=[]) for name in "abc"]
