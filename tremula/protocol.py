@@ -26,7 +26,7 @@ from tremula.errors import (
     VersionMismatch,
     from_wire,
 )
-from tremula.events import sources
+from tremula.events.event import is_source
 from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
@@ -318,7 +318,7 @@ _META_FIELDS: Final[Sequence[tuple[str, Callable[[Any], bool]]]] = (
     ("hops", _is_count),
     ("traceparent", _is_traceparent),
     ("namespace", lambda item: type(item) is int and item == 0),  # reserved
-    ("source", sources.is_valid),
+    ("source", is_source),
 )
 META_TRACE: Final = 3
 META_HOPS: Final = 5

@@ -171,7 +171,7 @@ def test_meta_has_defaults(meta: Any, decoded: Any) -> None:
     [
         5, "x", {}, [-1, 0, 1], [1, -1, 1], [1, 1, -1], [True, 1, 1], [1, 1, 1.5], ["a", 1, 1],
         [1, 1, 1, b"x"], [1, 1, 1, "x" * 257], [1, 1, 1, None, 1.5], [1, 1, 1, None, None, "3"],
-        [1, 1, 1, None, None, None, 5], [1, 1, 1, None, None, None, None, 1], [None] * 9,
+        [1, 1, 1, None, None, None, 5], [1, 1, 1, None, None, None, None, 1], [None] * 10,
     ],
     ids=repr,
 )  # fmt: skip

@@ -165,6 +165,8 @@ ERASED: Final = "erased"
 ERASED_TYPE: Final = "application/vnd.tremula.erased"
 ERASED_TEXT: Final = "[erased]"
 
+_SOURCE_LENGTH_MAX: Final = 1_024  # characters, which suffice for the names of a queue and a job
+
 Identifier = int | str
 Meta = Sequence[Any]  # as described above
 
@@ -337,3 +339,8 @@ def compress_meta(
     while fields and fields[-1] is None:
         fields.pop()
     return fields or None
+
+
+def is_source(item: object) -> bool:
+    """Return whether a meta may have this as its source."""
+    return type(item) is str and 0 < len(item) <= _SOURCE_LENGTH_MAX

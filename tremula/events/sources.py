@@ -10,7 +10,6 @@ from typing import Final
 from tremula.events.event import Meta
 
 SINCE: Final = 14  # entry version
-LENGTH_MAX: Final = 1_024  # characters, which suffice for the names of a queue and a job
 HOOK: Final = "hook:"
 _POSITION: Final = 5
 
@@ -35,7 +34,3 @@ def name_in(source: str) -> str:
 def in_meta(meta: Meta | None) -> str | None:
     """Return the source in a stored meta, if it has one."""
     return meta[_POSITION] if meta is not None and len(meta) > _POSITION else None
-
-
-def is_valid(source: object) -> bool:
-    return type(source) is str and 0 < len(source) <= LENGTH_MAX

@@ -37,7 +37,7 @@ from cluster.core.raft.entry_format import VERSION_MIN as VERSION_MIN
 from cluster.core.raft.entry_format import seal as seal
 from tremula.errors import RIGHTS_CHANGED
 from tremula.events import sources
-from tremula.events.event import Meta, compress_meta
+from tremula.events.event import Meta, compress_meta, is_source
 from tremula.limits.keys import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
@@ -213,7 +213,7 @@ def _expand(actor: Any, meta: Any, version: int) -> Meta | None:
         (correlation_id is None or _is_identifier(correlation_id))
         and (causation_id is None or _is_identifier(causation_id))
         and (hops is None or is_count(hops))
-        and (source is None or sources.is_valid(source))
+        and (source is None or is_source(source))
         and (traceparent is None or is_text(traceparent, TRACE_TEXT_BYTES_MAX))
     ):
         stored = compress_meta(actor, correlation_id, causation_id, hops or 0, traceparent, source)

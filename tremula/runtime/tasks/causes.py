@@ -13,8 +13,7 @@ from contextvars import ContextVar
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol
 
-from tremula.events import sources
-from tremula.events.event import Event
+from tremula.events.event import Event, is_source
 
 VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
@@ -47,6 +46,8 @@ class Cause(NamedTuple):
         queue: str | None = None,
     ) -> Cause:
         """Return the cause for one attempt."""
+        from tremula.events import sources  # most programs never get here
+
         newest = deliveries[-1].event
         if deliveries[-1].is_job:  # a chain of jobs may be endless
             return cls(str(cluster_id), None, None, None, sources.of_job(queue or "", newest.topic))
@@ -92,7 +93,7 @@ def from_environment() -> Cause | None:
     if not all(each is None or is_count(each) for each in counts):
         return None
     source = os.environ.get(SOURCE_VARIABLE)
-    if not sources.is_valid(source):
+    if not is_source(source):
         source = None
     return Cause(cluster_id, correlation_id, causation_id, hops, source)
 
