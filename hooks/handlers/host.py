@@ -64,7 +64,8 @@ class _HostCall(Call):
         return self._safe_until
 
     async def wait_cancelled(self) -> None:
-        await (self._attempt.cancel_signal or trio.Event()).wait()
+        cancelled = self._attempt.cancel_signal
+        await (trio.sleep_forever() if cancelled is None else cancelled.wait())
 
     def report(self, text: str, percent: int | None) -> None:
         super().report(text, percent)
