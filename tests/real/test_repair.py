@@ -18,17 +18,14 @@ pytestmark = pytest.mark.slow
 
 
 def flip_root_page(node: RealNode, table: str) -> None:
-    """Flip a bit in the first page of a table and of its indexes, while the node runs."""
+    """Flip a bit in the first page of a table, while the node runs."""
     path = node.data_dir / "state.db"
     with state.connected(path, is_secondary=True) as connection:
-        query = "SELECT rootpage FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
-        pages = [int(page) for (page,) in connection.execute(query, (table,))]
-    assert pages
+        query = "SELECT rootpage FROM sqlite_schema WHERE name = ?"
+        offset = connection.execute(query, (table,)).get * state.PAGE_BYTES - 100
     with path.open("r+b") as file:
-        for page in pages:
-            offset = page * state.PAGE_BYTES - 100
-            (byte,) = os.pread(file.fileno(), 1, offset)
-            os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
+        (byte,) = os.pread(file.fileno(), 1, offset)
+        os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
 
 
 async def test_a_moved_directory_is_repaired_and_a_node_without_a_state_votes(

@@ -13,7 +13,7 @@ import apsw
 import trio
 
 from cluster.core.config import NodeConfig
-from cluster.core.machine.corruption import find_damage
+from cluster.core.machine.corruption import UnreadablePage, find_damage
 from cluster.core.machine.machine import Machine
 from cluster.core.machine.operations import VERSION, VERSION_MIN
 from cluster.core.machine.results import Applied
@@ -221,7 +221,9 @@ class Replica:
         damage = find_damage(error, self.directory.state_path)
         if damage is None or not self.machine.is_usable:
             return False
-        self.storage.reapply_uncommitted(self.core.log)
+        # An unreadable page ends the transaction of its reader, so an open one is not affected.
+        if not (isinstance(damage, UnreadablePage) and self.machine.connection.in_transaction):
+            self.storage.reapply_uncommitted(self.core.log)
         self.storage.report_damage(damage)
         return True
 
