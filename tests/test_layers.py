@@ -47,6 +47,7 @@ IO_MODULES = {
     "cluster/features/tracing": "sdk sockets",
     "cluster/features/vetoes": "gate node_rules ordering rule_calls unchecked_schedules",
     "cluster/features/webhooks": "admin node_plugin",
+    "cluster/features/workflows": "watching",
     "hooks": "system_ports worker_process",
     "hooks/attempts": "runner",
     "hooks/conditions": "evaluator worker_main",

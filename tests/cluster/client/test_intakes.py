@@ -174,6 +174,7 @@ async def test_the_lease_of_a_late_response_is_extended(autojump_clock: Any) -> 
 
 
 async def test_effects_do_not_wait_for_a_batch(mock_clock: Any) -> None:
+    """They are sent although no time passes, and other events are prefetched."""
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
     cluster.may_answer.set()
@@ -192,6 +193,7 @@ async def test_effects_do_not_wait_for_a_batch(mock_clock: Any) -> None:
 
 
 async def test_an_ack_does_not_wait_for_an_event_in_progress(mock_clock: Any) -> None:
+    """A client may be waiting for the result of a quick job beside a slow one."""
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
     cluster.may_answer.set()

@@ -38,6 +38,8 @@ def fast_links_and_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_the_end_waits_for_no_poll(name: str, action: str) -> None:
+    """It comes sooner than even the shortest poll could bring it."""
+
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             for pause_s in PAUSES_S:
