@@ -51,7 +51,7 @@ POLICY_MUTANTS = [
         ("handlers_start_in_order_of_name", Lanes.in_order,
          "lane.definition.priority", "0", "casual started before urgent"),
         ("wait_handled_does_not_wait", waiting._wait,
-         " and waits_for is None", "", "wait_handled returned"),
+         " and not pending", "", "wait_handled returned"),
         ("a_skipped_event_counts_as_handled", waiting._wait,
          "may_be_skipped(handler.definition)", "False", "but the event is skipped"),
     )
