@@ -22,6 +22,8 @@ Later formats add:
 - 13: a worker's hook, a hook on keys with a failing key, a key change among the dead letters,
   a reserved key, a result above 64 KiB, a debounced job behind its running version, a timer
   of that run, and a function's schedule
+- 14: a chain of events with a source and a raised hop limit, a compared digest, and a job that
+  takes no options from its definition
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Rejected, Vetoed
 from tremula.runtime.calls.outcomes import DONE, Outcome
+from tremula.runtime.tasks.causes import Cause
 
 ALARM_MEMBER_ID = 2**64 - 1
 INITIAL_TOKEN = generate_token(bytes)  # all zeros
@@ -60,6 +63,7 @@ pattern = "orders.*"
 type = "shell"
 command = ["true"]
 partitions = 1
+max_hops = 20
 
 [[hooks.handlers]]
 name = "tell"
@@ -137,6 +141,8 @@ async def make(target: Path) -> None:
                 await make_worker_hook(client)
                 await make_job_definitions(client)
                 await make_key_failures(client)
+                await make_chain(client)
+                await make_older_job(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -334,6 +340,21 @@ async def make_key_failures(client: Client) -> None:
         await client.queue("contended").pause()
         with suppress(Rejected):
             await job.complete(effects=[Effect("kv.check", ([["key/17", None]], 60_000))])
+
+
+async def make_chain(client: Client) -> None:
+    """Format 14: continue a chain as a handler would, beyond the default limit."""
+    first = newest = await client.publish("steps.next", b"")
+    for hops in range(1, 19):
+        cause = Cause(str(client.cluster_id), first, newest, hops, "hook:trials")
+        newest = await client._caused_by(cause).publish("steps.next", b"")
+    await client.request("txn", [[["key/17", "value", "=", b"first"]], [], []])
+
+
+async def make_older_job(client: Client) -> None:
+    """Format 14: submit a job as a node does for a client of release 0.5."""
+    options = {"no_defaults": True}
+    await client.request("job.submit", ["older", "send", b"{}", None, None, options])
 
 
 async def make_run(client: Client) -> None:

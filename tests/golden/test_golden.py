@@ -27,9 +27,11 @@ from pubsub import groups, log, retention_rules
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import deadlines
 from pubsub.jobs import listing
+from pubsub.lookup import EventLookup
 from pubsub.publishing import delayed, replies
 from tests.cluster.entries import Driver
 from tests.golden.make import ALARM_MEMBER_ID, INITIAL_TOKEN, LATE_S, NAMED_MS
+from tremula.events import sources
 from tremula.events.event import Event
 from tremula.events.publisher import payload
 from tremula.values.rejection import Rejection
@@ -47,6 +49,7 @@ CLUSTER_IDS = {
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
+    "format-14": "7dc51fa8bf36fdbd6be4151e74d301e8",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -115,9 +118,22 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_job_options(machine)
     check_job_versions(machine)
     check_key_failures(machine)
+    if machine.entry_version >= 14:
+        check_chain_and_older_job(machine, events)
     storage.close()
     raft_log.close()
     directory.close()
+
+
+def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
+    """Format 14 has the sources of events, the counts of a loop, and a job without defaults."""
+    connection = machine.connection
+    *_, last = (event for event in events if event.topic == "steps.next")
+    meta = EventLookup().metas_at(connection, [last.revision])[last.revision]
+    assert (last.hops, sources.in_meta(meta)) == (18, "hook:trials")
+    assert connection.execute("SELECT kind, handlers FROM loops").get == ("handler", "trials")
+    overrides = connection.execute("SELECT * FROM job_overrides")
+    assert {"no_defaults": True} in [msgpack.unpackb(packed) for _, packed in overrides]
 
 
 def check_runs(machine: Machine) -> None:
