@@ -23,7 +23,7 @@ def pass_causes_to_children() -> None:
 
     @wraps(start)
     def start_with_cause(*args: Any, **kwargs: Any) -> None:
-        if (cause := causes.current()) is not None and len(args) <= _ENV_POSITION:
+        if (cause := _cause_of_hook()) is not None and len(args) <= _ENV_POSITION:
             given = kwargs.get("env")
             if given is None:
                 kwargs["env"] = {**os.environ, **cause.to_environment()}
@@ -33,10 +33,16 @@ def pass_causes_to_children() -> None:
 
     @wraps(system)
     def system_with_cause(command: Any) -> int:
-        if (cause := causes.current()) is None:
+        if (cause := _cause_of_hook()) is None:
             return system(command)
         variables = shlex.join(f"{name}={text}" for name, text in cause.to_environment().items())
         return system(f"export {variables}; {os.fsdecode(command)}")
 
     subprocess.Popen.__init__ = start_with_cause  # type: ignore[method-assign]
     os.system = system_with_cause
+
+
+def _cause_of_hook() -> causes.Cause | None:
+    """A job has no chain to continue, so its children start as they would without Tremula."""
+    cause = causes.current()
+    return None if cause is None or cause.hops is None else cause
