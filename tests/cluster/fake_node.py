@@ -115,6 +115,10 @@ class FakeNode:
         """See `ServedNode`."""
         return not self.is_joining
 
+    def commit_fsync_s(self) -> float:
+        """See `ServedNode`."""
+        return 0.0
+
     def was_paused(self) -> bool:
         """See `ServedNode`."""
         return False

@@ -567,3 +567,17 @@ def test_nodes_that_stall_in_every_step_still_time_out() -> None:
             driver.step(nodes.now, (), stalled=0.1)
     assert not nodes.core("a").is_leader
     assert nodes.sent("b", "pre_vote")
+
+
+def test_a_slow_disk_counts_for_admission_only_if_writes_wait_for_it() -> None:
+    """That is on its own node, and on all once the majority needs it."""
+    nodes = ensemble_with_leader()
+    nodes.core("b").fsync_s = 0.2
+    nodes.pass_time(0.2)
+    assert [nodes.core(name).commit_fsync_s for name in "abc"] == [0, 0.2, 0]
+    nodes.core("c").fsync_s = 0.1
+    nodes.pass_time(0.2)
+    assert [nodes.core(name).commit_fsync_s for name in "abc"] == [0.1, 0.2, 0.1]
+    nodes.crash("c")
+    nodes.pass_time(1)
+    assert nodes.core("a").commit_fsync_s == 0.2

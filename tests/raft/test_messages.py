@@ -93,6 +93,8 @@ def test_each_message_type_requires_its_keys(kind: str) -> None:
         {"entries": [[b"x", 5]]},
         {"stall": -0.1},
         {"stall": 1e9},
+        {"fsync": 1e9},
+        {"fsync": "slow"},
         {"stall": float("nan")},
     ],
 )

@@ -484,6 +484,11 @@ class Node:
         """See `ServedNode`."""
         return self.readiness is not None and self.readiness.has_caught_up
 
+    def commit_fsync_s(self) -> float:
+        """See `ServedNode`."""
+        engine = self.replica.engine
+        return 0.0 if engine is None else engine.core.commit_fsync_s
+
     def was_paused(self) -> bool:
         """See `ServedNode`."""
         return (engine := self.replica.engine) is not None and engine.was_paused

@@ -91,6 +91,9 @@ class Consensus:
         # Seconds that a recent slow fsync took here, and on peers. Timeouts grow by the larger.
         self._stall = 0.0
         self._peer_stall = 0.0
+        # For admission (ADR 0088): a usual fsync here, and in the leader's fastest majority.
+        self.fsync_s = 0.0  # the driver sets it
+        self._quorum_fsync_s = 0.0
         self._compensated_stalls = 0  # of the current election timeout
         self._stall_until = self._clock_stored_at = now
         self._stamp_floor = (0, 0)  # the applied state's clocks, kept current by the caller
@@ -102,6 +105,22 @@ class Consensus:
     @property
     def is_candidate(self) -> bool:
         return self._election.is_candidate
+
+    @property
+    def commit_fsync_s(self) -> float:
+        """The usual fsync of the slowest disk that a write through this node has to wait for."""
+        return max(self.fsync_s, self._quorum_fsync_s)
+
+    def receive_part(self, now: float, sender: str) -> None:
+        """Count a part of a message, or of a snapshot, as a sign of life.
+
+        Heartbeats and their replies wait behind it, on a slow link for longer than an election
+        timeout. This only delays elections: it acknowledges no entry and confirms no read.
+        """
+        if sender == self.leader and now >= self._leader_heard_at + self.timing.heartbeat:
+            self._leader_heard_at = now
+            self._restart_election_timer(now)
+            self._acknowledge(sender, {"term": self.term, "flight": 0, "round": 0})
 
     def compensate_stall(self, now: float, stalled: float) -> None:
         """Extend the timeouts, because this process could not receive for `stalled` seconds.
@@ -379,6 +398,7 @@ class Consensus:
         self._leader_heard_at = now
         self._refresh_at = now + self.timing.heartbeat * REFRESH_SHARE
         self._peer_stall = message["stall"]
+        self._quorum_fsync_s = message.get("fsync", 0.0)
         self.clock.follow(message["wall"], now, term, message.get("elapsed", 0))
         self._run_periodic(now)
         self._restart_election_timer(now)
@@ -439,6 +459,7 @@ class Consensus:
             "round": message["round"],
             "wall": self.clock.wall_ms(),
             "stall": self._stall,
+            "fsync": self.fsync_s,
             "idle": self.is_idle,
         }
         if self.copy is None or message["term"] < self.term:

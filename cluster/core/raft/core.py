@@ -148,19 +148,6 @@ class Core(Replicator):
             self._now = now
             handler(now, sender, message)
 
-    def receive_part(self, now: float, sender: str) -> None:
-        """Count a part of a message, or of a snapshot, as a sign of life.
-
-        Heartbeats and their replies wait behind it, on a slow link for longer than an election
-        timeout. This only delays elections: it acknowledges no entry and confirms no read.
-        """
-        if sender in self._progress:
-            self._on_peer_response(now, self._progress[sender], match=None)
-        elif sender == self.leader and now >= self._leader_heard_at + self.timing.heartbeat:
-            self._leader_heard_at = now
-            self._restart_election_timer(now)
-            self._acknowledge(sender, {"term": self.term, "flight": 0, "round": 0})
-
     def peer_connected(self, now: float, name: str) -> None:
         """Start over with a new session to `name`; messages in flight on the old one are lost."""
         self._connected[name] = True
@@ -213,11 +200,6 @@ class Core(Replicator):
         if seconds >= self._stall or self._now > self._stall_until:
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
-
-    @property
-    def longest_fsync_s(self) -> float:
-        """The duration of the slowest recent fsync, here or on a peer."""
-        return max(self._stall, self._peer_stall)
 
     def term_persisted(self, now: float) -> None:
         """Record that a thread has stored a term or a vote. The election only starts now."""
@@ -525,7 +507,7 @@ class Core(Replicator):
         return self._now - self._progress[name].heard_at < self._response_timeout()
 
     def _response_timeout(self) -> float:
-        return self.timing.election_max + self.longest_fsync_s
+        return self.timing.election_max + max(self._stall, self._peer_stall)
 
     def has_caught_up(self, name: str) -> bool:
         """Return whether a peer is known to have nearly all of this leader's log."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from math import inf
+from statistics import median_low
 
 SLOW_MS = 5
 """If all recent commits took this long, a thread costs less than blocking the event loop."""
@@ -38,6 +39,11 @@ class DiskLatency:
     def median_s(self) -> float:
         """The duration of a usual commit, or 0 before the first."""
         return sorted(self._samples)[(len(self._samples) - 1) // 2] if self._samples else 0.0
+
+    @property
+    def current_s(self) -> float:
+        """The median of the last three commits, which follows a change sooner."""
+        return median_low(list(self._samples)[-3:])
 
     @property
     def hang_s(self) -> float:

@@ -18,7 +18,7 @@ from typing import Protocol
 from cluster.core.raft.core import Core
 from cluster.core.raft.disk_latency import DiskLatency
 from cluster.core.raft.log import Commit
-from cluster.core.raft.messages import Message
+from cluster.core.raft.messages import STALL_MAX_S, Message
 from cluster.core.raft.snapshot import Snapshots, SnapshotStore
 
 APPLY_ENTRIES_MAX = 64
@@ -153,6 +153,7 @@ class Driver:
     def _record_commit(self, now: float, seconds: float) -> None:
         self.core.persisted(seconds)
         self.disk.record(now, seconds)
+        self.core.fsync_s = min(self.disk.current_s, STALL_MAX_S) if self.disk.is_slow else 0.0
         self._observe_fsync(seconds)
 
     # --- commits in a thread ---

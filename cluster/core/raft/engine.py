@@ -124,7 +124,7 @@ class Engine:
             self._inbox += zip(repeat(sender), messages)
 
     def received_part(self, sender: str) -> None:
-        """See `Core.receive_part`."""
+        """See `Consensus.receive_part`."""
         if self._is_running:
             self.core.receive_part(self._now(), sender)
             if self.core.after_fsync:

@@ -76,6 +76,11 @@ class Replicator(Consensus):
         """The number of this term's newest round of reads, which peers echo."""
         return self._rounds.number
 
+    def receive_part(self, now: float, sender: str) -> None:
+        super().receive_part(now, sender)
+        if sender in self._progress:
+            self._on_peer_response(now, self._progress[sender], match=None)
+
     def compensate_stall(self, now: float, stalled: float) -> None:
         super().compensate_stall(now, stalled)
         for progress in self._progress.values():
@@ -128,11 +133,17 @@ class Replicator(Consensus):
         is_heartbeat = now >= self._heartbeat_at
         if is_heartbeat:
             self._heartbeat_at = now + self.timing.heartbeat
+            self._update_quorum_fsync(now)
         if now >= self._deferred_until:
             self._end_deferral()
         notice_at = self._notice_at
         self._replicate(now, is_heartbeat)
         self._announce_commit(now, notice_at)
+
+    def _update_quorum_fsync(self, now: float) -> None:
+        active_since = now - self.timing.election_max
+        fsyncs = sorted(peer.fsync_s for peer in self._voters if peer.active_at > active_since)
+        self._quorum_fsync_s = max([self.fsync_s, *fsyncs[: self.members.quorum - 1]])
 
     # --- sending ---
 
@@ -228,6 +239,7 @@ class Replicator(Consensus):
             "flight": flight,
             "round": self._rounds.number,
             "stall": self._stall,
+            "fsync": self._quorum_fsync_s,
             "wall": self.clock.steady_now(self._now),
             "elapsed": self.clock.elapsed_ms,
         }
@@ -279,6 +291,7 @@ class Replicator(Consensus):
         self._peer_stall = max(message["stall"], self._peer_stall * 0.9)
         if now >= progress.clock_read_at + self.timing.heartbeat * REFRESH_SHARE:
             progress.clock_read_at = now
+            progress.fsync_s = message.get("fsync", 0.0)
             self.clock.observe(sender, message["wall"], now)
         if message["round"] > progress.round:
             progress.round = message["round"]

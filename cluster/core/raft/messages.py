@@ -97,7 +97,7 @@ def check(frame: Any) -> Message | None:
 
 
 def _check_append(message: Message) -> bool:
-    if not 0 <= message["stall"] <= STALL_MAX_S:
+    if not _check_fsyncs(message):
         return False
     elapsed_ms = message.get("elapsed", 0)  # older releases omit it
     if not (isinstance(elapsed_ms, int) and 0 <= elapsed_ms < NUMBER_MAX):
@@ -121,7 +121,10 @@ def _check_append(message: Message) -> bool:
     return bool(term <= message["term"])
 
 
-def _check_append_reply(message: Message) -> bool:
+def _check_fsyncs(message: Message) -> bool:
+    usual_s = message.get("fsync", 0.0)  # older releases omit it
+    if not (isinstance(usual_s, _NUMBER) and 0 <= usual_s <= STALL_MAX_S):
+        return False
     return bool(0 <= message["stall"] <= STALL_MAX_S)
 
 
@@ -180,7 +183,7 @@ def _check_admin_reply(message: Message) -> bool:
 
 _EXTRA_CHECKS: dict[str, Callable[[Message], bool]] = {
     "append_entries": _check_append,
-    "append_reply": _check_append_reply,
+    "append_reply": _check_fsyncs,
     "response_vote": _check_claim,
     "pre_vote_reply": _check_claim,
     "forward": _check_forward,

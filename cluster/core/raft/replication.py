@@ -27,6 +27,7 @@ class Progress:
         "clock_read_at",
         "connected",
         "flight",
+        "fsync_s",
         "heard_at",
         "in_flight_bytes",
         "is_deferred",
@@ -50,6 +51,7 @@ class Progress:
         self.heard_at = float("-inf")  # never in this term
         self.active_at = float("-inf")  # for check-quorum: `heard_at`, plus stalls and slow fsyncs
         self.clock_read_at = float("-inf")
+        self.fsync_s = 0.0  # its usual one; earlier releases do not report it
         self.connected = connected
         self.is_deferred = False  # its new entries wait, because the majority does not need it
         self.is_idle = False  # it has reported that nothing waits for its state

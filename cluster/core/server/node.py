@@ -77,6 +77,9 @@ class ServedNode(Protocol):
     def has_caught_up(self) -> bool:
         """Check whether a read barrier has passed since the node started or was cut off."""
 
+    def commit_fsync_s(self) -> float:
+        """Return the usual fsync of the slowest disk that a write has to wait for."""
+
     def was_paused(self) -> bool:
         """Check whether the process has just resumed, so that requests may be old."""
 

@@ -68,7 +68,8 @@ class Proposer:
         self._inflight_bytes_max = callers.limits.inflight_bytes_max
         large_window = WriteWindow(callers.limits.large_bytes_max)
         self._large = WriteQueue(large_window, self._resume, start_task, callers.flush)
-        self._small = WriteQueue(AdaptiveWindow(), self._resume, start_task, callers.flush)
+        small_window = AdaptiveWindow(node.commit_fsync_s)
+        self._small = WriteQueue(small_window, self._resume, start_task, callers.flush)
         fetches.submit = self._submit_fetch
 
     @property

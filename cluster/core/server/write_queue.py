@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from math import exp
@@ -50,6 +52,30 @@ class _Write(NamedTuple):
     done: Done
     size: int
     refuse_at: float
+
+
+@dataclass(slots=True, eq=False)
+class _InFlight:
+    """A write in the window, and the callback for its result."""
+
+    queue: WriteQueue
+    attempt: _Attempt
+    size: int
+    done: Done
+    started_at: float | None  # if its latency is measured
+    used_bytes: int  # of the window, when it started
+
+    def __call__(self, result: object) -> None:
+        self.queue.finish(self, result)
+
+
+def outside_window(done: Done) -> AbstractContextManager[None]:
+    """Give the space of the write with this callback to others during the block.
+
+    This is for a wait that costs the cluster nothing. The caller must bound the waiting writes,
+    because they return even if the window is full.
+    """
+    return done.queue.set_aside(done) if isinstance(done, _InFlight) else nullcontext()
 
 
 class _Flow:
@@ -168,30 +194,46 @@ class WriteQueue:
     def _start(self, submit: Submit, attempt: _Attempt, done: Done, size: int) -> None:
         _, operation = attempt
         started_at = None if self._is_measuring else trio.current_time()
+        used_bytes = self._window.size if self.flows else self._inflight_bytes
+        write = _InFlight(self, attempt, size, done, started_at, used_bytes)
         self._is_measuring = True
         self._inflight_bytes += size
         self._retries.setdefault(attempt, [])
         try:
-            submit(operation, partial(self._finish, attempt, size, started_at, done))
+            submit(operation, write)
         except Exception:  # the caller responds
             self._is_measuring = False
-            self._inflight_bytes -= size
+            self._release(size)
             self._retries.pop(attempt, None)
             raise
 
-    def _finish(
-        self, attempt: _Attempt, size: int, started_at: float | None, done: Done, result: object
-    ) -> None:
-        self._inflight_bytes -= size
-        retries = self._retries.pop(attempt, ())
-        done(result)
-        for retry in retries:
-            retry(result)
-        if started_at is not None:
+    def finish(self, write: _InFlight, result: object) -> None:
+        if write.started_at is not None:
             self._is_measuring = False
             if not isinstance(result, TremulaError):
                 now = trio.current_time()
-                self._window.record(now, now - started_at, bool(self.flows))
+                latency_s = now - write.started_at
+                self._window.record(now, latency_s, write.used_bytes, bool(self.flows))
+        self._release(write.size)
+        retries = self._retries.pop(write.attempt, ())
+        write.done(result)
+        for retry in retries:
+            retry(result)
+
+    @contextmanager
+    def set_aside(self, write: _InFlight) -> Iterator[None]:
+        """See `outside_window`. If the write is being measured, its clock stops."""
+        began = trio.current_time()
+        self._release(write.size)
+        try:
+            yield
+        finally:
+            self._inflight_bytes += write.size
+            if write.started_at is not None:
+                write.started_at += trio.current_time() - began
+
+    def _release(self, size: int) -> None:
+        self._inflight_bytes -= size
         if self._has_space is not None:
             self._has_space.set()
 

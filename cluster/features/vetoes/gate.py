@@ -27,7 +27,9 @@ from cluster.core.access.rules import Grants
 from cluster.core.machine.operations import EACH, is_text, pack
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
+from cluster.core.server.write_queue import outside_window
 from cluster.features.etcd import vetoes as etcd_vetoes
+from cluster.features.vetoes.call_slots import CallSlots
 from cluster.features.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.features.vetoes.increments import MustSplit
 from cluster.features.vetoes.key_states import KeyStates
@@ -161,6 +163,7 @@ class VetoGate(WriteGate):
         self._contain_fault = contain
         self._rules: Rules | None = None
         self._calling = 0  # requests that wait for the code of rules
+        self._slots = CallSlots()
         self._delayed = 0  # requests that have a task
         self._order = WriteOrder()
         # Two slices, so that delayed requests cannot use up the time of new ones.
@@ -374,20 +377,28 @@ class VetoGate(WriteGate):
             return
         if self._calling >= VETO_PENDING_MAX:
             raise Overloaded("requests that wait for veto rules", VETO_PENDING_MAX)
+        # The rules of one verdict are called one after another.
+        calls = sum(max(map(len, verdict.code.values()), default=0) for verdict in verdicts)
         self._calling += 1
         try:
-            if len(verdicts) == 1 or _share_keys(verdicts):
-                for verdict in verdicts:
-                    await self._evaluate_verdict(pending, verdict)
-                return
-            async with trio.open_nursery() as nursery:
-                for verdict in verdicts:
-                    nursery.start_soon(self._evaluate_verdict, pending, verdict)
-                    await trio.lowlevel.checkpoint()
+            async with self._slots.hold(calls, len(pending.request.operation)):
+                with outside_window(pending.done):
+                    await self._evaluate_verdicts(pending)
         except ExceptionGroup as errors:
             raise unwrap_single(errors.exceptions[0]) from None
         finally:
             self._calling -= 1
+
+    async def _evaluate_verdicts(self, pending: _PendingRequest) -> None:
+        verdicts = pending.verdicts
+        if len(verdicts) == 1 or _share_keys(verdicts):
+            for verdict in verdicts:
+                await self._evaluate_verdict(pending, verdict)
+            return
+        async with trio.open_nursery() as nursery:
+            for verdict in verdicts:
+                nursery.start_soon(self._evaluate_verdict, pending, verdict)
+                await trio.lowlevel.checkpoint()
 
     async def _evaluate_verdict(self, pending: _PendingRequest, verdict: Verdict) -> None:
         """Run the transforming rules, then the conditions and schemas, then the remaining code."""
