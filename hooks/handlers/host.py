@@ -65,7 +65,10 @@ class _HostCall(Call):
 
     async def wait_cancelled(self) -> None:
         cancelled = self._attempt.cancel_signal
-        await (trio.sleep_forever() if cancelled is None else cancelled.wait())
+        if cancelled is None:
+            await trio.sleep_forever()
+        else:
+            await cancelled.wait()
 
     def report(self, text: str, percent: int | None) -> None:
         super().report(text, percent)
