@@ -9,7 +9,12 @@ from simulation.workflows.programs import Wait
 from tremula import Effect, publish, put, signal_workflow, start_workflow
 
 QUEUE: Final = "flows"
-QUEUE_OPTIONS: Final = {"losses_max": 1_000, "max_attempts": 1_000, "backoff_ms": [50]}
+QUEUE_OPTIONS: Final = {
+    "losses_max": 1_000,
+    "max_attempts": 1_000,
+    "backoff_ms": [50],
+    "keep_ms": 30 * 86_400_000,  # the check needs finished runs, and machines may sleep for hours
+}
 # Topics. The key of the first two is the id of the run.
 COMMITTED: Final = "flows.committed"  # the effect of a step
 SENT: Final = "flows.sent"  # commits together with a message
