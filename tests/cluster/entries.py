@@ -232,7 +232,7 @@ class Driver:
         return dump(self.connection)
 
     def _stamped(self, items: tuple[Any, ...]) -> bytes:
-        return bytes(msgpack.packb([operations.VERSION, self.wall_ms, self.elapsed_ms, *items]))
+        return bytes(msgpack.packb([self.version, self.wall_ms, self.elapsed_ms, *items]))
 
 
 def dump(connection: apsw.Connection) -> dict[str, list[Any]]:
