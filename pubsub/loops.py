@@ -3,7 +3,8 @@
 The hop limit bounds the length of a chain, but two handlers that react to every change of a key
 double its width at each hop. The *lineage* of a write is those of its causes that it repeats: the
 changes of the same key, or the writes of the same handler if that has raised its hop limit. A write
-becomes a *branch* when two others descend from it, and a loop may have only so many branches.
+becomes a *branch* when two others descend from it, and a loop may have only so many branches. Most
+writes of a handler do not return to it, so those count only once they have a child of their own.
 """
 
 from collections.abc import Callable
@@ -122,14 +123,21 @@ class LoopGuard:
         # The origin of a long chain is no longer among those causes, so it is passed down.
         query = "SELECT origin FROM loop_writes WHERE revision = ? AND kind = ?"
         origin = execute(query, (grandparent.write, rule.kind)).get or lineage[-1].write
+        is_first_child = execute(query, (parent.write, rule.kind)).get is None
         query = "SELECT branches, hops, handlers FROM loops WHERE origin = ? AND kind = ?"
         branches, deepest, stored = execute(query, (origin, rule.kind)).get or (0, 0, "")
         handlers = sorted({*stored.split(), *self._writers_after(parent)})[: chains.NAMES_MAX]
-        if branches >= rule.branches_max:
+        # Rejecting a later write of the same effects would undo the count that reached the limit.
+        if is_first_child and branches >= rule.branches_max:
             loop = chains.name_loop(handlers, chains.subject_of(parent))
             times = f"more than {rule.branches_max} times since revision {origin}"
             return Rejection("hops_exceeded", f"{loop} has {rule.verb} {times}")
-        for ancestor in (grandparent, parent):
+        counted = [grandparent, parent]
+        if rule is _SAME_HANDLER:
+            counted = [grandparent] if is_first_child else []
+            query = "INSERT OR IGNORE INTO loop_writes VALUES(NULL, ?, ?, ?, 0)"
+            execute(query, (rule.kind, parent.write, origin))
+        for ancestor in counted:
             if self._add_descendant(rule, ancestor, origin) != 2:
                 continue
             if ancestor.hops > deepest:  # a chain that only gets longer is left to the hop limit

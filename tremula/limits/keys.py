@@ -165,4 +165,4 @@ WRITE_DELAY_MS_MAX: Final = 2_000  # for which they wait; a client leaves a node
 # Loops of handlers. Apply depends on these.
 LOOP_DEPTH_MIN: Final = 4  # earlier changes of a key among a write's causes, for it to be counted
 LOOP_WRITES_MAX: Final = 256  # such writes after one change that each lead to two more
-HANDLER_LOOP_WRITES_MAX: Final = 1_024  # the same on any keys and topics, with a raised `max_hops`
+HANDLER_LOOP_WRITES_MAX: Final = 512  # the same on any keys and topics, with a raised `max_hops`

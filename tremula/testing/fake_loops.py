@@ -36,22 +36,39 @@ class LoopCheck:
             self._ancestors[event.revision] = ancestors
             self._writers[event.revision] = handler
             changes = [each for each in ancestors if _is_same_key(each, event)]
-            self._count(handler, changes, LOOP_WRITES_MAX, f'on key "{event.key}" has changed it')
+            what = f'on key "{event.key}" has changed it'
+            self._count(handler, changes, LOOP_WRITES_MAX, what, counts_leaves=True)
             if max_hops > EFFECT_HOPS_MAX and event.topic != KEY_CHANGED:
                 own = [each for each in ancestors if self._writers.get(each.revision) == handler]
-                self._count(handler, own, HANDLER_LOOP_WRITES_MAX, "has branched")
+                self._count(
+                    handler, own, HANDLER_LOOP_WRITES_MAX, "has branched", counts_leaves=False
+                )
 
-    def _count(self, handler: str, lineage: list[Event], branches_max: int, what: str) -> None:
+    def _count(
+        self,
+        handler: str,
+        lineage: list[Event],
+        branches_max: int,
+        what: str,
+        *,
+        counts_leaves: bool,
+    ) -> None:
         if len(lineage) < LOOP_DEPTH_MIN:
             return
         loop = self._loops[lineage[0].revision, what]
         loop.handlers.add(handler)
-        if loop.branches >= branches_max:
+        grandparent, parent = lineage[-2:]
+        is_first_child = parent.revision not in loop.descendants
+        loop.descendants.setdefault(parent.revision, 0)
+        if is_first_child and loop.branches >= branches_max:
             names = ", ".join(f'"{name}"' for name in sorted(loop.handlers))
             raise RuntimeError(
                 f"hops_exceeded: a loop of {names} {what} more than {branches_max} times"
             )
-        for ancestor in lineage[-2:]:
+        counted = [grandparent, parent]
+        if not counts_leaves:
+            counted = [grandparent] if is_first_child else []
+        for ancestor in counted:
             loop.descendants[ancestor.revision] += 1
             if loop.descendants[ancestor.revision] != 2:
                 continue

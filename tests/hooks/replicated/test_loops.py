@@ -227,14 +227,31 @@ def test_doubling_ends_early_however_deep_it_begins() -> None:
     assert errors[0].startswith('a loop of "a", "b" on key "k"')
 
 
+def test_a_raised_limit_ignores_writes_that_cause_nothing() -> None:
+    """Each page of an import has rows, and each row makes two writes."""
+
+    def step(event: Event) -> Writes:
+        kind, _, number = str(event.key).partition("/")
+        if kind == "page" and int(number) < 16:
+            rows = {f"row/{number}.{row}": b"" for row in range(50)}
+            return rows | {f"page/{int(number) + 1}": b""}
+        return {f"stored/{number}": b"", "count": b""} if kind == "row" else {}
+
+    assert run({"h": step}, {"page/0": b""}, max_hops={"h": 100}) == (17 + 16 * 50 * 3, [])
+
+
 def test_doubling_on_new_keys_ends_despite_a_raised_limit() -> None:
-    """The hop limit alone would never end it."""
+    """The hop limit alone would never end it. Rejecting a later write of the same effects must
+    not undo the count."""
 
     def split(event: Event) -> Writes:
-        return {f"{event.key}{side}": b"" for side in ("01" if event.hops else "0")}
+        if event.key == "count":
+            return {}
+        sides = "01" if event.hops else "0"
+        return {"count": b"", **{f"{event.key}{side}": b"" for side in sides}}
 
     written, errors = run({"h": split}, {"k": b""}, max_hops={"h": 10_000})
-    assert written < 3 * HANDLER_LOOP_WRITES_MAX
+    assert written < 7 * HANDLER_LOOP_WRITES_MAX
     assert errors[0].startswith('a loop of "h" on key')
 
 
