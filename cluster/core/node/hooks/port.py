@@ -31,11 +31,13 @@ from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn
 from hooks.replicated import deploys
+from pubsub import chains
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.events.event import Event
+from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
@@ -163,6 +165,12 @@ class HookPort:
             if warning := load_warning(handler.filter):
                 text = f"{handler.name}: {warning}"
                 yield Finding("handlers", "warning", text, "Correct the filter.")
+        if self._replica.machine.entry_version < chains.SINCE:
+            services = (self.runtime.service, *self.runtime.service.worker_services)
+            for handler in (handler for service in services for handler in service.handlers):
+                if handler.max_hops > EFFECT_HOPS_MAX:
+                    text = f"{handler.name}: max_hops needs entry version {chains.SINCE}"
+                    yield Finding("handlers", "warning", text, "Finish and confirm the upgrade.")
         for each in failing_events(self.runtime.service):
             text = f"{each.handler}: event {each.revision} has failed {each.failures} times"
             error = None if each.error is None else each.error.splitlines()[-1]
