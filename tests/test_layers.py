@@ -45,7 +45,7 @@ IO_MODULES = {
     "cluster/features/space": "defrag scans",
     "cluster/features/support": "report",
     "cluster/features/tracing": "sdk sockets",
-    "cluster/features/vetoes": "call_slots gate node_rules ordering rule_calls unchecked_schedules",
+    "cluster/features/vetoes": "gate node_rules ordering rule_calls unchecked_schedules",
     "cluster/features/webhooks": "admin node_plugin",
     "cluster/features/workflows": "watching",
     "hooks": "system_ports worker_process",

@@ -14,6 +14,7 @@ Without rules, the server bypasses the gate (`is_on`).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -29,7 +30,6 @@ from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
 from cluster.core.server.write_queue import outside_window
 from cluster.features.etcd import vetoes as etcd_vetoes
-from cluster.features.vetoes.call_slots import CallSlots
 from cluster.features.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.features.vetoes.increments import MustSplit
 from cluster.features.vetoes.key_states import KeyStates
@@ -54,7 +54,13 @@ from cluster.features.vetoes.proposed_changes import (
 )
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
-from hooks.limits import VETO_NOTES_MAX, VETO_PENDING_MAX, VETO_ROUNDS_MAX
+from hooks.limits import (
+    VETO_NOTES_MAX,
+    VETO_PENDING_MAX,
+    VETO_ROUNDS_MAX,
+    VETO_SLOT_BYTES,
+    VETO_SLOTS,
+)
 from hooks.vetoes.rule import NO_REASON, Operation
 from hooks.vetoes.state import ActiveRules, Objection
 from pubsub.group_state.effect_unit import operations_of, replace_operations
@@ -163,7 +169,7 @@ class VetoGate(WriteGate):
         self._contain_fault = contain
         self._rules: Rules | None = None
         self._calling = 0  # requests that wait for the code of rules
-        self._slots = CallSlots()
+        self._free_slots = VETO_SLOTS  # for those of them that have left the write window
         self._delayed = 0  # requests that have a task
         self._order = WriteOrder()
         # Two slices, so that delayed requests cannot use up the time of new ones.
@@ -379,15 +385,19 @@ class VetoGate(WriteGate):
             raise Overloaded("requests that wait for veto rules", VETO_PENDING_MAX)
         # The rules of one verdict are called one after another.
         calls = sum(max(map(len, verdict.code.values()), default=0) for verdict in verdicts)
+        slots = max(calls, len(pending.request.operation) // VETO_SLOT_BYTES)
+        if slots > self._free_slots:
+            slots = 0  # it stays in the window, so overload refuses writes before rules time out
         self._calling += 1
+        self._free_slots -= slots
         try:
-            async with self._slots.hold(calls, len(pending.request.operation)):
-                with outside_window(pending.done):
-                    await self._evaluate_verdicts(pending)
+            with outside_window(pending.done) if slots else nullcontext():
+                await self._evaluate_verdicts(pending)
         except ExceptionGroup as errors:
             raise unwrap_single(errors.exceptions[0]) from None
         finally:
             self._calling -= 1
+            self._free_slots += slots
 
     async def _evaluate_verdicts(self, pending: _PendingRequest) -> None:
         verdicts = pending.verdicts

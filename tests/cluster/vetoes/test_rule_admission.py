@@ -6,12 +6,10 @@ from collections import Counter
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
-from cluster.features.vetoes.call_slots import CallSlots
 from cluster.features.vetoes.evaluation import Rules, Verdict
 from cluster.features.vetoes.gate import OwnRules
-from hooks.limits import VETO_SLOT_BYTES, VETO_SLOTS
+from hooks.limits import VETO_SLOTS
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.vetoes.test_gate import rule
 from tests.waiting import until
@@ -37,11 +35,11 @@ class HeldRules(OwnRules):
     [
         (30, 1, 24_000, 30),
         (15, 1, 100_000, 15),
-        (10, VETO_SLOTS // 4, 1, VETO_SLOTS),
+        (8, VETO_SLOTS // 2, 1, 4 * VETO_SLOTS),
     ],
-    ids=["small writes", "large writes", "too many calls"],
+    ids=["small writes", "large writes", "more calls than slots"],
 )
-async def test_only_slots_limit_the_calls(requests: int, puts: int, size: int, calls: int) -> None:
+async def test_calls_run_together(requests: int, puts: int, size: int, calls: int) -> None:
     """A write that no rule covers passes meanwhile."""
     async with cluster_of(1) as cluster, client_of(cluster) as one, client_of(cluster) as other:
         await rule(cluster, name="code", keys="slow/", ask="checks")
@@ -56,21 +54,3 @@ async def test_only_slots_limit_the_calls(requests: int, puts: int, size: int, c
         code.may_continue.set()
         await until(lambda: len(results) == requests)
         assert Counter(map(type, results)) == {list: requests}
-
-
-async def test_a_request_that_needs_all_slots_gets_its_turn() -> None:
-    """Its bytes count, and later requests do not pass it."""
-    slots = CallSlots()
-    started: list[int] = []
-    sizes = [2 * VETO_SLOTS * VETO_SLOT_BYTES, 1]
-
-    async def call(size: int) -> None:
-        async with slots.hold(1, size):
-            started.append(size)
-
-    async with trio.open_nursery() as nursery, slots.hold(1, 1):
-        for size in sizes:
-            nursery.start_soon(call, size)
-            await wait_all_tasks_blocked()
-        assert not started
-    assert started == sizes
