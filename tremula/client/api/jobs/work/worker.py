@@ -35,6 +35,7 @@ from tremula.client.api.jobs.work.callbacks import started_up
 from tremula.client.api.jobs.work.starters import start_runs, starters_of
 from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.api.requesting import Requesting, in_ms
+from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.definition import Dispatcher, Policy
 from tremula.jobs.states import STUCK_NOTE
@@ -295,5 +296,8 @@ async def work(
         is_simulated = client.settings is None
         runs_callbacks = how.get("callbacks", True) and not is_simulated
         callbacks = started_up(executor.functions, asyncio_access)
-        async with callbacks if runs_callbacks else nullcontext():
-            await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)
+        try:
+            async with callbacks if runs_callbacks else nullcontext():
+                await Work(jobs, executor, grace_s=grace_s, drain_s=grace_s).run(stop, tasks)
+        finally:
+            HAS_WRITTEN.set(False)  # programs stop a worker by closing it, and catch `Closed`
