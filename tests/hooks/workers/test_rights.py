@@ -94,6 +94,8 @@ async def test_effects_have_the_rights_of_the_worker(teams: Teams) -> None:
 
     async def write(request: Request, delivery: Delivery) -> Outcome:
         returned.set()
+        if delivery.order_key not in effects:
+            await teams.cluster.sleep(0.02)  # the revocation enters the log just before its outcome
         return Succeeded((effects.get(delivery.order_key, put("shop/late", b"")),))
 
     await teams.admin.vetoes.set("frozen", "false", keys="shop/frozen/")
@@ -103,7 +105,6 @@ async def test_effects_have_the_rights_of_the_worker(teams: Teams) -> None:
     returned = trio.Event()
     revision = await teams.order()
     await returned.wait()
-    await teams.cluster.sleep(0.02)  # the outcome arrives, and waits for the next checkpoint
     await teams.admin.tokens.revoke("shop")
     await teams.start(await teams.token("next", *SHOP), PACK)
     assert await teams.outcome(revision) == "done"
