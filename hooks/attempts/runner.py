@@ -67,6 +67,10 @@ class Runner(Protocol):
         """Start what the runner would otherwise start for its first attempt."""
         return None
 
+    async def wait_ready(self) -> None:
+        """Wait while another handler's timeout keeps attempts from starting."""
+        return None
+
     def ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:
         """Return whether an event does not change the data that a handler's template reads."""
         return False

@@ -26,11 +26,12 @@ from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
-from tremula.runtime.supervisor.child import Child, Observer
+from tremula.runtime.supervisor.child import TAINTED, Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.node_job_pool import NodeJobPool
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import ProcessLimits
+from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 from tremula.runtime.tasks.callback_result import CallbackResult
 
 _NAME: Final = "main"  # in the log
@@ -242,6 +243,11 @@ class Host(Runner, Observer):
     def prepare(self) -> None:
         self._is_wanted.set()
 
+    async def wait_ready(self) -> None:
+        until = trio.current_time() + HOOK_WAIT_S_MAX
+        while self.hooks.is_replacing and trio.current_time() < until:  # noqa: ASYNC110 - rare
+            await trio.sleep(POLL_S)
+
     async def execute(self, attempt: Attempt) -> Outcome:
         result: CallbackResult[Outcome | None] = CallbackResult()
         call = self._start(attempt, result.set)
@@ -304,9 +310,7 @@ class Host(Runner, Observer):
             )
 
     def on_taint(self, child: Child) -> None:
-        self._log.warning(
-            "handler host is replaced, because a sync function was interrupted", host=_NAME
-        )
+        self._log.warning("handler host is replaced", host=_NAME, reason=TAINTED)
 
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         self._output.write(level, message, fields)

@@ -1,7 +1,8 @@
 """Call the code of veto rules within their time limits.
 
 Each rule has its own timeout, and all rules of a request share a budget. When time runs out, the
-caller gets a response whatever the code is doing, so a hung process blocks no request.
+caller gets a response whatever the code is doing, so a hung process blocks no request. The time in
+which the handler host replaces an interrupted process does not count.
 """
 
 from __future__ import annotations
@@ -54,10 +55,10 @@ class RuleCaller:
 
     async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """Call the rules in order until one rejects, and record the results in `verdict`."""
-        end = verdict.deadline_s = verdict.deadline_s or trio.current_time() + VETO_BUDGET_MS / 1000
+        verdict.deadline_s = verdict.deadline_s or trio.current_time() + VETO_BUDGET_MS / 1000
         times = verdict.times
         for rule, items in rules.code_for(verdict, transforms=transforms):
-            if trio.current_time() >= end:
+            if trio.current_time() >= verdict.deadline_s:
                 problem = f"not asked: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"
                 if verdict.record_failure(rule, items[0], problem):
                     return
@@ -67,12 +68,15 @@ class RuleCaller:
 
     async def _call_rule(self, rule: Rule, items: Sequence[Item], verdict: Verdict) -> bool:
         """Call one rule for all items concurrently, and return whether it ends the request."""
-        code, end, times = self._code_of(rule), verdict.deadline_s, verdict.times
+        code, times = self._code_of(rule), verdict.times
         if rule.type in _EXTERNAL and history.is_paused(self.machine().connection):
             code = "it is not called until `cluster backup resume`"
         if isinstance(code, str):
             return verdict.record_failure(rule, items[0], code)
         runner, handler = code
+        left_s = verdict.deadline_s - trio.current_time()
+        await runner.wait_ready()
+        end = verdict.deadline_s = trio.current_time() + left_s
         cluster_id = self.machine().cluster_id
         attempts = (
             Attempt(

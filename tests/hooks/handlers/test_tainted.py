@@ -47,6 +47,15 @@ def suffers(context):
 @hook()
 def tells_its_process(context): return put("pid", str(os.getpid()))
 """
+CALLBACKS = """
+from tremula import on_shutdown
+def note(text):
+    with open(folder / "order", "a") as order: order.write(text)
+@on_startup
+def load(): note("up ")
+@on_shutdown
+def save(): note("down ")
+"""
 EXCLUSIVE = """
 @on_startup
 def lock():
@@ -138,3 +147,15 @@ async def test_at_the_limit_the_oldest_process_makes_way(
         await ready_pid(host)
         assert not is_alive(first)
     assert starts(tmp_path) == 2
+
+
+async def test_a_successor_starts_up_after_the_shutdown(tmp_path: Path) -> None:
+    """It may load what that has saved."""
+    async with running(files=write(tmp_path, app=APP + CALLBACKS)) as host:
+        async with neighbour(host, tmp_path):
+            await overrun(host, "hangs", tmp_path)
+            (old,) = host.hooks.children
+            await until(lambda: host.hooks._tainted.age_s(old) > 3 * hook_pool.CALLS_WAIT_S)
+            assert host.hooks.children == [old]
+        await host.wait_ready()
+        assert (tmp_path / "order").read_text() == "up down up "

@@ -46,6 +46,10 @@ class Callbacks:
                 if self.errors:
                     self.errors.pop(function, None)
 
+    @property
+    def has_shutdown(self) -> bool:
+        return any(when == "shutdown" for when, _ in CALLBACKS)
+
     def shut_down(self, call: CallBack) -> list[CallbackFailed]:
         """Run the shut-down callbacks in reverse order, and return their errors."""
         functions = [function for when, function in CALLBACKS[::-1] if when == "shutdown"]

@@ -69,7 +69,8 @@ class Functions:
             f"{getattr(callback, '__module__', '')}:{name_of(callback)}": str(error)
             for callback, error in self._callbacks.errors.items()
         }
-        self._channel.send(protocol.READY, [each.describe() for each in self.handlers], errors)
+        described = [each.describe() for each in self.handlers]
+        self._channel.send(protocol.READY, described, errors, self._callbacks.has_shutdown)
         if errors:
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
 

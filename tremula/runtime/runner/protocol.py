@@ -19,7 +19,8 @@ socket and the `Board`. To a runner:
 From a runner:
 
     [LOADING, name]         an import or a start-up callback with its own time limit begins
-    [READY, [handler, ...], {start-up callback: error}]     again after each retry of those
+    [READY, [handler, ...], {start-up callback: error}, whether it has shut-down callbacks]
+                            again after each retry of a start-up callback
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]

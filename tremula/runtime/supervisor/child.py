@@ -42,6 +42,10 @@ from tremula.values.units import format_size
 _CALL_IDS: Final = count(1)
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
+TAINTED: Final = (
+    "a sync function was interrupted. Calls that still run there can commit its half of a"
+    " transaction, unless it rolls back in `finally`"
+)
 
 
 class Fate(Enum):
@@ -81,9 +85,7 @@ class Observer:
 
     def on_taint(self, child: Child) -> None:
         """A shared process will be replaced, and its globals with it."""
-        log.warning(
-            "process %s is replaced, because a sync function was interrupted", child.keeper.pid
-        )
+        log.warning("process %s is replaced, because %s", child.keeper.pid, TAINTED)
 
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         """See `Site.log`."""
@@ -103,6 +105,7 @@ class Child:
         self.is_shared = False  # it runs several calls concurrently
         self.is_ready = False
         self.startup_errors: Mapping[str, str] = {}  # by callback; it keeps retrying them
+        self.has_shutdown = False  # callbacks, which may save what a successor loads
         self.predecessor: Child | None = None  # it may still hold a port or a lock of the code
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
@@ -315,7 +318,10 @@ class Child:
         call.cut()
         self._set_deadline(call)
 
-    def _on_ready(self, described: Sequence[object], errors: Mapping[str, str]) -> None:
+    def _on_ready(
+        self, described: Sequence[object], errors: Mapping[str, str], has_shutdown: bool
+    ) -> None:
+        self.has_shutdown = has_shutdown
         self.startup_errors = errors
         if self.is_ready or self.was_killed:
             return

@@ -1,7 +1,8 @@
 """Hooks share one process and its globals. It is restarted whenever it ends.
 
 A successor starts only afterwards, because the code may hold a port or a lock. But hooks must not
-wait for the long calls of a tainted process, so there a successor tries to start beside it.
+wait for the long calls of a tainted process, so there a successor tries to start beside it, unless
+the code has shut-down callbacks.
 """
 
 from typing import Final
@@ -16,7 +17,6 @@ from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 
 SUSPECT_GROUPS: Final = 4  # more would take longer, and fewer would repeat the innocent more often
 CALLS_WAIT_S: Final = 0.1  # for the calls of a tainted process, before its successor starts
-EXIT_WAIT_S: Final = 1.0  # instead, once they have ended: it may be saving what the successor loads
 
 
 class HookPool(Pool):
@@ -24,12 +24,23 @@ class HookPool(Pool):
 
     isolated_max = 1
     _has_had_process = False
+    _awaits_successor = False  # of a tainted process
     _blocker: Child | None = None  # a tainted process beside which no successor has started
     _evicted: Child | None = None  # the last one that was killed to make way for its successor
 
     @property
     def main(self) -> Child | None:
         return self._general[-1] if self._general else None
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether new calls must wait for the successor of a tainted process."""
+        main = self.main
+        return main.is_tainted if main and main.is_ready else self._awaits_successor
+
+    def _retire_if_tainted(self, child: Child) -> None:
+        self._awaits_successor = self.is_replacing
+        super()._retire_if_tainted(child)
 
     def start_process(self) -> None:
         """Start the process if it is missing, and need not wait for its predecessor."""
@@ -42,13 +53,14 @@ class HookPool(Pool):
     def _may_start_beside(self, child: Child) -> bool:
         if child not in self._tainted.children or self._obstacle() is not None:
             return False
-        wait_s = EXIT_WAIT_S if child.was_dismissed else CALLS_WAIT_S
-        return self._tainted.age_s(child) >= wait_s
+        return self._tainted.age_s(child) >= CALLS_WAIT_S
 
     def _obstacle(self) -> Child | None:
         """Return the tainted process that must exit before a successor can start."""
         if self._blocker in self._tainted.children:
             return self._blocker
+        if self.main in self._tainted.children and self.main.has_shutdown:
+            return self.main
         return next(iter(self._tainted.children)) if self._tainted.is_full else None
 
     def _on_failed_start(self, child: Child, allowed_s: float) -> None:

@@ -15,7 +15,7 @@ from tremula.runtime.supervisor.child import Child
 
 TAINTED_MAX: Final = 8  # that finish their calls, before a pool stops replacing them
 HOOK_WAIT_S_MAX: Final = 30.0  # for such a process to exit: the longest timeout of other hooks
-JOB_WAIT_S_MAX: Final = 10.0  # shorter, because other jobs may take hours anyway
+JOB_WAIT_S_MAX: Final = 1.0  # other jobs may take hours, and a run's next step may be no retry
 
 
 @dataclass(slots=True)
