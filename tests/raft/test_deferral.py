@@ -147,3 +147,15 @@ def test_the_deferred_follower_replaces_a_silent_one() -> None:
     nodes.advance(DEFER_S)
     assert results
     assert all(write(nodes, f"next{number}") for number in range(20))
+
+
+def test_followers_that_respond_to_entries_wait_for_no_timer() -> None:
+    """That lasts only for as long as they keep writing."""
+    nodes = ensemble_with_leader()
+    nodes.with_waiters.update("bc")
+    for through in "bcbc":
+        write(nodes, "warm", through)
+    for number, through in enumerate("abacaab"):
+        write(nodes, f"k{number}", through)
+        assert all(f"k{number}" in nodes.values(name) for name in "bc")
+    assert stream(nodes)

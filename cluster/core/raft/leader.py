@@ -34,6 +34,9 @@ DEFERRED_ENTRIES_MAX = 32
 """Or until they lack this many entries. A peer that is catching up never waits."""
 DEFER_IDLE_S = 0.025
 """If nothing waits on those peers, each commit extends the wait, up to this long in all."""
+WRITER_ENTRIES = 12
+"""A peer that has forwarded one of this many last entries gets entries and notices at once, unless
+it is idle. Its hooks may respond to any entry, and a chain of them looks like a stream."""
 
 
 _command_of, _match_of = attrgetter("command"), attrgetter("match")
@@ -173,10 +176,17 @@ class Replicator(Consensus):
             known = peer.sent_commit
             if peer.is_deferred or known >= commit or known >= peer.match or not peer.connected:
                 continue
-            if now >= due or known < peer.awaited <= commit:
+            if now >= due or known < peer.awaited <= commit or self._is_next_writer(peer):
                 self.before_fsync.append((name, {**self._heartbeat_message(peer), "quiet": True}))
             elif not peer.is_idle or self._deferred_until == inf:  # or that timer is soon enough
                 self._notice_at = due
+
+    def _is_writer(self, peer: Progress) -> bool:
+        return not peer.is_idle and peer.awaited > max(0, self.commit_index - WRITER_ENTRIES)
+
+    def _is_next_writer(self, peer: Progress) -> bool:
+        """Return whether nothing is in flight, so that the next entry may depend on this peer."""
+        return self._is_writer(peer) and self.commit_index == self.log.last.index
 
     def _record_append(self, now: float, operations: int) -> None:
         """Record a client entry, and begin or end a deferral. Hot path.
@@ -215,7 +225,8 @@ class Replicator(Consensus):
         )
         for _, _, name in ranked[: max(0, len(ranked) - self.members.quorum + 1)]:
             peer = self._progress[name]
-            if peer.awaited <= peer.sent_commit and peer.next == self._deferred_from:
+            is_waiting = peer.awaited > peer.sent_commit or self._is_writer(peer)
+            if not is_waiting and peer.next == self._deferred_from:
                 peer.is_deferred = True
                 self._deferred_until = until
                 if not peer.is_idle:
