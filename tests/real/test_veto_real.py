@@ -203,7 +203,8 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> None:
     """With the host stopped, only its rules time out. After a kill, the host restarts."""
-    cluster = RealCluster(tmp_path, names=("a",), settings=CODE)
+    patient = '[limits.hooks]\nhost_grace = "1m"\n'  # or the node replaces it during the test
+    cluster = RealCluster(tmp_path, names=("a",), settings=CODE + patient)
     async with cluster, cluster.client() as client:
         assert await refuses(client, "texts/1", "a bad word") == "no bad words"
         assert await client.put("texts/1", "a word") > 0

@@ -188,10 +188,19 @@ def values(cluster: FakeCluster, *keys: str) -> list[int | None]:
 def test_every_hook_of_the_manual_has_a_test() -> None:
     """A new one needs a test here, or where its page is run."""
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
-    here |= {"book_payment", "price", "recall"}
+    here |= {"book_payment", "price", "recall", "advance"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
+
+
+def test_a_long_chain_reaches_its_end(tmp_path: Path) -> None:
+    """It needs the limit that it declares."""
+    (advance,) = load("advance", tmp_path)
+    with FakeCluster() as cluster:
+        cluster.client.publish("imports.step", 0)
+        cluster.run_hooks(advance)
+        assert len(cluster.effects()) == 50
 
 
 def test_a_transfer_keeps_the_sum_and_takes_only_what_is_there(tmp_path: Path) -> None:
