@@ -203,7 +203,8 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> None:
     """With the host stopped, only its rules time out. After a kill, the host restarts."""
-    patient = '[limits.hooks]\nhost_grace = "1m"\n'  # or the node replaces it during the test
+    # With the default grace period, the node replaces the host while the second rule waits.
+    patient = '[limits.hooks]\nhost_grace = "1m"\nlease_margin = "1m"\nmember_ttl = "5m"\n'
     cluster = RealCluster(tmp_path, names=("a",), settings=CODE + patient)
     async with cluster, cluster.client() as client:
         assert await refuses(client, "texts/1", "a bad word") == "no bad words"

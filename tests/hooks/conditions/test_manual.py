@@ -20,7 +20,7 @@ from tests.cluster.cli_node import running_node
 from tests.hooks.conditions.test_conditions import evaluate_condition, written
 from tests.hooks.workbench import write_event
 from tests.waiting import until_sync
-from tremula import HookContext, hook, outbox, put
+from tremula import HookContext, hook, outbox, publish, put
 from tremula.client.blocking import open_client
 from tremula.errors import Vetoed
 from tremula.runtime.api.delivery import Delivery, to_delivery
@@ -200,7 +200,7 @@ def test_a_long_chain_reaches_its_end(tmp_path: Path) -> None:
     with FakeCluster() as cluster:
         cluster.client.publish("imports.step", 0)
         cluster.run_hooks(advance)
-        assert len(cluster.effects()) == 50
+        assert cluster.effects()[-1] == publish("imports.step", 50)
 
 
 def test_a_transfer_keeps_the_sum_and_takes_only_what_is_there(tmp_path: Path) -> None:
