@@ -28,13 +28,16 @@ from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import TAINTED, Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
-from tremula.runtime.supervisor.node_job_pool import NodeJobPool
+from tremula.runtime.supervisor.job_pool import PROCESS, SHARED, JobPool
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 from tremula.runtime.tasks.callback_result import CallbackResult
 
 _NAME: Final = "main"  # in the log
+# Placements, beside those of `JobPool`:
+_WITH_HOOKS: Final = "none"
+_WORKFLOWS: Final = "workflows"  # a sync one may have to be killed, which must not repeat a job
 
 
 class HostNotStarted(Exception):
@@ -111,7 +114,7 @@ class Host(Runner, Observer):
     """Runs Python handlers. Start `run` first."""
 
     hooks: HookPool
-    _jobs: NodeJobPool
+    _jobs: JobPool
 
     def __init__(self, code: HostCode, log: Log) -> None:
         self.code = code
@@ -175,7 +178,6 @@ class Host(Runner, Observer):
         limits = self._limits
         for_hooks = ProcessLimits(
             grace_s=limits.host_grace_ms / 1000,
-            alone_max=limits.job_processes_max - 1,
             start_s_min=(limits.host_start_ms_max + limits.host_callbacks_ms_max) / 1000,
             restart_s_first=limits.host_restart_ms_first / 1000,
             restart_s_max=limits.host_restart_ms_max / 1000,
@@ -183,8 +185,15 @@ class Host(Runner, Observer):
             threads_s_max=0,
             frame_bytes_max=limits.host_frame_bytes_max,
         )
+        for_jobs = replace(
+            for_hooks,
+            grace_s=GRACE_S,
+            shared_max=0,
+            alone_max=limits.job_processes_max - 1,
+            saves_processes=True,
+        )
         self.hooks = HookPool(for_hooks, nursery, self)
-        self._jobs = NodeJobPool(replace(for_hooks, grace_s=GRACE_S), nursery, self)
+        self._jobs = JobPool(for_jobs, nursery, self)
         self._pools = [self.hooks, self._jobs]
 
     async def _keep_loaded(self, starting: trio.TaskStatus[None] | None) -> None:
@@ -192,7 +201,6 @@ class Host(Runner, Observer):
             delay_ms = self._limits.host_restart_ms_first
             try:
                 async with self.code.loaded(self._output) as template:
-                    self._jobs.stateful = self.code.sharing.with_jobs
                     self._report_shared_globals()
                     first, other = self._pools_in_order()
                     other.use(template)
@@ -273,12 +281,19 @@ class Host(Runner, Observer):
         is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
         request = request_of(attempt)
         _, function_id = request.route
-        is_apart = is_job and function_id not in self.code.sharing.with_hooks
-        pool = self._jobs if is_apart and self._limits.job_processes_max else self.hooks
+        placement = self._placement_of(function_id) if is_job else _WITH_HOOKS
+        pool = self.hooks if placement == _WITH_HOOKS else self._jobs
         call = _HostCall(attempt, request, on_end, pool, self._limits)
-        call.may_share = function_id in self.code.sync_workflows
+        call.placement = placement
         pool.start(call)
         return call
+
+    def _placement_of(self, function_id: str | None) -> str:
+        if function_id in self.code.sharing.with_hooks or not self._limits.job_processes_max:
+            return _WITH_HOOKS
+        if function_id in self.code.sharing.with_jobs:
+            return SHARED
+        return _WORKFLOWS if function_id in self.code.sync_workflows else PROCESS
 
     # --- Observer ---
 

@@ -14,7 +14,7 @@ class Call:
 
     job_id: int | None = None
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
-    may_share = False  # it needs no process of its own, even if it is a sync job
+    placement = "process"  # of a job; see job_pool.py
     output_max = 4096  # characters that `report` keeps
     # The pool sets these:
     id = 0  # new and higher in each process

@@ -1,14 +1,26 @@
-"""A sync job has a process to itself, and async jobs share a few."""
+"""Place the jobs of a worker or a node in processes, by the `placement` of their calls.
+
+With PROCESS, a sync job has a process to itself, and async jobs share a few. Any other placement
+names one process, which its jobs keep even while it is idle, and with it their globals. Jobs for
+which the limits allow no other process run in that of SHARED.
+"""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
-from tremula.runtime.calls.outcomes import Postponed
-from tremula.runtime.supervisor.call import Call
-from tremula.runtime.supervisor.child import Child, Fate
-from tremula.runtime.supervisor.pool import Pool
+import trio
 
+from tremula.runtime.calls.outcomes import Outcome, Postponed
+from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.child import Child, Fate, Observer
+from tremula.runtime.supervisor.pool import Pool
+from tremula.runtime.supervisor.queueing_child import QueueingChild
+from tremula.runtime.supervisor.settings import ProcessLimits
+
+PROCESS: Final = "process"
+SHARED: Final = "shared"
 ISOLATED_MAX: Final = 8  # concurrent processes for jobs whose shared process has died
 RESTART_DELAY_MS: Final = 2_000  # for a job whose process did not start
 
@@ -18,28 +30,105 @@ class JobPool(Pool):
 
     isolated_max = ISOLATED_MAX
 
+    def __init__(
+        self, limits: ProcessLimits, nursery: trio.Nursery, observer: Observer | None = None
+    ) -> None:
+        super().__init__(limits, nursery, observer)
+        self.child_class = QueueingChild if limits.saves_processes else Child
+        self.fallback: Pool | None = None  # takes the jobs for which no process starts
+        self._named: dict[str, Child] = {}  # by placement
+
+    def stop(self, call: Call, kill_after_s: float) -> None:
+        is_here = call in self._waiting or any(call.id in each.calls for each in self.children)
+        if is_here or self.fallback is None:
+            super().stop(call, kill_after_s)
+        else:
+            self.fallback.stop(call, kill_after_s)
+
+    def use_one_process(self) -> None:
+        """Let any process take any job from now on, because a second one does not start."""
+        self._limits = replace(self._limits, alone_max=0)
+        self._general = self._isolated = [*dict.fromkeys(self._general + self._isolated)]
+
     def _choose(self, call: Call) -> Child | None:
         """Hot path."""
         if self.template is None:
             return None
-        is_shared = call.request.route in self.template.async_routes or self._must_share(call)
-        child = self._find(call, is_shared) or self._grow(self._general)
+        is_async = call.request.route in self.template.async_routes
+        placement = self._placement_within_limits(call, is_async)
+        if placement != PROCESS:
+            return self._choose_named(placement)
+        if is_async:
+            child = self._find_idle() or self._find_least_busy() or self._grow(self._general)
+        else:
+            child = self._find_queue(call) or self._find_idle() or self._grow(self._general)
         if child is not None:
-            child.is_shared = is_shared
+            child.is_shared = is_async
         return child
 
-    def _must_share(self, call: Call) -> bool:
-        return False
+    def _placement_within_limits(self, call: Call, is_async: bool) -> str:
+        limits = self._limits
+        if limits.alone_max <= 0:
+            return SHARED
+        if call.placement != PROCESS:
+            return call.placement
+        if is_async:
+            return PROCESS if limits.shared_max else SHARED
+        if len(self._general) < limits.alone_max:
+            return PROCESS
+        alone = sum(not each.is_shared for each in self._general if each.calls)
+        return PROCESS if alone < limits.alone_max else SHARED
 
-    def _find(self, call: Call, is_shared: bool) -> Child | None:
-        child = next((each for each in self._general if each.is_idle), None)
-        if child is None and is_shared:
-            shared = [each for each in self._general if each.is_shared and each.takes_calls]
-            if len(shared) >= self._limits.shared_max:
-                return min(shared, key=lambda each: len(each.calls))
+    def _choose_named(self, placement: str) -> Child | None:
+        child = self._named.get(placement)
+        if child in self._general and child.is_shared and child.takes_calls:
+            return child
+        child = self._find_idle() or self._grow(self._general)
+        if child is not None:
+            child.is_shared = True
+            self._named[placement] = child
         return child
+
+    def _find_idle(self) -> Child | None:
+        reserved = self._named.values() if self._limits.alone_max else ()
+        return next((each for each in self._general if each.is_idle and each not in reserved), None)
+
+    def _find_least_busy(self) -> Child | None:
+        """Return a process with async jobs, unless a further one may start."""
+        shared = [each for each in self._general if each.is_shared and each.takes_calls]
+        if len(shared) < self._limits.shared_max:
+            return None
+        return min(shared, key=lambda each: len(each.calls))
+
+    def _find_queue(self, call: Call) -> Child | None:
+        if not self._limits.saves_processes:
+            return None
+        return next((each for each in self._general if each.can_queue(call)), None)
+
+    def _grow(self, group: list[Child]) -> Child | None:
+        if self._limits.saves_processes:
+            # At most double the processes at a time, because the jobs may turn out to be quick.
+            starting = sum(not each.is_ready for each in group)
+            if self._tainted.is_full or starting >= max(1, len(group) - starting):
+                return None
+        return super()._grow(group)
+
+    def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
+        super()._on_end(child, call, outcome, fate)
+        if self._waiting:
+            self._place_waiting()
 
     def _repeat(self, call: Call, fate: Fate) -> None:
+        if fate is Fate.NOT_STARTED and self.fallback is not None:
+            return self.fallback.start(call)
         if fate in (Fate.SUSPECTED, Fate.INNOCENT):
             self._add_suspect(call)
         call.on_end(Postponed(RESTART_DELAY_MS if fate is Fate.NOT_STARTED else 0))
+
+    def _tend(self) -> bool:
+        has_more = super()._tend()
+        if self.fallback is not None and not self.can_start:
+            waiting, self._waiting = self._waiting, {}
+            for call in waiting:
+                self.fallback.start(call)
+        return has_more
