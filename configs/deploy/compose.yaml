@@ -11,7 +11,7 @@ x-node: &node
   image: tremula
   pull_policy: never
   restart: unless-stopped
-  stop_grace_period: 70s
+  stop_grace_period: 80s
   read_only: true
   environment: { TREMULA__HOOKS__DIRECTORY: /etc/tremula-hooks }
   tmpfs: [/tmp]

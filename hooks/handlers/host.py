@@ -6,7 +6,6 @@ built-in handlers share one process. Jobs have others, unless they share globals
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -164,15 +163,21 @@ class Host(Runner, Observer):
             self._is_running = False
 
     async def shut_down(self, *, is_last: bool = True) -> None:
-        """Run the shut-down callbacks in all processes. Call this after the last attempt."""
+        """Run the shut-down callbacks in all processes. Call this after the last attempt.
+
+        The hooks' process is the last, so that a job's process cannot overwrite what it saves.
+        """
+        if self._pools:
+            await self._close(self._jobs, is_last=is_last and not self.hooks.children)
+            await self._close(self.hooks, is_last=is_last)
+
+    async def _close(self, pool: Pool, *, is_last: bool) -> None:
         with trio.move_on_after(self._limits.host_callbacks_ms_max / 1000):
-            async with trio.open_nursery() as nursery:
-                for pool in self._pools:
-                    nursery.start_soon(partial(pool.close, is_last=is_last))
-            return
+            return await pool.close(is_last=is_last)
         self._log.warning("shut-down callbacks exceeded host_callbacks_ms_max", host=_NAME)
-        for pool in self._pools:
-            pool.kill()
+        pool.kill()
+        with trio.move_on_after(KILL_WAIT_S):
+            await pool.close(is_last=is_last)
 
     def _open_pools(self, nursery: trio.Nursery) -> None:
         limits = self._limits

@@ -21,7 +21,8 @@ DRAIN_TIMEOUT_S: Final = 5.0
 def seconds_max(limits: HookLimits, has_attempts: bool) -> int:
     """Return how long `shut_down` may take."""
     drain_ms = limits.drain_ms_max if has_attempts else 0
-    bound_ms = drain_ms + limits.settle_ms_max + limits.host_callbacks_ms_max
+    callbacks_ms = 2 * limits.host_callbacks_ms_max  # in the jobs' processes, then in the hooks'
+    bound_ms = drain_ms + limits.settle_ms_max + callbacks_ms
     return round(TRANSFER_TIMEOUT_S + bound_ms / 1000 + DRAIN_TIMEOUT_S)
 
 

@@ -16,7 +16,7 @@ spec:
       labels:
         app.kubernetes.io/name: tremula
     spec:
-      terminationGracePeriodSeconds: 70
+      terminationGracePeriodSeconds: 80
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:

@@ -68,7 +68,7 @@ def test_supervisors_wait_for_a_graceful_shutdown() -> None:
         *(each["stop_grace_period"].removesuffix("s") for each in COMPOSE["services"].values()),
         *re.findall(r"TimeoutStopSec=(\d+)", UNIT.read_text()),
     ]
-    assert min(map(int, waits)) > seconds_max(NodeLimits().hooks, has_attempts=True) == 63
+    assert min(map(int, waits)) > seconds_max(NodeLimits().hooks, has_attempts=True) == 73
 
 
 def test_first_start_does_not_wait_for_readiness() -> None:

@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from hooks.handlers.host import Host
+from hooks.limits import HookLimits
 from tests.hooks.handlers.test_asyncio import write
 from tests.hooks.handlers.test_host import KILL_SOON_MS, run, running
+from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import until
 from tremula.runtime.api.delivery import Delivery
@@ -86,6 +89,27 @@ on_startup(lambda: fcntl.flock(source, fcntl.LOCK_EX | fcntl.LOCK_NB))
 @job("q")
 async def crashes(job):
     if not os.path.exists(f"{__file__}.fixed"): os._exit(1)
+"""
+SAVES_A_COUNT = """
+import os, pathlib
+from tremula import hook, job, on_shutdown
+folder = pathlib.Path(__file__).parent
+count = 0
+
+@hook()
+def counts(context):
+    global count
+    count += 1
+@job("q")
+def notes_its_process(job): (folder / "pid").write_text(str(os.getpid()))
+@on_shutdown
+def save():
+    if count:
+        try: os.kill(int((folder / "pid").read_text()), 0)
+        except ProcessLookupError: pass
+        else: raise RuntimeError("the job's process could still overwrite the count")
+    (folder / "count").write_text(str(count))
+    if not count and (folder / "hang").exists(): sum(range(10**15))
 """
 
 
@@ -176,3 +200,21 @@ async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) ->
         assert await run_job(host, "crashes", 1) == Succeeded()
         outcomes = [await run_job(host, "crashes", 2) for _ in range(2)]
     assert outcomes[-1] == Succeeded()
+
+
+@pytest.mark.parametrize(("is_last", "hangs"), [(True, False), (False, False), (True, True)])
+async def test_the_hooks_process_stops_last(tmp_path: Path, is_last: bool, hangs: bool) -> None:
+    """Its saved count stands after a stop or a reload, even if a job's process uses up its time."""
+    limits = HookLimits()
+    if hangs:
+        (tmp_path / "hang").touch()
+        limits = HookLimits(host_callbacks_ms_max=2_000)
+    host = make_host([], files=write(tmp_path, app=SAVES_A_COUNT), limits=limits)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(host.run)
+        for _ in range(5):
+            assert await run(host, "counts") == Succeeded()
+        assert await run_job(host, "notes_its_process") == Succeeded()
+        await host.shut_down(is_last=is_last)
+        nursery.cancel_scope.cancel()
+    assert (tmp_path / "count").read_text() == "5"
