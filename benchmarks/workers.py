@@ -1,4 +1,4 @@
-"""Compare the workers with Celery's prefork pool and with release 0.5.
+"""Compare the workers with Celery's prefork pool and with release 0.6.
 
     ./dev bench workers --celery /tmp/queues/bin/python
 
@@ -157,7 +157,7 @@ async def compare_with_celery(folder: Path, celery: str, rounds: int) -> None:
 
 
 async def compare_with_release(folder: Path, rounds: int) -> None:
-    release = previous_release(folder / "release", 12)
+    release = previous_release(folder / "release", 13)
     places = {
         "threads": partial(open_cluster, folder, JOBS, ["bench_code.py"]),
         "node": partial(open_cluster, folder, JOBS, settings=ON_NODES),
@@ -170,7 +170,7 @@ async def compare_with_release(folder: Path, rounds: int) -> None:
                 ("workflows", start_workflow(f"{queue}/steps"), 150),
             ):
                 sides = [partial(drain_rate, client, queue, effect, count) for client in (new, old)]
-                await compare(f"{kind}, {queue}, 0.5", *sides, rounds)
+                await compare(f"{kind}, {queue}, 0.6", *sides, rounds)
 
 
 async def compare_processes(folder: Path, rounds: int) -> None:
