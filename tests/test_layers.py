@@ -64,8 +64,9 @@ IO_MODULES = {
     "hooks/workers": "service",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/runtime/api": "context decorators store",
-    "tremula/runtime/loading": "loop_choice saved_code shared_state worker_modules",
-    "tremula/jobs": "arguments definition",  # logs a warning
+    "tremula/runtime/loading": "saved_code worker_modules",
+    "tremula/runtime": "project",
+    "tremula/jobs": "definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_attempt fake_cluster fake_jobs fake_server fake_state local_cluster"
@@ -74,7 +75,7 @@ IO_MODULES = {
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "alarms child_processes context deadlines logs tracebacks",
+    "tremula/runtime/calls": "context deadlines logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result causes"
     " interruption signal_handlers",
 }
@@ -82,6 +83,7 @@ IO_MODULES = {
 IO_FOLDERS = (
     "cluster/bench/", "cluster/cli/", "cluster/gateway/", "cluster/core/net/", "cluster/core/node/",
     "cluster/core/security/", "tremula/client/", "tremula/django/", "tremula/net/",
+    "tremula/runtime/compat/", "tremula/runtime/interpreter/",
     "tremula/runtime/processes/", "tremula/runtime/runner/",
     "tremula/runtime/supervisor/", "tremula/worker/",
 )  # fmt: skip
@@ -115,18 +117,18 @@ READS_ENVIRONMENT = (
     "cluster/cli/",
     "tremula/client/connection/environment.py",
     "tremula/runtime/tasks/causes.py",  # for every client, whatever its endpoints
-    "tremula/runtime/calls/child_processes.py",  # passes it on to the children of a hook
+    "tremula/runtime/compat/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
-    "tremula/runtime/loading/loop_choice.py",
+    "tremula/runtime/project.py",
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",
     "tremula/runtime/processes/keeper_main.py",
     "tremula/runtime/supervisor/template",  # passes it on to the worker's processes
     "tremula/runtime/runner/template_main.py",
-    "tremula/runtime/runner/output_files.py",  # descriptors from the parent process
+    "tremula/runtime/compat/output_files.py",  # descriptors from the parent process
     "tremula/django/apps.py",  # the same
-    "tremula/runtime/runner/exit_functions.py",  # looks for the names of shared paths
+    "tremula/runtime/compat/exit_functions.py",  # looks for the names of shared paths
 )
 
 

@@ -26,7 +26,7 @@ MARKED: Final = "application/x-tremula-mark"
 """The content type of a marked event. The handler publishes its payload back."""
 
 
-@hook(TOPIC, name=HANDLER, concurrency=128)
+@hook(TOPIC, name=HANDLER, concurrency=128, loop="trio")
 async def bench(context: HookContext) -> list[Effect]:
     """Publish the handler's start time for each marked event. Hot path."""
     started = monotonic()

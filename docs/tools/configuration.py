@@ -25,7 +25,8 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
   without quotes, and other values as TOML. A key of a nested section is
   `TREMULA__HOOKS__WEBHOOKS__OPEN_NETWORKS`.
 - **`include = "hooks.toml"`**, before all sections, adds the sections of another file.
-- **`loop = "asyncio"`**, before all sections, is the default for `loop` in `[hooks]`.
+- **`runtime`, `loop`, `isolation` and `preload`**, before all sections, are the defaults for
+  those keys in `[hooks]`.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
 """
 

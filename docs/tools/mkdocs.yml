@@ -125,6 +125,8 @@ nav:
       - reference/configuration.md
       - reference/conditions.md
       - reference/etcd.md
+      - reference/processes.md
+      - reference/guessed-runtime.md
       - reference/tuples.md
       - reference/backup-format.md
       - reference/events.md

@@ -11,6 +11,7 @@ from hooks.configuration.definition import HandlerDefinition
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.loading.plans import Plan
 
 OnEnd = Callable[[Outcome | None], None]
 """Called once with an attempt's outcome, or with None if the attempt was stopped."""
@@ -62,6 +63,10 @@ class Runner(Protocol):
     def job_policy(self, attempt: Attempt) -> Policy:
         """Return the retry options that `@job` has given the attempt's function."""
         return Policy()
+
+    def plan_of(self, function_id: str | None) -> Plan | None:
+        """Return where and on which loop a Python function runs, if that is known."""
+        return None
 
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""

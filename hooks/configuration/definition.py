@@ -241,6 +241,8 @@ class HandlerDefinition:
     job_schedules: str = "[]"  # and its `Policy.schedules`
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
+    # Only for display: the event loop of a worker's hook, and the reason for it.
+    runs_on: tuple[str | None, str] | None = field(default=None, compare=False)
 
     @property
     def is_stored(self) -> bool:
@@ -313,6 +315,8 @@ class HandlerDefinition:
                 del policy["retry_for_ms"]
         if self.defined_in is not None:
             policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
+        if self.runs_on is not None:
+            policy["runs_on"] = list(self.runs_on)
         return policy
 
     def with_policy(self, policy: Mapping[str, Any]) -> "HandlerDefinition":

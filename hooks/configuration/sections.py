@@ -27,7 +27,7 @@ from hooks.outgoing.address_guard import networks
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import Pattern, is_reserved
-from tremula.runtime.api.decorators import Loop
+from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime
 
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
 
@@ -130,11 +130,30 @@ class HooksConfig:
         False,
         "Entry points of the group `tremula.hooks` to load: `true` for all, or their names.",
     )
+    runtime: Runtime | None = setting(
+        choice(get_args(Runtime)),
+        None,
+        'With "declared", Python code runs as the next three keys and its decorators say, or else'
+        " with the plain defaults. Otherwise whatever is not declared is"
+        " [guessed](guessed-runtime.md). By default it is `TREMULA_RUNTIME`.",
+    )
     loop: Loop | None = setting(
         choice(get_args(Loop)),
         None,
-        "The event loop for async functions that neither set `loop=` nor plainly use the other."
-        " By default it is `TREMULA_LOOP`, or else guessed from each function's code.",
+        "The event loop for async functions that do not set `loop=`. By default it is"
+        " `TREMULA_LOOP`, and the plain default is asyncio.",
+    )
+    isolation: Isolation | None = setting(
+        choice(get_args(Isolation)),
+        None,
+        "[The process](../guides/workers.md#processes) for jobs that do not set `isolation=`. By"
+        ' default it is `TREMULA_ISOLATION`, and the plain default is "process".',
+    )
+    preload: bool | None = setting(
+        boolean,
+        None,
+        "Import the code once and fork the processes, instead of importing it in each. By default"
+        " it is `TREMULA_PRELOAD`, and the plain default is `true`.",
     )
     required: bool = setting(
         boolean,
@@ -180,6 +199,11 @@ class HooksConfig:
     def has_code_sources(self) -> bool:
         """Whether handlers may also be defined outside of `[[hooks.handlers]]`."""
         return bool(self.modules or self.directory or self.entry_points)
+
+    @property
+    def declarations(self) -> dict[str, object]:
+        """The keys that say how Python code runs, if they are set."""
+        return {key: getattr(self, key) for key in SETTINGS if getattr(self, key) is not None}
 
     def routes(self, topic: str) -> bool:
         """Return whether a topic reaches handlers. `publish_topics` limits only system topics."""

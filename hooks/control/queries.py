@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
+from hooks.configuration.python_settings import PythonSettings
 from hooks.control import key_progress
 from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
@@ -23,6 +24,7 @@ from pubsub.consumer_groups import sleeping
 from pubsub.group_state import event_jobs
 from tremula.events.topics import is_reserved
 from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
+from tremula.runtime.loading.plans import Plan
 from tremula.values.rejection import Rejection
 
 DEAD_LETTERS_LISTED_MAX: Final = 100
@@ -102,7 +104,19 @@ def handler_info(service: HookService, name: str, counted: Counted) -> dict[str,
         "dead_letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],  # as in earlier releases
         "letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],
         "node_metrics": _node_metrics(service, handler),
+        **_execution(service, handler),
     }
+
+
+def _execution(service: HookService, handler: KnownHandler) -> Mapping[str, str | None]:
+    """Return where and on which loop a Python function runs, and why."""
+    if handler.worker_hook is not None and handler.registration is not None:
+        loop, reason = handler.registration.policy.get("runs_on", (None, "not reported"))
+        return Plan(handler.name, None, "worker", "a worker deployed it", loop, reason).as_dict()
+    code = handler.definition.settings
+    runner = service.runners.get(handler.definition.type)
+    plan = runner.plan_of(code.handler_id) if runner and isinstance(code, PythonSettings) else None
+    return {} if plan is None else plan.as_dict()
 
 
 def handler_metrics(

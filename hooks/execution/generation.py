@@ -31,9 +31,9 @@ from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.processes.watchdog import Watchdog
 from hooks.webhooks.loader import webhook_factory
 from tremula.runtime.api.context import Clients
-from tremula.runtime.api.decorators import LOOP_VARIABLE
 from tremula.runtime.loading.registry import Registry
 from tremula.runtime.loading.sources import CodeSources
+from tremula.runtime.project import to_variables
 from tremula.values.encoding import keep_tail
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
@@ -123,10 +123,9 @@ class Generation:
     def _make_host(self) -> Host:
         env = self._env
         config = self.config
-        loop = {} if config.loop is None else {LOOP_VARIABLE: config.loop}
         code = HostCode(
             CodeSources(config.modules, self._directory.modules, config.entry_points),
-            environment={**env.environment, **loop},
+            environment={**env.environment, **to_variables(config.declarations)},
             paths=env.module_paths,
             limits=env.limits,
             spawn=env.spawn,

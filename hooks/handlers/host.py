@@ -21,22 +21,21 @@ from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
+from tremula.runtime.loading.plans import Plan
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import TAINTED, Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
-from tremula.runtime.supervisor.job_pool import PROCESS, SHARED, JobPool
+from tremula.runtime.supervisor.job_pool import JobPool
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
+from tremula.runtime.supervisor.template import Template
 from tremula.runtime.tasks.callback_result import CallbackResult
 
 _NAME: Final = "main"  # in the log
-# Placements, beside those of `JobPool`:
-_WITH_HOOKS: Final = "none"
-_WORKFLOWS: Final = "workflows"  # a sync one may have to be killed, which must not repeat a job
 
 
 class HostNotStarted(Exception):
@@ -206,10 +205,11 @@ class Host(Runner, Observer):
             delay_ms = self._limits.host_restart_ms_first
             try:
                 async with self.code.loaded(self._output) as template:
-                    self._report_shared_globals()
-                    first, other = self._pools_in_order()
+                    first, other = self._pools_in_order(template)
                     other.use(template)
                     await first.switch_to(template)
+                    for warning in template.warnings:
+                        self._log.warning("declare how the code runs", reason=warning)
                     if starting is not None:
                         starting.started()
                         starting = None
@@ -225,20 +225,10 @@ class Host(Runner, Observer):
                     pool.kill()  # without their parent, they are strays of the node
             await trio.sleep(delay_ms / 1000)
 
-    def _report_shared_globals(self) -> None:
-        with_hooks = self.code.sharing.with_hooks if self._limits.job_processes_max else {}
-        for job, names in with_hooks.items():
-            self._log.warning(
-                "a job shares globals with hooks, so it runs in their process, and a hook's crash"
-                " repeats it",
-                job=job,
-                names=", ".join(names),
-            )
-
-    def _pools_in_order(self) -> tuple[Pool, Pool]:
+    def _pools_in_order(self, template: Template) -> tuple[Pool, Pool]:
         """Return the pool that gets a process now, and the one that waits for an attempt."""
-        kinds = {each.serves_queue for each in self.code.functions}
-        if kinds == {True} and self._limits.job_processes_max:
+        plans = template.plan_by_route.values()
+        if plans and all(each.placement != "none" for each in plans):
             return self._jobs, self.hooks
         self._jobs.fallback = self.hooks
         return self.hooks, self._jobs
@@ -252,6 +242,9 @@ class Host(Runner, Observer):
         _, handler_id = request_of(attempt).route
         found = (each.policy for each in self.code.functions if each.handler_id == handler_id)
         return Policy(*next(found, ()))
+
+    def plan_of(self, function_id: str | None) -> Plan | None:
+        return self.code.plan_of(function_id)
 
     def prepare(self) -> None:
         self._is_wanted.set()
@@ -286,19 +279,14 @@ class Host(Runner, Observer):
         is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
         request = request_of(attempt)
         _, function_id = request.route
-        placement = self._placement_of(function_id) if is_job else _WITH_HOOKS
-        pool = self.hooks if placement == _WITH_HOOKS else self._jobs
+        plan = self.code.plan_of(function_id) if is_job else None
+        pool = self.hooks if plan is None or plan.placement == "none" else self._jobs
         call = _HostCall(attempt, request, on_end, pool, self._limits)
-        call.placement = placement
+        if plan is not None:
+            call.placement = plan.placement
+            call.may_move = not plan.is_declared
         pool.start(call)
         return call
-
-    def _placement_of(self, function_id: str | None) -> str:
-        if function_id in self.code.sharing.with_hooks or not self._limits.job_processes_max:
-            return _WITH_HOOKS
-        if function_id in self.code.sharing.with_jobs:
-            return SHARED
-        return _WORKFLOWS if function_id in self.code.sync_workflows else PROCESS
 
     # --- Observer ---
 
@@ -307,7 +295,9 @@ class Host(Runner, Observer):
         errors = child.startup_errors.keys()
         others = self._ready()
         is_worse = any(errors - each.startup_errors.keys() for each in others)
-        if child in self._jobs.children and others and (is_worse or not is_same_code):
+        plans = child.template.plan_by_route.values()
+        may_move = any(not each.is_declared for each in plans if each.placement != "none")
+        if may_move and child in self._jobs.children and others and (is_worse or not is_same_code):
             self._log.warning("jobs share a process, because their code does not start twice")
             if self._jobs.fallback is None:
                 self._jobs.use_one_process()

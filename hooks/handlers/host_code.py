@@ -18,8 +18,8 @@ from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.errors import unwrap_single
+from tremula.runtime.loading.plans import Plan
 from tremula.runtime.loading.registry import RegisteredFunction
-from tremula.runtime.loading.shared_state import Sharing
 from tremula.runtime.loading.sources import CodeSources, SourceProblem
 from tremula.runtime.supervisor.template import Template, start_template
 
@@ -41,8 +41,11 @@ class HostCode:
     functions: Sequence[RegisteredFunction] = ()
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
-    sync_workflows: Sequence[str] = ()  # their ids; they mostly wait for the cluster
-    sharing: Sharing = field(default_factory=lambda: Sharing((), {}))
+    template: Template | None = None
+
+    def plan_of(self, function_id: str | None) -> Plan | None:
+        """Return how a function runs. Hot path."""
+        return self.template.plan_by_route.get((None, function_id)) if self.template else None
 
     @asynccontextmanager
     async def loaded(self, output: OutputForwarder | None = None) -> AsyncIterator[Template]:
@@ -92,8 +95,8 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files, self.sync_workflows, sharing = template.details
-        self.sharing = Sharing(*sharing)
+        problems, files = template.details
+        self.template = template
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]
         self.problems = [LoadProblem(**SourceProblem(*each)._asdict()) for each in problems]

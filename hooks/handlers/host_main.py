@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, Final
 
 from hooks.limits import HookLimits
 from tremula.jobs.definition import Policy
@@ -15,16 +15,24 @@ from tremula.runtime.api.decorators import CALLBACKS, LOOP
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.loop_choice import choose_loop, project_loop
-from tremula.runtime.loading.program import Handler, WorkerError
-from tremula.runtime.loading.references import References
-from tremula.runtime.loading.shared_state import find_sharing
+from tremula.runtime.loading.callbacks import name_of
+from tremula.runtime.loading.decisions import (
+    bound_to_main_thread,
+    decide_isolation,
+)
+from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.sources import CodeSources, load_code
+from tremula.runtime.project import BY_FUNCTION, BY_PROJECT, Decision
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import Role, given_role
 from tremula.runtime.tasks.callables import is_async
 from tremula.shadowing import share_with_folders
+
+_IN_MAIN_THREAD: Final = (
+    "trio runs in the main thread, because the code seems to use signals or SQLite: open"
+    ' connections in an async @on_startup function, and declare runtime = "declared"'
+)
 
 
 class _Lazy:
@@ -56,10 +64,6 @@ class _NodeSite(Site):
         self.callback_retry_s = limits.host_restart_ms_max / 1000
 
     def load(self) -> Sequence[Handler]:
-        try:
-            project_loop()
-        except ValueError as error:
-            raise WorkerError(str(error)) from None
         handlers = self._import()
         for (queue, name), factory in self._settings["built_in"]:
             handlers.append(Handler(queue, name, _built_in(_Lazy(*factory)), Policy()))
@@ -81,30 +85,43 @@ class _NodeSite(Site):
         code = load_code(CodeSources(*self._settings["sources"]), on_load=self._role.announce)
         functions = code.registry.functions
         job_ids = [each.handler_id for each in code.registry.found if each.serves_queue]
-        jobs = {name: References(functions[name]) for name in job_ids}
-        hooks = (References(each) for name, each in functions.items() if name not in jobs)
-        sharing = find_sharing(jobs, hooks)
-        sync_workflows = [
-            name
-            for name, each in functions.items()
-            if hasattr(each, WORKFLOW) and not is_async(each) and name not in sharing.with_jobs
-        ]
-        self.details = code.problems, code.files, sync_workflows, sharing
+        jobs = {name: functions[name] for name in job_ids}
+        hooks = [each for name, each in functions.items() if name not in jobs]
+        isolation = {
+            name: _on_node(jobs[name], decided, self._limits.job_processes_max)
+            for name, decided in decide_isolation(jobs, hooks).items()
+        }
+        self.details = code.problems, code.files
         called = [*functions.values(), *(callback for _, callback in CALLBACKS)]
-        self._needs_trio_in_main_thread = any(map(_is_bound_to_main_thread, called))
+        if bound := bound_to_main_thread(called):
+            self._needs_trio_in_main_thread = True
+            self.warnings = [f"{', '.join(map(name_of, bound))}: {_IN_MAIN_THREAD}"]
         return [
-            Handler(None, each.handler_id, functions[each.handler_id], Policy(), each.to_wire())
+            Handler(
+                queue=None,
+                names=each.handler_id,
+                function=functions[each.handler_id],
+                policy=Policy(),
+                declaration=each.to_wire(),
+                isolation=isolation.get(each.handler_id),
+            )
             for each in code.registry.found
         ]
 
 
-def _is_bound_to_main_thread(function: object) -> bool:
-    """A trio function may set signal handlers, or use an SQLite connection from its import."""
-    if not is_async(function):
-        return False
-    found = References(function)
-    is_bound = "sqlite3" in found.libraries or found.names & {"signal", "open_signal_receiver"}
-    return bool(is_bound) and choose_loop(function) == "trio"
+def _on_node(job: object, isolation: Decision, processes_max: int) -> Decision:
+    """Apply the node's limit on processes to a job's isolation."""
+    limited = {0: "none", 1: "shared"}.get(processes_max)
+    if limited == "none" or (limited and isolation.value != "none"):
+        reason = f"job_processes_max is {processes_max}"
+        if isolation.value != limited and isolation.reason in (BY_FUNCTION, BY_PROJECT):
+            return Decision(limited, reason, f"isolation has no effect, because {reason}")
+        return Decision(limited, reason)
+    is_sync_workflow = hasattr(job, WORKFLOW) and not is_async(job)
+    if is_sync_workflow and isolation.value == "process" and isolation.reason != BY_FUNCTION:
+        # They mostly wait for the cluster. One may have to be killed, which must not repeat a job.
+        return isolation._replace(value="workflows")
+    return isolation
 
 
 def _built_in(opened: _Lazy) -> Callable[..., Any]:

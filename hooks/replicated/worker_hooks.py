@@ -16,6 +16,7 @@ from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 13  # entry version
+RUNS_ON_SINCE: Final = 14  # older nodes would take that key of a policy for a shared one
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS worker_hooks(

@@ -38,6 +38,12 @@ def parse_declaration(declared: Mapping[str, Any], limits: HookLimits) -> Handle
     module = table.pop("defined_in", None)
     if module is not None and not (isinstance(module, str) and len(module) <= NAME_BYTES_MAX):
         return "defined_in: expected the name of a module"
+    runs_on = None
+    match table.pop("runs_on", None):
+        case ["asyncio" | "trio" | None as loop, str(reason)] if len(reason) <= NAME_BYTES_MAX:
+            runs_on = loop, reason
+        case other if other is not None:
+            return "runs_on: expected an event loop or nil, and a short reason"
     for key, value in table.items():
         if key not in DECORATOR_KEYS:
             shown = str(key)[:NAME_BYTES_MAX]
@@ -50,7 +56,7 @@ def parse_declaration(declared: Mapping[str, Any], limits: HookLimits) -> Handle
         return "; ".join(map(str, problems))
     if handler.name.startswith(WEBHOOK_PREFIX):
         return f'name: "{WEBHOOK_PREFIX}" is the prefix of webhooks'
-    return replace(handler, defined_in=module)
+    return replace(handler, defined_in=module, runs_on=runs_on)
 
 
 def predecessors_first(handlers: Sequence[HandlerDefinition]) -> list[HandlerDefinition]:

@@ -20,8 +20,8 @@ from simulation.testing.loop_choice import is_asyncio_handler, loop_of_handler
 from simulation.testing.step_crashes import Crashed
 from simulation.testing.virtual_loop import VirtualLoop
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.loading.registry import Function
+from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import ON_ASYNCIO, call_blocking, is_async, resolve
 from tremula.workflows.runtimes.blocking import take_turns
 

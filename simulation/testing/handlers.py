@@ -29,8 +29,8 @@ from simulation.testing.step_crashes import Crashed
 from tremula.events.topics import closest
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.compat.references import References
 from tremula.runtime.loading.declarations import unstacked
-from tremula.runtime.loading.references import References
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.tasks.callables import is_wrong_loop
 

@@ -5,9 +5,9 @@ from inspect import unwrap
 from types import CodeType
 from typing import Any
 
-from tremula.runtime.api.decorators import Loop
-from tremula.runtime.loading.loop_choice import choose_loop
-from tremula.runtime.loading.references import References
+from tremula.runtime.compat.references import References
+from tremula.runtime.loading.decisions import choose_loop
+from tremula.runtime.project import Loop, is_declared
 from tremula.runtime.tasks.callables import is_async
 
 
@@ -30,7 +30,7 @@ def loop_of_handler(function: Callable[..., Any], fakes: Iterable[object] = ()) 
     """Return its loop in production, unless only the fakes that replace its libraries need one."""
     # A replay of one test must not depend on the other tests that pytest has imported.
     loop = choose_loop(function, follows_project=False)
-    if loop == "trio" or "asyncio" in _libraries(function):
+    if loop == "trio" or is_declared() or "asyncio" in _libraries(function):
         return loop
     # A call to a fake can change loops, but not a call to what it returns, such as a connection.
     return "trio" if "trio" in _libraries((function, *fakes)) - _libraries(function) else loop

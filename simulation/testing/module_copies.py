@@ -13,7 +13,7 @@ from unittest.mock import NonCallableMock, patch
 from pydantic import BaseModel
 
 from hooks.registry import is_marked
-from tremula.runtime.loading.references import instructions, module_of
+from tremula.runtime.compat.references import instructions, module_of
 from tremula.values.signatures import annotations_of
 
 _GENERATED: Final = re.compile(

@@ -21,7 +21,7 @@ from simulation.node.hosts import Hosts
 from simulation.node.machine import Machine, ProcessKilled
 from simulation.testing.loop_choice import loop_used_by
 from simulation.testing.virtual_loop import VirtualLoop, in_trio
-from tremula.runtime.api.decorators import Loop
+from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import resolve
 from tremula.runtime.tasks.callback_result import CallbackResult
 from tremula.workflows.runtimes.blocking import CALL_IN_LOOP

@@ -14,7 +14,7 @@ from simulation.node.hosts import Hosts, client_host
 from simulation.testing.asyncio_clients import asyncio_client
 from simulation.testing.virtual_loop import VirtualLoop
 from tremula.client import Client
-from tremula.runtime.api.decorators import Loop
+from tremula.runtime.project import Loop
 
 Main = Callable[[Any], Awaitable[object]]  # of a trio or an asyncio client
 

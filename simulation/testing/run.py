@@ -48,8 +48,8 @@ from tremula.errors import unwrap_single
 from tremula.events.event import Event
 from tremula.jobs.states import SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import errors_in
 
 C = TypeVar("C")

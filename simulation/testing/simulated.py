@@ -21,7 +21,7 @@ from simulation.testing.run import Run
 from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
 from simulation.testing.virtual_loop import repeatable_asyncio
-from tremula.runtime.api.decorators import Loop
+from tremula.runtime.project import Loop
 
 T = TypeVar("T")
 

@@ -5,8 +5,14 @@ from functools import wraps
 import pydantic
 import pytest
 
+import tremula
 from tremula import JobContext
 from tremula.jobs.arguments import Arguments, UnknownArgument
+from tremula.jobs.definition import definition_of
+
+
+def arguments_of(function) -> Arguments:
+    return definition_of(tremula.job("queue")(function)).arguments
 
 
 def test_released_functions_keep_their_other_parameters() -> None:
@@ -18,8 +24,8 @@ def test_released_functions_keep_their_other_parameters() -> None:
 
     for function in (with_default, wraps(with_database)(lambda *args: None)):
         with pytest.raises(TypeError, match="annotate its first parameter"):
-            Arguments(function).encode(["other"], {})
-    assert Arguments(wraps(typed)(lambda *args: None)).encode(["a"], {}) == {"folder": "a"}
+            arguments_of(function).encode(["other"], {})
+    assert arguments_of(wraps(typed)(lambda *args: None)).encode(["a"], {}) == {"folder": "a"}
 
 
 def test_only_an_empty_payload_means_the_defaults() -> None:
@@ -27,7 +33,7 @@ def test_only_an_empty_payload_means_the_defaults() -> None:
 
     def purge(job: JobContext, dry_run: bool = False): ...
 
-    arguments = Arguments(purge)
+    arguments = arguments_of(purge)
     for payload in (None, b"", {}):
         assert arguments.decode(payload).args == (False,)
     for payload in ([True], 0, '{"dry_run": true}'):
@@ -43,4 +49,4 @@ def test_a_pydantic_field_is_no_default() -> None:
     def page(job: JobContext, size: int = pydantic.Field(3)): ...
 
     with pytest.raises(TypeError, match="only inside a pydantic model"):
-        Arguments(page)
+        arguments_of(page)

@@ -12,14 +12,14 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import pre_migrate
 
 from tremula.django.tables import create_tables
-from tremula.runtime.runner import FILES_VARIABLE
+from tremula.runtime.interpreter import FILES_VARIABLE
 
 if FILES_VARIABLE in os.environ:  # a process of a worker is about to import the project's models
+    from tremula.runtime.loading.decisions import preloading
     from tremula.runtime.loading.saved_code import use_saved_code
-    from tremula.runtime.runner.output_files import shared_files
 
     use_saved_code()
-    shared_files()
+    preloading()
 
 
 class TremulaConfig(AppConfig):

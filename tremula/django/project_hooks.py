@@ -9,8 +9,8 @@ from django.utils.module_loading import module_has_submodule
 
 from tremula.runtime.api.marks import MARKS_BY_MODULE
 from tremula.runtime.calls.logs import log
+from tremula.runtime.interpreter.modules import is_user_file
 from tremula.runtime.loading.program import Handler
-from tremula.runtime.loading.references import is_user_file
 from tremula.runtime.loading.worker_hooks import find_hooks
 
 HOOK_CONCURRENCY: Final = 4  # by default, because each running hook may hold a database connection

@@ -9,13 +9,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from inspect import Parameter
 from types import GenericAlias
 from typing import Any, Final, NamedTuple, Optional
 
 from tremula.jobs.parameters import (
-    is_decorated,
+    Injected,
     is_job_context,
     is_required,
     split_parameters,
@@ -41,23 +40,34 @@ class UnknownArgument(LookupError):
 class Arguments:
     """The parameters of a job function after its context. It is false if there are none."""
 
-    def __init__(self, function: Callable[..., Any], *, wraps_typed_job: bool = False) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        injected: Injected,
+        *,
+        wraps_typed_job: bool = False,
+    ) -> None:
+        found = split_parameters(function, injected)
+        context, others = found.context, found.submitted
+        self.injected = injected
+        self.guessed_injected = found.guessed_injected
         self._function = function
         self._hints: dict[str, Any] = {}
-        # A decorator may supply any parameter, so only the call shows whether one is missing.
-        self._is_decorated = is_decorated(function)
+        # If a decorator may supply any parameter, only the call shows whether one is missing.
+        self._guesser = found.guesser
         self._wrapper = next(wrapper_signatures(function), None)
-        context, others = split_parameters(function)
         self._is_annotated = context is not None and is_job_context(context)
         # An untyped function may have been written for a release that ignored annotations. A
         # submitter must not set its optional parameters, or those that its decorator fills in.
-        may_be_typed = wraps_typed_job or not self._is_decorated
+        may_be_typed = wraps_typed_job or self._guesser is None
         self.is_typed = self._is_annotated or (may_be_typed and any(map(is_required, others)))
         parameters = others if self.is_typed else []
         for each in parameters:
             if type(each.default).__module__ == "pydantic.fields":
                 raise TypeError(f'parameter "{each.name}": use Field only inside a pydantic model')
         self._signature = inspect.Signature(parameters)
+        # Injected parameters are gaps in a call, so the arguments after them go by keyword.
+        self._with_injected = inspect.Signature(found.following)
         self._required = [each.name for each in parameters if is_required(each)]
 
     def __bool__(self) -> bool:
@@ -98,22 +108,19 @@ class Arguments:
             )
         if not self:
             return None
-        if not self._is_decorated:
-            return self._encode(self._signature.bind(*args, **kwargs).arguments)
-        given = self._signature.bind_partial(*args, **kwargs).arguments
-        shifted = self._skip_supplied(args, kwargs)
-        if not shifted or self._fits(given) or not self._fits(shifted):
-            return self._encode(given)
-        if any(name not in given for name in self._required):
-            return self._encode(shifted)
-        # The call is also complete for a decorator that supplies nothing.
-        advice = f'If a decorator supplies "{next(iter(given))}", pass the arguments by keyword'
+        if self._guesser is not None:
+            name = getattr(self._function, "__name__", "a job")
+            payload: dict[str, Any] = self._guesser.guess_payload(
+                name, self._signature, args, kwargs, self._encode, self._fits
+            )
+            return payload
         try:
-            payload = self._encode(given)
+            given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"{error}. {advice}") from None
-        _warn_of_lost_type(getattr(self._function, "__name__", "a job"), advice)
-        return payload
+            if self._wrapper is not None:
+                error.add_note("List the parameters that a decorator supplies in `injected`.")
+            raise
+        return self._encode(given)
 
     def _encode(self, given: Mapping[str, object]) -> dict[str, Any]:
         payload = {}
@@ -123,20 +130,6 @@ class Arguments:
             except (TypeError, ValueError) as error:
                 raise TypeError(f'argument "{name}": {error}') from None
         return payload
-
-    def _skip_supplied(
-        self, args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> dict[str, object] | None:
-        """Bind arguments as if a decorator put its own in front: `function(job, db, *args)`."""
-        parameters = self._signature.parameters.values()
-        unfilled = [
-            each for each in parameters if each.kind in _POSITIONAL and each.name not in kwargs
-        ]
-        if not 0 < len(args) < len(unfilled) or not is_required(unfilled[0]):
-            return None
-        supplied = max(1, sum(map(is_required, unfilled)) - len(args))
-        names = [each.name for each in unfilled[supplied:]]
-        return {**dict(zip(names, args, strict=False)), **kwargs}
 
     def _fits(self, given: Mapping[str, object]) -> bool:
         """Return whether a worker would restore these arguments with their types."""
@@ -150,13 +143,13 @@ class Arguments:
         """Return the arguments in a payload. Raises TypeError or UnknownArgument."""
         given = payload if isinstance(payload, dict) else {}
         missing = [name for name in self._required if name not in given]
-        if missing and not self._is_decorated:
+        if missing and self._guesser is None:
             raise TypeError(f'expected a JSON object with the argument "{missing[0]}"')
         if missing == self._required and not self._is_annotated:
             return Call((), {})  # the decorator supplies them all, and the job reads its payload
         if given is not payload and payload not in (None, b"", ""):
             raise TypeError(f"expected a JSON object of arguments, got {type(payload).__name__}")
-        bound = self._signature.bind_partial()
+        bound = self._with_injected.bind_partial()
         for name, data in given.items():
             if name in self._signature.parameters:
                 try:
@@ -205,14 +198,3 @@ class Arguments:
                 hint = Optional[hint]  # noqa: UP045  # not every annotation supports `|`
             self._hints[name] = hint
         return self._hints[name]
-
-
-@lru_cache  # so that each is logged once
-def _warn_of_lost_type(function_name: str, advice: str) -> None:
-    import logging  # slow to import
-
-    logging.getLogger("tremula.jobs").warning(
-        "an argument of %s will arrive as plain JSON, because its parameter has no annotation. %s",
-        function_name,
-        advice,
-    )

@@ -110,7 +110,8 @@ class JobDefinition:
             return self
         shape = (type(outer), getattr(outer, "__code__", None))  # the same for all instances
         if shape not in self._by_shape:
-            arguments = Arguments(outer, wraps_typed_job=self.arguments.is_typed)
+            inner = self.arguments
+            arguments = Arguments(outer, inner.injected, wraps_typed_job=inner.is_typed)
             self._by_shape[shape] = replace(self, arguments=arguments)
         return self._by_shape[shape]
 

@@ -1,27 +1,45 @@
 """Find the parameters of a job or workflow function that its submitter may fill."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from inspect import Parameter, Signature
-from types import MethodType
-from typing import Any, Final
+from itertools import dropwhile
+from types import MethodType, ModuleType
+from typing import Any, Final, NamedTuple
 
 from tremula.values.signatures import signature_of
 
 VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
+Injected = Sequence[str] | Callable[[], ModuleType]
+"""The parameters that decorators supply. If they are undeclared, this is a function that imports
+`tremula.runtime.compat.injection`, which guesses them."""
 
-def split_parameters(function: Callable[..., Any]) -> tuple[Parameter | None, list[Parameter]]:
-    """Return the parameter for the context or the run, and those after it.
 
-    Those that a decorator's wrapper does not accept, or visibly supplies, are left out.
-    """
+class Parameters(NamedTuple):
+    """The parameters of a job or workflow function."""
+
+    context: Parameter | None  # for the context or the run
+    following: list[Parameter]  # those after it, including the declared injected ones
+    injected: Sequence[str] = ()
+    guesser: ModuleType | None = None  # set if a decorator may supply any parameter
+    guessed_injected: Sequence[str] = ()  # these are left out of `following`
+
+    @property
+    def submitted(self) -> list[Parameter]:
+        return [each for each in self.following if each.name not in self.injected]
+
+
+def split_parameters(function: Callable[..., Any], injected: Injected) -> Parameters:
+    """Leave out those that a decorator's wrapper does not accept."""
+    declared = () if callable(injected) else injected
     try:
         parameters = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):  # it has no signature
         parameters = []
+    parameters = list(dropwhile(lambda each: each.name in declared, parameters))
     if not parameters:
-        return None, []
+        return Parameters(None, [])
     position = _position_of_context(function, parameters)
     context, *others = parameters[position:]
     for signature in wrapper_signatures(function):
@@ -30,12 +48,16 @@ def split_parameters(function: Callable[..., Any]) -> tuple[Parameter | None, li
         has_other_names = len(accepted) > position + 1 + len(kept)
         if not has_other_names and all(each.kind not in VARIADIC for each in accepted.values()):
             others = kept
-    if others and is_decorated(function):
-        from tremula.jobs.wrappers import supplied_parameters  # few programs need it
-
-        supplied = supplied_parameters(function)
-        others = [each for each in others if each.name not in supplied]
-    return context, others
+    if not (others and callable(injected) and is_decorated(function)):
+        return Parameters(context, others, declared)
+    guesser = injected()
+    supplied = guesser.supplied_parameters(function)
+    return Parameters(
+        context,
+        following=[each for each in others if each.name not in supplied],
+        guesser=guesser,
+        guessed_injected=[each.name for each in others if each.name in supplied],
+    )
 
 
 def wrapper_signatures(function: Any) -> Iterator[Signature]:

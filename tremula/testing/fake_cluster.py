@@ -15,7 +15,7 @@ from tremula.client.blocking import BlockingClient, open_client
 from tremula.effects import Effect
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import is_async
 from tremula.testing.fake_attempt import FakeAttempt, R
 from tremula.testing.fake_hooks import FakeHooks, HookRun

@@ -26,9 +26,9 @@ from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
 from tremula.errors import Closed
 from tremula.jobs.definition import Dispatcher
-from tremula.runtime.api.decorators import LOOP_VARIABLE
 from tremula.runtime.api.marks import MARK
-from tremula.runtime.loading.references import OWN_PACKAGES
+from tremula.runtime.interpreter.modules import OWN_PACKAGES
+from tremula.runtime.project import to_variables
 from tremula.testing.functions import Runnable, as_runnable, is_django_task
 from tremula.testing.node_program import node_environment, separate_program
 from tremula.testing.orm_connections import closing_job_connections
@@ -169,8 +169,8 @@ class LocalCluster:
 
     def _start_hook_worker(self, modules: list[str], config: str, health_port: int) -> None:
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-        if loop := tomllib.loads(config).get("hooks", {}).get("loop"):
-            variables[LOOP_VARIABLE] = loop
+        table = tomllib.loads(config)
+        variables |= to_variables({**table, **table.get("hooks", {})})
         command = [sys.executable, "-P", "-m", "tremula.testing.worker_main", *modules]
         command += ["--health", f"{HOST}:{health_port}", "--drain", "1s"]
         self._spawn("the worker", command, variables)

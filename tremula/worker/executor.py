@@ -102,6 +102,8 @@ class ProcessExecutor:
             token = trio.lowlevel.current_trio_token()
             return token.run_sync_soon(attempt.end, Postponed(RESTART_DELAY_MS))
         call = self._calls[attempt] = _JobCall(attempt, route.key, partial(self._end, attempt))
+        assert self._pool.template is not None, "it has the route"
+        call.placement = self._pool.template.plan_by_route[route.key].placement
         self._pool.start(call)
 
     def stop(self, attempt: Attempt) -> None:

@@ -72,7 +72,7 @@ class HookSession:
     def __init__(
         self,
         pool: HookPool,
-        hooks: Sequence[object],
+        hooks: Sequence[dict[str, object]],
         on_attach: Callable[[list[Refusal]], None],
         is_resumed: bool,
     ) -> None:
@@ -84,7 +84,8 @@ class HookSession:
         self.link: Link | None = None
         self._pool = pool
         self._on_attach = on_attach
-        self._arguments = [f"{socket.gethostname()[:48]}-{os.getpid()}", hooks, is_resumed]
+        self._hooks = hooks
+        self._is_resumed = is_resumed
         self._stream_id = 0
         self._opened_at = -inf
         self._heartbeat_s = inf
@@ -130,7 +131,11 @@ class HookSession:
         if not (self.is_over or link.session.closed):
             self.link = link
             self._opened_at = trio.current_time()
-            self._stream_id = link.open_sink(self, self._arguments, "hooks.attach")
+            hooks = self._hooks
+            if not link.node_info.get("accepts_runs_on"):  # older nodes refuse an unknown key
+                hooks = [{**each, "runs_on": None} for each in hooks]
+            arguments = [f"{socket.gethostname()[:48]}-{os.getpid()}", hooks, self._is_resumed]
+            self._stream_id = link.open_sink(self, arguments, "hooks.attach")
 
     def link_lost(self) -> None:
         if self.link is not None:

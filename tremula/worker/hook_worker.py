@@ -110,7 +110,11 @@ class HookWorker:
             retry_s = min(2 * retry_s, RETRY_S_MAX)
 
     async def _run_session(self, dispatcher: Dispatcher) -> HookSession:
-        session = HookSession(self.pool, self._declarations, self._decide, self._has_deployed)
+        hooks = []
+        for each in self._declarations:
+            plan = self.template.plan_by_route[None, each["name"]]
+            hooks.append({**each, "runs_on": [plan.loop, plan.loop_reason]})
+        session = HookSession(self.pool, hooks, self._decide, self._has_deployed)
         self._session = session
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._announce, session)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import shutil
 import signal
@@ -23,10 +22,10 @@ from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import TremulaError
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.program import WorkerError
+from tremula.runtime.loading.decisions import preloading
+from tremula.runtime.loading.plans import describe_plans
+from tremula.runtime.loading.program import WorkerError, check_project
 from tremula.runtime.processes.resources import resident_bytes
-from tremula.runtime.runner.import_state import exclusive_exit_functions
-from tremula.runtime.runner.output_files import shared_files
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
@@ -56,6 +55,7 @@ def supervise(program: Program, settings: WorkerSettings) -> None:
                 await _Supervisor(program, settings, nursery).run(signals)
                 nursery.cancel_scope.cancel()
 
+    check_project()
     if settings.kill_memory and not resident_bytes(os.getpid()):
         log.error("--kill-memory has no effect: it needs /proc or ps. Use --max-memory instead")
     try:
@@ -92,7 +92,7 @@ class _Supervisor:
     def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
         self._program = program
         self._folder = linked_working_directory()
-        self._files = shared_files().share()  # Django has imported some of the code here too
+        self._files = preloading().share_files()  # Django has imported some of the code here too
         self._temporary_folders: list[bytes] = []
         self._settings = settings
         self._nursery = nursery
@@ -116,8 +116,7 @@ class _Supervisor:
                 with self._loading:
                     await self._keep_loaded(working)
             await self._hooks.wait_drained()
-            if exclusive_exit_functions():
-                atexit._run_exitfuncs()  # after the runners', they might overwrite what those save
+            preloading().before_last_runners_exit()
             self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
             await self._close([self._pool, *(each.pool for each in self._hooks.workers)])
         finally:
@@ -229,6 +228,10 @@ class _Supervisor:
         finally:
             warning.cancel()
         self._sources = self._source_times() | self._sources
+        for line in describe_plans(template.plans):
+            log.info("%s", line)
+        for text in template.warnings:
+            log.warning("%s", text)
         for queue, worker in self._workers.items():
             worker.define(_policies(template, queue), self._deployment(template))
         for queue in template.routes.keys() - self._workers.keys():

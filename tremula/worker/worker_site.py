@@ -15,7 +15,8 @@ from tremula.runtime.api.context import HookContext, JobChannel, Log
 from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.program import Handler
+from tremula.runtime.loading.decisions import DEFAULT_ISOLATION, declared_isolation
+from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.routes import checked_definition
 from tremula.runtime.runner.loops import TRIO
 from tremula.runtime.runner.protocol import Request
@@ -31,6 +32,23 @@ def take_role(program: Program) -> None:
         role.take(_WorkerSite(program))
 
 
+def _with_isolation(handlers: Sequence[Handler]) -> list[Handler]:
+    """Add each job's isolation, which a worker never guesses. Raises WorkerError."""
+    hooks = [each for each in handlers if each.queue is None]
+    jobs = []
+    for job in (each for each in handlers if each.queue is not None):
+        isolation = declared_isolation(job.function) or DEFAULT_ISOLATION
+        if isolation.value == "none":
+            if hooks:
+                raise WorkerError(
+                    f'{job.names or job.queue} has isolation="none", but only nodes run jobs in the'
+                    ' process of their hooks: use "shared", or run the module on the nodes'
+                )
+            isolation = isolation._replace(value="shared")
+        jobs.append(job._replace(isolation=isolation))
+    return jobs + hooks
+
+
 class _WorkerSite(Site):
     """Its `details` say whether it has starters."""
 
@@ -42,7 +60,7 @@ class _WorkerSite(Site):
         self._clients: dict[str | None, WorkerClients] = {}
 
     def load(self) -> Sequence[Handler]:
-        handlers = self._program.load()
+        handlers = _with_isolation(self._program.load())
         self.details = bool(starters_of(each.function for each in handlers))
         return handlers
 

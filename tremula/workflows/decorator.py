@@ -14,11 +14,12 @@ from tremula.events import publisher
 from tremula.events.event import ERASED_TYPE, Event
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import EVENT_HEADER, parse_job_options
-from tremula.jobs.parameters import is_decorated, split_parameters
+from tremula.jobs.parameters import Parameters, is_decorated, split_parameters
 from tremula.lazy_imports import trio
 from tremula.runtime.api.context import ClientUnavailable, HookContext
 from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.api.injected import parse_injected
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import Duration
@@ -102,8 +103,11 @@ def workflow(
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):
             return type(function)(decorate(function.__func__))
-        parameter = _input_parameter(function)
-        definition = Definition(function, queue, parameter, deadline_ms, strict_replay)
+        found = split_parameters(function, parse_injected(function, options.get("injected")))
+        parameter = _input_parameter(function, found)
+        definition = Definition(
+            function, queue, parameter, deadline_ms, strict_replay, found.guessed_injected
+        )
         if is_async(function):
             _load_runtimes()
         handler = _job_function(definition)
@@ -119,12 +123,15 @@ def workflow(
     return cast(WorkflowDecorator, decorate)
 
 
-def _input_parameter(function: Callable[..., Any]) -> inspect.Parameter | None:
+def _input_parameter(function: Callable[..., Any], found: Parameters) -> inspect.Parameter | None:
     """Validate a workflow function, and return the parameter that takes its input."""
-    run, others = split_parameters(function)
+    others = found.submitted
     has_more_inputs = any(each.default is each.empty for each in others[1:])
-    if run is None or (has_more_inputs and not is_decorated(function)):  # which may supply them
-        raise TypeError(f"the workflow {function!r} must take a run and at most one input")
+    if found.context is None or (has_more_inputs and found.guesser is None):
+        raise TypeError(
+            f"the workflow {function!r} must take a run and at most one input, besides the"
+            " parameters in `injected`"
+        )
     if problem := validate_callable(function):
         raise TypeError(f"the workflow {function!r} {problem}")
     if not others or (is_decorated(function) and others[0].kind is others[0].KEYWORD_ONLY):

@@ -52,11 +52,11 @@ def add_nodes(
     hosts: Sequence[str],
 ) -> None:
     """Write the files of nodes that join the cluster of `existing`."""
-    # A function must get the same loop on every node.
-    loop = load(directory / existing[0].name / CONFIGURATION, {}).hooks.loop
+    # A function must run the same way on every node.
+    runtime = load(directory / existing[0].name / CONFIGURATION, {}).hooks.declarations
     with _new_directories(directory, [node.name for node in nodes]):
         for node in nodes:
-            text = render_configuration(node, [*existing, node], hosts, joins=True, loop=loop)
+            text = render_configuration(node, [*existing, node], hosts, joins=True, runtime=runtime)
             _write_node(directory, node, text, hosts)
 
 

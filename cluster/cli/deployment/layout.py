@@ -6,7 +6,7 @@ Pure code, no I/O.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from cluster.core.config import values
@@ -23,7 +23,7 @@ DATA_DIR: Final = "/var/lib/tremula"
 _CONFIGURATION: Final = """\
 # Node {name}. Relative paths start at the directory of this file.
 # `cluster docs configuration` lists all keys. Check changes: `cluster config check --files FILE`.
-{loop}
+{runtime}
 [node]
 name = "{name}"
 {data_dir}
@@ -49,9 +49,10 @@ hosts = {hosts}  # the names that clients may use, besides IP addresses
 certificate = "{name}.crt"
 key = "{name}.key"
 """
-_LOOP: Final = """
-loop = "{loop}"  # for async hooks and jobs: "asyncio" or "trio"
-"""
+_RUNTIME: Final = """
+# How Python hooks and jobs run; see `cluster docs workers`.
+{keys}"""
+_DECLARED: Final = {"runtime": "declared", "loop": "asyncio"}
 _INITIAL: Final = f"""
 # Applied once, when the cluster forms. Later, use `cluster token` and `cluster retention`.
 [initial]
@@ -157,7 +158,7 @@ def render_configuration(
     hosts: Sequence[str],
     *,
     joins: bool,
-    loop: str | None = "asyncio",
+    runtime: Mapping[str, object] = _DECLARED,
     token_hash: str | None = None,
 ) -> str:
     """Return the `node.toml` of `node`, which forms a cluster with the other nodes or joins it.
@@ -179,6 +180,7 @@ def render_configuration(
     host, port = node.client
     host = host if node.client.is_loopback or ip_address(host) else "0.0.0.0"
     client, peer, http = (_quoted(Address(host, port + offset)) for offset in range(PORTS))
+    keys = "".join(f"{key} = {json.dumps(value)}\n" for key, value in runtime.items())
     text = _CONFIGURATION.format(
         name=node.name,
         data_dir=data_dir,
@@ -186,7 +188,7 @@ def render_configuration(
         client=client,
         peer=peer,
         http=http,
-        loop=_LOOP.format(loop=loop) if loop else "",
+        runtime=_RUNTIME.format(keys=keys) if keys else "",
     )
     if node.has_gateway:
         names = _gateway_hosts([node.client.host, *hosts])

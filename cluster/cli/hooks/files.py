@@ -14,6 +14,7 @@ from cluster.cli.patterns import PatternFilter, check_pattern
 from cluster.core.config.validate import validate_path
 from cluster.core.system.terminal import count_of
 from tremula.events.catalogue import CATALOGUE, document
+from tremula.runtime.loading.plans import describe_plans
 
 EVENT_COLUMNS = ("topic", "version", "what it says")
 
@@ -27,10 +28,12 @@ def _validate(
         ),
     ],
 ) -> None:
-    """Load handlers as a node would, and list every problem."""
+    """Load handlers as a node would, show how they run, and list every problem."""
     if not path.exists():
         raise Failure(f"{path}: no such file", code=Exit.USAGE)
-    found, handlers, schedules, warnings, vetoes = validate_path(path, os.environ)
+    found, handlers, schedules, warnings, vetoes, plans = validate_path(path, os.environ)
+    for line in describe_plans(plans):
+        out.note(line)
     for warning in warnings:
         out.note(warning, style="yellow")
     problems = [str(problem) for problem in found]
@@ -46,6 +49,7 @@ def _validate(
             "handlers": handlers,
             "schedules": schedules,
             "vetoes": vetoes,
+            "functions": [{"name": plan.name, **plan.as_dict()} for plan in plans],
             "problems": problems,
             "warnings": warnings,
         },

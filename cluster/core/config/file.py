@@ -28,6 +28,7 @@ from hooks.configuration.tables import TableReader, resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.configuration.toml_files import UnreadableFile, line_of, read_text, read_toml
 from tremula.events.topics import closest
+from tremula.runtime import project
 
 ENVIRONMENT_PREFIX = "TREMULA__"
 NOTHING: Mapping[str, Any] = {}
@@ -49,10 +50,11 @@ def load(
     """
     table, sources = _tables(path, text)
     table = {**{name: dict(section) for name, section in instead.items()}, **table}
-    if "loop" in table and isinstance(table.setdefault("hooks", {}), dict):
-        # `cluster init` writes it before all sections, so that [hooks] can be appended or included.
-        table["hooks"].setdefault("loop", table.pop("loop"))
-        sources.add_alias(("hooks", "loop"), written_as=("loop",))
+    # `cluster init` writes these before all sections, so that [hooks] can be appended or included.
+    for key in project.SETTINGS:
+        if key in table and isinstance(table.setdefault("hooks", {}), dict):
+            table["hooks"].setdefault(key, table.pop(key))
+            sources.add_alias(("hooks", key), written_as=(key,))
     problems = [*_override(table, environment, sources), *_schemas(table, sources)]
     reader = _read_sections(table)
     sections = reader.values

@@ -25,8 +25,10 @@ from hooks.configuration.toml_files import UnreadableFile, read_toml
 from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.schedules.cron_syntax import step_warning
+from tremula.runtime.loading.plans import Plan
 from tremula.runtime.loading.sources import CodeSources
-from tremula.runtime.supervisor.template import NotLoaded
+from tremula.runtime.project import to_variables
+from tremula.runtime.supervisor.template import NotLoaded, Template
 
 
 class ValidationResult(NamedTuple):
@@ -37,6 +39,7 @@ class ValidationResult(NamedTuple):
     schedules: list[str]
     warnings: list[str]  # settings that have no effect, and unsupported conditions
     vetoes: Sequence[str] = ()
+    plans: Sequence[Plan] = ()
 
 
 def validate_path(path: Path, environment: Mapping[str, str]) -> ValidationResult:
@@ -88,10 +91,12 @@ def validate_hooks(
     """Validate the directory and the code that a configuration's [hooks] refers to."""
     hooks, limits = config.hooks, config.limits.hooks
     listing = read_directory(hooks.directory, limits)
-    found = _assembly(hooks, listing, environment, (str(config.folder),), limits)
+    found, code = _assembly(hooks, listing, environment, (str(config.folder),), limits)
     inside = [as_problem(problem) for problem in found.problems if problem.path]
     outside = [_located(problem) for problem in found.problems if not problem.path]
-    return _result(found, hooks, [*located(path, inside).problems, *outside], [*config.warnings])
+    return _result(
+        found, code, hooks, [*located(path, inside).problems, *outside], [*config.warnings]
+    )
 
 
 def _table(path: Path, unreadable: Mapping[str, object]) -> Mapping[str, object]:
@@ -109,9 +114,9 @@ def _validate_alone(
 
     A missing name may be defined elsewhere, so it is reported only if it looks like a misspelling.
     """
-    found = _assembly(config, listing, environment, (), DEFAULT_LIMITS)
+    found, code = _assembly(config, listing, environment, (), DEFAULT_LIMITS)
     wrong = [each for each in found.problems if each.suggestion or not each.may_be_elsewhere]
-    return _result(found, config, [*map(_located, wrong)], [])
+    return _result(found, code, config, [*map(_located, wrong)], [])
 
 
 def _template_problems(found: Assembly) -> Iterator[LocatedProblem]:
@@ -124,7 +129,11 @@ def _template_problems(found: Assembly) -> Iterator[LocatedProblem]:
 
 
 def _result(
-    found: Assembly, config: HooksConfig, problems: list[LocatedProblem], warnings: list[str]
+    found: Assembly,
+    code: Template | None,
+    config: HooksConfig,
+    problems: list[LocatedProblem],
+    warnings: list[str],
 ) -> ValidationResult:
     """Add the findings about templates, schedules and conditions, and list what was found."""
     for schedule in found.schedules:
@@ -138,7 +147,8 @@ def _result(
         problems=[*problems, *_template_problems(found)],
         handlers=[each.name for each in (*found.handlers, *elsewhere) if each is not None],
         schedules=[schedule.name for schedule in found.schedules],
-        warnings=warnings,
+        warnings=[*warnings, *(code.warnings if code else ())],
+        plans=code.plans if code else (),
         vetoes=[veto.name for veto in config.vetoes],
     )
 
@@ -149,14 +159,14 @@ def _assembly(
     environment: Mapping[str, str],
     paths: Sequence[str],
     limits: HookLimits,
-) -> Assembly:
+) -> tuple[Assembly, Template | None]:
     sources = CodeSources(config.modules, listing.modules, config.entry_points)
-    code = HostCode(sources, environment, paths, limits)
+    code = HostCode(sources, {**environment, **to_variables(config.declarations)}, paths, limits)
     if any(sources):
         with ThreadPoolExecutor() as thread:  # the caller may be inside trio
             thread.submit(trio.run, _import, code).result()
     problems = [*listing.problems, *code.problems]
-    return assemble(config, code.functions, listing.tables, problems, limits)
+    return assemble(config, code.functions, listing.tables, problems, limits), code.template
 
 
 def _located(problem: LoadProblem) -> LocatedProblem:

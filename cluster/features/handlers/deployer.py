@@ -143,6 +143,8 @@ class Deployer:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
                     if handler.keys is not None:
                         prefixes = (handler.keys,)
+                    if self._node.machine.entry_version < worker_hooks.RUNS_ON_SINCE:
+                        handler = replace(handler, runs_on=None)
                     handlers.append(replace(handler, key_prefixes=prefixes))
         return handlers, refusals
 

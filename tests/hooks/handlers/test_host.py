@@ -23,8 +23,8 @@ from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula.effects import put
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
+from tremula.runtime.project import Loop
 
 LONG_MS = 30_000  # healthy code meets this limit even on a busy machine
 KILL_SOON_MS = 100  # the grace period in tests whose handlers ignore their stop

@@ -188,8 +188,9 @@ async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
             nursery.start_soon(meet, 1)
             nursery.start_soon(meet, 2)
         assert await run_job(host, "together") == home
-    (warning,) = [fields for _, message, fields in log.lines if "globals" in message]
-    assert warning == {"job": "quotes", "names": "prices"}
+    reasons = [fields["reason"] for _, message, fields in log.lines if "declare" in message]
+    (warning,) = [each for each in reasons if "shares globals" in each]
+    assert warning.startswith("quotes: the job shares globals with hooks (prices)")
 
 
 async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ async def LOOP_either(c): await (trio if c.key else asyncio).sleep(0)
 """
 CHOOSE = """
 import json, main
-from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.decisions import choose_loop
 names = [name for name in vars(main) if name.startswith(("trio_", "asyncio_"))]
 print(json.dumps({name: choose_loop(vars(main)[name]) for name in names}))
 """

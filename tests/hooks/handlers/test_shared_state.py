@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tremula.runtime.loading.references import References
-from tremula.runtime.loading.shared_state import Sharing, find_sharing
+from tremula.runtime.compat.references import References
+from tremula.runtime.compat.shared_state import Sharing, find_sharing
 
 HEADER = """
 import itertools, logging, sys, threading, types

@@ -98,6 +98,10 @@ class HandlerDetails(_HandlerFields):
     letters: list[HandlerDeadLetter]
     dead_letters: Annotated[list[HandlerDeadLetter], Doc("The same as `letters`.")]
     node_metrics: Counters
+    process: NotRequired[Annotated[str, Doc("Where a Python function runs.")]]
+    process_reason: NotRequired[str]
+    loop: NotRequired[Annotated[str | None, Doc("The event loop of an async function.")]]
+    loop_reason: NotRequired[str]
 
 
 class HandlerMetrics(TypedDict):

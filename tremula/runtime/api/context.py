@@ -12,7 +12,7 @@ from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
-from tremula.runtime.tasks.causes import Cause
+from tremula.runtime.tasks.causes import Cause, child_environment
 
 if TYPE_CHECKING:
     import trio
@@ -205,6 +205,13 @@ class HookContext:
             traceparent=self.traceparent or event.traceparent,
             cause=self._cause(),
         )
+
+    def subprocess_env(self) -> dict[str, str]:
+        """Return `os.environ` with this attempt's cause, for the `env` of `subprocess.run`.
+
+        The clients in that process then continue the event's chain, so that a loop is stopped.
+        """
+        return child_environment(self._cause())
 
     def _cause(self) -> Cause:
         return Cause.of(self.cluster_id, self.handler, self.deliveries)

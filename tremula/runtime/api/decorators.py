@@ -7,21 +7,19 @@
 nodes. The code that loads a module collects its marked functions.
 """
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial, wraps
 from types import FunctionType, MethodType
 from typing import (
     Any,
     Concatenate,
     Final,
-    Literal,
     Never,
     ParamSpec,
     Protocol,
     TypeVar,
     Unpack,
     cast,
-    get_args,
     overload,
 )
 
@@ -33,14 +31,14 @@ from tremula.jobs.functions import DEFINITION, JobFunction
 from tremula.jobs.options import JobOptions, check_default_options
 from tremula.jobs.periodic import Schedules
 from tremula.runtime.api.hook_options import HookKeywords, Scope
+from tremula.runtime.api.injected import parse_injected
 from tremula.runtime.api.marks import Mark, set_mark, with_attributes
+from tremula.runtime.project import Isolation, Loop, validate
 from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import format_timedeltas
 
-Loop = Literal["asyncio", "trio"]
-
 LOOP: Final = "__tremula_loop__"
-LOOP_VARIABLE: Final = "TREMULA_LOOP"  # for functions that declare none; `[hooks] loop` sets it
+ISOLATION: Final = "__tremula_isolation__"
 _F = TypeVar("_F", bound=Callable[..., Any])
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -102,6 +100,8 @@ class JobSettings(JobOptions, total=False):
     name: str | None  # the job's name, by default the function's
     schedule: Schedules | None  # a cron expression, an interval, a `Schedule` or a list of those
     loop: Loop | None  # "asyncio" or "trio", for an async function
+    isolation: Isolation | None  # "process", "shared" or "none": whose globals it shares
+    injected: Sequence[str] | None  # the parameters that other decorators supply
     version: int | None  # on nodes: the version of the handler's policy
     scope: Scope | None  # on nodes: which of them run it (docs/guides/hooks.md)
     selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs
@@ -172,6 +172,8 @@ def job(
     if callable(queue):
         raise TypeError('@job needs a queue: @job("mail")')
     retried = None if retry_on is None else exception_classes(retry_on)
+    isolation = options.pop("isolation", None)
+    injected = options.pop("injected", None)
     defaults, for_handler = _split_options(options)
     mark = hook(queue=queue, job=names, **for_handler)
 
@@ -181,13 +183,14 @@ def job(
         if isinstance(function, MethodType):
             function = with_attributes(function)
         mark(function)
+        setattr(function, ISOLATION, isolation)
         own_name = options.get("name") or getattr(function, "__name__", type(function).__name__)
         _report_invalid_options(str(own_name), defaults)
         definition = JobDefinition(
             function=function,
             queue=queue,
             name=str(names or own_name),
-            arguments=Arguments(function),
+            arguments=Arguments(function, parse_injected(function, injected)),
             options=defaults,
             concurrency=for_handler.get("concurrency"),
             retry_on=retried,
@@ -264,6 +267,8 @@ def _noting_calls(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def validate_function(function: object) -> str | None:
     """Return why a decorated function cannot run, or None."""
-    if (loop := getattr(function, LOOP, None)) not in (None, *get_args(Loop)):
-        return f'has loop={loop!r}: expected "asyncio" or "trio"'
+    for name, attribute in ("loop", LOOP), ("isolation", ISOLATION):
+        value = getattr(function, attribute, None)
+        if problem := validate(name, value):
+            return f"has {name}={value!r}: {problem}"
     return validate_callable(function)

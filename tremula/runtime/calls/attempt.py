@@ -8,11 +8,13 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
+from functools import cache
 from typing import Any, ClassVar, Final, Self
 
 from tremula.errors import Rejected
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
+from tremula.runtime import project
 from tremula.runtime.api import store
 from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import (
@@ -23,8 +25,6 @@ from tremula.runtime.api.exceptions import (
     Stopped,
 )
 from tremula.runtime.api.marks import MARK
-from tremula.runtime.calls.alarms import cancel_alarm, watch_alarms
-from tremula.runtime.calls.child_processes import pass_causes_to_children
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
@@ -221,12 +221,32 @@ def _with_usage(outcome: Outcome, usage: Usage) -> Outcome:
     return outcome
 
 
+@cache
+def _prepare_for_hooks() -> None:
+    capture_logging()
+    if not project.is_declared():
+        from tremula.runtime.compat.child_processes import pass_causes_to_children
+
+        pass_causes_to_children()
+
+
+@cache
+def _prepare_for_jobs() -> Callable[[JobContext, int], None] | None:
+    """Return the function that cancels a job's alarm, if alarms are watched."""
+    capture_logging()
+    if project.is_declared():
+        return None
+    from tremula.runtime.compat.alarms import cancel_alarm, watch_alarms
+
+    watch_alarms()
+    return cancel_alarm
+
+
 class _HookAttempt(_Attempt):
     middleware = HOOK_MIDDLEWARE
 
     def __enter__(self) -> Self:
-        capture_logging()
-        pass_causes_to_children()
+        _prepare_for_hooks()
         causes.CURRENT.set(self._context)
         return super().__enter__()
 
@@ -251,8 +271,7 @@ class _JobAttempt(_Attempt):
     _context: JobContext
 
     def __enter__(self) -> Self:
-        capture_logging()
-        watch_alarms()
+        _prepare_for_jobs()
         causes.CURRENT.set(self._context)
         return super().__enter__()
 
@@ -284,7 +303,8 @@ class _JobAttempt(_Attempt):
             self.outcome = job_outcome(self._function, self._context, returned)
 
     def _finish(self, *, has_raised: bool) -> None:
-        cancel_alarm(self._context)
+        if cancel_alarm := _prepare_for_jobs():
+            cancel_alarm(self._context, self._context.id)
         if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
             raised = self.outcome
             with suppress(Refused):

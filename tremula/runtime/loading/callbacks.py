@@ -4,8 +4,7 @@ from collections.abc import Callable
 
 from tremula.runtime.api.decorators import CALLBACKS
 from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
-from tremula.runtime.loading.loop_choice import choose_loop
-from tremula.runtime.loading.references import References
+from tremula.runtime.loading.decisions import choose_loop, depends_on
 from tremula.runtime.tasks.callables import is_async
 
 Callback = Callable[[], object]
@@ -18,7 +17,7 @@ class CallbackFailed(Exception):
 
 
 class Callbacks:
-    """Each start-up callback succeeds once. Until then, code that shares a module with it waits."""
+    """Each start-up callback succeeds once. Until then, the code that depends on it waits."""
 
     def __init__(self) -> None:
         self.errors: dict[Callback, CallbackFailed] = {}  # of the pending start-up callbacks
@@ -26,11 +25,10 @@ class Callbacks:
 
     def error_for(self, function: object) -> CallbackFailed | None:
         """Return the start-up error that keeps a function from running, if any."""
-        modules = References(function).user_modules if self.errors else set()
         for callback, error in list(self.errors.items()):
             if callback is function:
                 break  # a callback waits only for earlier ones
-            if modules & References(callback).user_modules:
+            if depends_on(function, callback):
                 return error
         return None
 
@@ -45,6 +43,10 @@ class Callbacks:
                 self._succeeded.add(position)
                 if self.errors:
                     self.errors.pop(function, None)
+
+    @property
+    def has_startup(self) -> bool:
+        return any(when == "startup" for when, _ in CALLBACKS)
 
     @property
     def has_shutdown(self) -> bool:

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgpack
 
-from tremula.runtime.loading.references import imported_modules, is_user_file, namespace_of
+from tremula.runtime.interpreter.modules import imported_modules, is_user_file, namespace_of
 from tremula.runtime.processes.resources import memory_file
 
 SAVED_CODE_VARIABLE: Final = "_TREMULA_WORKER_CODE"  # has the descriptor of the copy

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from tremula.events.topics import closest
 from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.interpreter.modules import imported_modules, namespace_of
 from tremula.runtime.loading.declarations import is_marked, marked, unreachable, unstacked
-from tremula.runtime.loading.references import imported_modules, namespace_of
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.saved_code import saved_spec
 from tremula.shadowing import find_user_spec, import_user_module

@@ -10,8 +10,7 @@ from types import ModuleType
 
 from tremula.limits.events import JOB_TIMEOUT_MS
 from tremula.runtime.loading.declarations import declares_job, marked
-from tremula.runtime.loading.loop_choice import project_loop
-from tremula.runtime.loading.program import Handler, WorkerError
+from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.routes import checked_definition, policy_of
 from tremula.runtime.loading.worker_hooks import find_hooks, select_hooks
 from tremula.shadowing import import_user_module
@@ -22,6 +21,7 @@ def load_modules(
 ) -> list[Handler]:
     sys.path.insert(0, os.getcwd())
     modules = [_import(name) for name in names]
+    check_project()  # the modules may have set its variables
     jobs = _find_jobs(modules)
     hooks = select_hooks(find_hooks(modules), patterns, selects_jobs=bool(queues))
     if not jobs and (queues or not hooks):
@@ -38,7 +38,6 @@ def _find_jobs(modules: Sequence[ModuleType]) -> list[Handler]:
     }
     handlers = []
     try:
-        project_loop()
         for function in functions.values():
             definition = checked_definition(function)
             policy = policy_of(function)

@@ -7,8 +7,3 @@
 
 Start at `template_main`, and then `runner`.
 """
-
-from typing import Final
-
-FILES_VARIABLE: Final = "_TREMULA_WORKER_FILES"
-"""Has the descriptors of `SharedFiles`. Windows can import this, unlike `protocol`."""

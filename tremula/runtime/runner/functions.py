@@ -9,13 +9,17 @@ from concurrent.futures import Future, wait
 from functools import cache, partial
 from importlib import import_module
 from math import inf
+from typing import Any
 
+from tremula.runtime import project
 from tremula.runtime.calls.attempt import Function
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Failed
+from tremula.runtime.calls.outcomes import Failed, Postponed
 from tremula.runtime.loading.callbacks import Callback, CallbackFailed, Callbacks, name_of
-from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.decisions import choose_loop
+from tremula.runtime.loading.plans import Plan, make_plans
 from tremula.runtime.loading.program import Handler
+from tremula.runtime.project import Loop
 from tremula.runtime.runner import loops, protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.protocol import Request, RouteKey
@@ -24,26 +28,37 @@ from tremula.runtime.tasks.callables import is_async
 
 
 class Functions:
-    def __init__(self, site: Site, handlers: Sequence[Handler], channel: Channel) -> None:
+    def __init__(
+        self, site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: Channel
+    ) -> None:
+        """`plans` are those of the template, or empty if this process has imported the code."""
         self.handlers = handlers
         self._by_route = {(each.queue, each.names): each.function for each in handlers}
         self.async_routes = {route for route, each in self._by_route.items() if is_async(each)}
-        self.loop_of = cache(lambda route: choose_loop(self._by_route[route]))
+        self._plans = plans
+        self._loops: dict[RouteKey, Any] = {}
         self._site = site
         self._channel = channel
         self._callbacks = Callbacks()
-        self._held: dict[RouteKey, Failed] = {}  # by a start-up callback
+        self._held: dict[RouteKey, Failed | Postponed] = {}  # by a start-up callback
 
-    def find(self, request: Request) -> Function | Failed:
+    def loop_of(self, route: RouteKey) -> Loop:
+        """Hot path."""
+        if route not in self._loops:  # a sync function has returned an awaitable
+            self._loops[route] = choose_loop(self._by_route[route])
+        loop: Loop = self._loops[route]
+        return loop
+
+    def find(self, request: Request) -> Function | Failed | Postponed:
         """Hot path."""
         if "django.db" in sys.modules:  # even a function may be the first to import it
             _check_django_connections()
-        function = self._held.get(request.route) or self._by_route.get(request.route)
+        function = self._by_route.get(request.route)
         if function is None:
             return Failed(f'no function "{request.route[1]}" in the modules as they are now')
-        if request.settings is None or isinstance(function, Failed):
-            return function
-        return partial(function, settings=request.settings)
+        if request.settings is None:
+            return self._held.get(request.route, function)
+        return partial(function, settings=request.settings)  # a built-in handler
 
     def start_up(self) -> None:
         """Run the pending callbacks. The pools that they open then help to choose the loops."""
@@ -54,9 +69,11 @@ class Functions:
             self._log("start-up failed", error)
         if "django.db" in sys.modules:  # not within the timeout of the first attempt
             _check_django_connections()
-        hold_ms = round(self._site.callback_retry_s * 1000)
+        if self._callbacks.has_startup or not self._plans:
+            self._plans = make_plans(self.handlers)
+        self._loops = {each.route: each.loop for each in self._plans if each.route and each.loop}
         self._held = {
-            route: Failed(str(reason), hold_handler_ms=hold_ms)
+            route: self._hold(reason)
             for route, function in self._by_route.items()
             if (reason := self._callbacks.error_for(function))
         }
@@ -70,13 +87,22 @@ class Functions:
             for callback, error in self._callbacks.errors.items()
         }
         described = [each.describe() for each in self.handlers]
-        self._channel.send(protocol.READY, described, errors, self._callbacks.has_shutdown)
+        self._channel.send(
+            protocol.READY, described, errors, self._callbacks.has_shutdown, self._plans
+        )
         if errors:
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()
 
     def shut_down(self) -> None:
         for error in self._callbacks.shut_down(self._call_back):
             self._log("shut-down failed", error)
+
+    def _hold(self, reason: CallbackFailed) -> Failed | Postponed:
+        """In a declared project all functions wait, so they must not use up their attempts."""
+        hold_ms = round(self._site.callback_retry_s * 1000)
+        if project.is_declared():
+            return Postponed(hold_ms)
+        return Failed(str(reason), hold_handler_ms=hold_ms)
 
     def _retry(self) -> None:
         time.sleep(self._site.callback_retry_s)

@@ -12,7 +12,7 @@ from tremula import private_names
 from tremula.private_names import of_trio
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.logs import CURRENT
-from tremula.runtime.loading.references import is_user_file
+from tremula.runtime.interpreter.modules import is_user_file
 from tremula.runtime.processes.process_tree import ProcessTree
 
 _POOL_CALLS: Final = (private_names.executor_call(), of_trio.pool_call())

@@ -13,8 +13,8 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.calls.logs import log
+from tremula.runtime.project import Loop
 from tremula.runtime.tasks.callables import ON_ASYNCIO, resolve
 
 Task = Callable[[], Coroutine[Any, Any, None]]  # it never raises

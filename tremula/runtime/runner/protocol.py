@@ -4,7 +4,8 @@ If the supervisor has settings for them, each gets [SETTINGS, value] first. From
 
     [LOADING, name]         it is about to import this
     [REFUSED, text]
-    [LOADED, [handler, ...], the site's details, [source folder, ...], [temporary folder, ...]]
+    [LOADED, [handler, ...], [plan, ...], [warning, ...], the site's details,
+     [source folder, ...], [temporary folder, ...]]
 
 It then forks a child for each three descriptors that it receives: the keeper's socket, the runner's
 socket and the `Board`. To a runner:
@@ -19,8 +20,8 @@ socket and the `Board`. To a runner:
 From a runner:
 
     [LOADING, name]         an import or a start-up callback with its own time limit begins
-    [READY, [handler, ...], {start-up callback: error}, whether it has shut-down callbacks]
-                            again after each retry of a start-up callback
+    [READY, [handler, ...], {start-up callback: error}, whether it has shut-down callbacks,
+     [plan, ...]]           again after each retry of a start-up callback
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]

@@ -20,14 +20,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.attempt import Function, call_async
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded, outcome_to_wire
 from tremula.runtime.calls.tracebacks import error_text
+from tremula.runtime.loading.plans import Plan
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
+from tremula.runtime.project import Loop
 from tremula.runtime.runner import loops, protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.cleanup import Cleanup
@@ -53,13 +54,13 @@ class _Runner:
         self,
         site: Site,
         handlers: Sequence[Handler],
-        cleanup: Cleanup,
+        plans: Sequence[Plan],
         channel: Channel,
         board: Board,
     ) -> None:
         self._site = site
-        self._functions = Functions(site, handlers, channel)
-        self._cleanup = cleanup
+        self._functions = Functions(site, handlers, plans, channel)
+        self._cleanup = Cleanup()
         self._channel = channel
         self._board = board
         self._threads = Threads()
@@ -146,7 +147,7 @@ class _Runner:
             self._watch.add(series)
         running = self._add(call_id, request, series)
         function = self._functions.find(request)
-        if isinstance(function, Failed):
+        if not callable(function):
             self._end(running, function)
         elif time.monotonic() >= start_by:  # the supervisor was paused, and the lease may be over
             self._end(running, None)
@@ -283,12 +284,12 @@ class _Runner:
 
 
 def run_attempts(
-    site: Site, handlers: Sequence[Handler], cleanup: Cleanup, channel: int, board: int
+    site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: int, board: int
 ) -> NoReturn:
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
-    runner = _Runner(site, handlers, cleanup, Channel(channel), Board.open(board))
+    runner = _Runner(site, handlers, plans, Channel(channel), Board.open(board))
     for number in (*protocol.SUPERVISORS_SIGNALS, protocol.STOP_SIGNAL):
         replace_handler(number, runner.on_signal)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor

@@ -13,7 +13,6 @@ from typing import Any
 from tremula.events.ancestry import ClusterId
 from tremula.jobs.definition import Policy
 from tremula.limits.events import JOB_LOG_BYTES_MAX
-from tremula.runtime.api.decorators import Loop
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.earlier import Earlier
 from tremula.runtime.api.exceptions import Stopped
@@ -24,6 +23,7 @@ from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import format_line
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.calls.tracebacks import error_line, error_text
+from tremula.runtime.project import Loop
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.loops import ASYNCIO, TRIO

@@ -21,6 +21,7 @@ class Site(ABC):
 
     command: Sequence[str]  # starts another process with this site
     details: object = None  # what the supervisor learns about the code, besides its handlers
+    warnings: Sequence[str] = ()  # about the code as a whole
     adopts_orphans = True  # unless the supervisor does
     fails_late_jobs = (
         False  # async ones that return after their timeout; released nodes accept them

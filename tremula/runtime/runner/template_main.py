@@ -1,8 +1,7 @@
 """The template process: import the code once, and fork a keeper and a runner on each request.
 
-If the import has left something that forks cannot share, the template replaces itself with a bare
-one, and each runner imports the code for itself. If one fork can have it, the first runner is still
-forked, so that the import's exit functions are called once, by the process that has used its state.
+Without preloading, the template then replaces itself with a bare one, and each runner imports the
+code for itself.
 """
 
 from __future__ import annotations
@@ -19,16 +18,17 @@ from functools import partial
 from typing import Any, NoReturn
 
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.program import Handler, WorkerError
-from tremula.runtime.loading.references import imported_modules, is_user_file, namespace_of
+from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.interpreter.modules import imported_modules, is_user_file, namespace_of
+from tremula.runtime.interpreter.preloading import Forks
+from tremula.runtime.loading.decisions import preloading
+from tremula.runtime.loading.plans import Plan, make_plans
+from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, Keeper
-from tremula.runtime.runner import FILES_VARIABLE, generators, import_state, protocol
+from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
-from tremula.runtime.runner.cleanup import Cleanup
-from tremula.runtime.runner.live_objects import instances
-from tremula.runtime.runner.output_files import flush, shared_files
 from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
 from tremula.runtime.runner.runner import flush_output, run_attempts
 from tremula.runtime.runner.site import Site
@@ -59,7 +59,7 @@ class Role:
     def take(self, site: Site) -> NoReturn:
         if self._name == RUNNER:
             use_saved_code()
-            run_attempts(site, _load(site), Cleanup(is_template=False), *self._descriptors)
+            run_attempts(site, _load(site, is_template=False), (), *self._descriptors)
         try:
             _load_and_serve(site, self._channel)
         except WorkerError as error:
@@ -72,12 +72,10 @@ def given_role() -> Role | None:
     return None if given is None else Role(*given.split())
 
 
-def _load(site: Site) -> Sequence[Handler]:
-    files = shared_files()
-    handlers = site.load()
-    gc.unfreeze()  # the code may have hidden its objects
-    files.end_import()
-    return handlers
+def _load(site: Site, *, is_template: bool) -> Sequence[Handler]:
+    check_project()
+    with preloading().importing(is_template=is_template):
+        return site.load()
 
 
 def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
@@ -86,23 +84,19 @@ def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
     fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC if sys.platform == "linux" else 0)
     folder = os.getcwd()
-    with generators.watch_seeds():
-        handlers = _load(site)
+    handlers = _load(site, is_template=True)
+    plans = make_plans(handlers)
+    forks = preloading().prepare_forks(descriptor)
     flush_output()
-    unforkable = import_state.unforkable_state(descriptor)
-    obstacle = unforkable or import_state.exclusive_state()
-    if obstacle:
+    if forks is not Forks.ALL:
         save_code([each.function.__module__ for each in handlers])
     fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
-    channel.write(_describe(site, handlers, import_state.detach_temporary_folders()))
-    if obstacle:
-        _log_obstacle(obstacle)
-    flush(instances("logging.handlers.BufferingHandler"))  # or each fork would write its records
-    files = shared_files().share() if obstacle else []
-    if not unforkable:
-        run = partial(run_attempts, site, handlers, Cleanup(is_template=True))
+    channel.write(_describe(site, handlers, plans))
+    files = [] if forks is Forks.ALL else preloading().share_files()
+    if forks is not Forks.NONE:
+        run = partial(_run_fork, site, handlers, plans)
         gc.freeze()  # so that collections in the runners do not copy these pages
-        _serve(descriptor, run, site.adopts_orphans, only_once=obstacle is not None)
+        _serve(descriptor, run, site.adopts_orphans, only_once=forks is Forks.FIRST)
     os.chdir(folder)  # the import may have left the folder in which the command finds the code
     for each in (descriptor, *files):
         os.set_inheritable(each, True)
@@ -111,26 +105,25 @@ def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
     os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, *arguments])
 
 
-def _log_obstacle(obstacle: str) -> None:
-    log.warning(
-        "the import has left %s, so each process imports the code; move that to an @on_startup"
-        " function to share memory and start processes faster",
-        obstacle,
-    )
-    if instances("multiprocessing.synchronize.SemLock"):
-        log.warning("because of %s, processes do not share `multiprocessing` locks", obstacle)
+def _run_fork(
+    site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: int, board: int
+) -> NoReturn:
+    preloading().after_fork()
+    run_attempts(site, handlers, plans, channel, board)
 
 
-def _describe(site: Site, handlers: Sequence[Handler], temporary: Sequence[str]) -> bytes:
+def _describe(site: Site, handlers: Sequence[Handler], plans: Sequence[Plan]) -> bytes:
     routes = [each.describe() for each in handlers]
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
     folders = {os.path.dirname(os.path.abspath(each)) for each in files if is_user_file(each)}
     return pack(
         protocol.LOADED,
         routes,
+        plans,
+        [*preloading().warnings, *site.warnings],
         site.details,
         [*map(os.fsencode, folders)],
-        [*map(os.fsencode, temporary)],
+        [*map(os.fsencode, preloading().temporary_folders)],
     )
 
 
@@ -173,7 +166,6 @@ def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
         try:
-            generators.reseed()
             run(channel, board)
         except BaseException:
             traceback.print_exc()

@@ -15,6 +15,7 @@ class Call:
     job_id: int | None = None
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
     placement = "process"  # of a job; see job_pool.py
+    may_move = True  # whether it runs in another kind of process, instead of waiting for its own
     output_max = 4096  # characters that `report` keeps
     # The pool sets these:
     id = 0  # new and higher in each process

@@ -319,7 +319,11 @@ class Child:
         self._set_deadline(call)
 
     def _on_ready(
-        self, described: Sequence[object], errors: Mapping[str, str], has_shutdown: bool
+        self,
+        described: Sequence[object],
+        errors: Mapping[str, str],
+        has_shutdown: bool,
+        plans: Sequence[object],
     ) -> None:
         self.has_shutdown = has_shutdown
         self.startup_errors = errors
@@ -333,6 +337,8 @@ class Child:
             if has_new_errors or not is_same_code:
                 return self.kill()
             self.predecessor = None
+        if is_same_code:
+            self.template.set_plans(plans)
         self.is_ready = True
         self.started.set()
         if not self.was_dismissed:

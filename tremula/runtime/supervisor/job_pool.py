@@ -2,7 +2,7 @@
 
 With PROCESS, a sync job has a process to itself, and async jobs share a few. Any other placement
 names one process, which its jobs keep even while it is idle, and with it their globals. Jobs for
-which the limits allow no other process run in that of SHARED.
+which the limits allow no other process run in that of SHARED, or wait if they may not move.
 """
 
 from __future__ import annotations
@@ -56,6 +56,8 @@ class JobPool(Pool):
             return None
         is_async = call.request.route in self.template.async_routes
         placement = self._placement_within_limits(call, is_async)
+        if placement is None:
+            return None
         if placement != PROCESS:
             return self._choose_named(placement)
         if is_async:
@@ -66,7 +68,7 @@ class JobPool(Pool):
             child.is_shared = is_async
         return child
 
-    def _placement_within_limits(self, call: Call, is_async: bool) -> str:
+    def _placement_within_limits(self, call: Call, is_async: bool) -> str | None:
         limits = self._limits
         if limits.alone_max <= 0:
             return SHARED
@@ -77,7 +79,9 @@ class JobPool(Pool):
         if len(self._general) < limits.alone_max:
             return PROCESS
         alone = sum(not each.is_shared for each in self._general if each.calls)
-        return PROCESS if alone < limits.alone_max else SHARED
+        if alone < limits.alone_max:
+            return PROCESS
+        return SHARED if call.may_move else None
 
     def _choose_named(self, placement: str) -> Child | None:
         child = self._named.get(placement)
@@ -119,7 +123,7 @@ class JobPool(Pool):
             self._place_waiting()
 
     def _repeat(self, call: Call, fate: Fate) -> None:
-        if fate is Fate.NOT_STARTED and self.fallback is not None:
+        if fate is Fate.NOT_STARTED and self.fallback is not None and call.may_move:
             return self.fallback.start(call)
         if fate in (Fate.SUSPECTED, Fate.INNOCENT):
             self._add_suspect(call)
@@ -130,5 +134,5 @@ class JobPool(Pool):
         if self.fallback is not None and not self.can_start:
             waiting, self._waiting = self._waiting, {}
             for call in waiting:
-                self.fallback.start(call)
+                self._repeat(call, Fate.NOT_STARTED)
         return has_more

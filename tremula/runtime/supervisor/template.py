@@ -15,9 +15,11 @@ import trio
 
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
+from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.loading.plans import Plan, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.frames import FrameReader, pack
-from tremula.runtime.runner import FILES_VARIABLE, protocol
+from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import RouteKey
 
 START_S_MAX: Final = 600.0
@@ -95,11 +97,14 @@ class Template(trio.abc.AsyncResource):
         self.routes: dict[str, Routes[Route]] = {}  # by queue
         self.hooks: dict[str, Any] = {}  # declarations by id
         self.async_routes: set[RouteKey] = set()
+        self.plans: list[Plan] = []
+        self.plan_by_route: dict[RouteKey, Plan] = {}
         self.details: Any = None  # see `Site`
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
         self.folders: Sequence[bytes] = ()  # of the user's modules
         self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
+        self._warnings: Sequence[str] = ()
         self._described: Sequence[Any] = ()
         self._fork_request = protocol.FORK
         self._socket = connection
@@ -123,9 +128,10 @@ class Template(trio.abc.AsyncResource):
             raise NotLoaded("the process in which it was imported ended", source)
         raise NotLoaded(f"did not load in {self.start_s_max * 1000:.0f} ms", source)
 
-    def _accept(self, described: Sequence[Any], *others: Any) -> None:
+    def _accept(self, described: Sequence[Any], plans: Sequence[Any], *others: Any) -> None:
         self._described = described
-        self.details, self.folders, self.temporary_folders = others
+        self.set_plans(plans)
+        self._warnings, self.details, self.folders, self.temporary_folders = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
         for queue, names, is_async, policy, declaration in described:
             if is_async:
@@ -139,6 +145,16 @@ class Template(trio.abc.AsyncResource):
             self.routes = {queue: Routes(each) for queue, each in by_queue.items()}
         except ValueError as error:
             raise WorkerError(str(error)) from None
+
+    def set_plans(self, plans: Sequence[Any]) -> None:
+        """Each runner reports them again, because its start-up callbacks may change a guess."""
+        self.plans = [Plan(*each) for each in plans]
+        self.plan_by_route = {each.route: each for each in self.plans if each.route}
+
+    @property
+    def warnings(self) -> list[str]:
+        """What the project should declare."""
+        return [*self._warnings, *warnings_of(self.plans)]
 
     def has_handlers(self, described: Sequence[Any]) -> bool:
         """Return whether a runner that has imported the code itself has found the same ones."""

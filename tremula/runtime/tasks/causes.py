@@ -79,6 +79,10 @@ def current() -> Cause | None:
     return None if hook is None else hook._cause()
 
 
+def child_environment(cause: Cause) -> dict[str, str]:
+    return {**os.environ, **cause.to_environment()}
+
+
 def from_environment() -> Cause | None:
     """Return the cause of the hook that started this process. An invalid value counts as unset."""
     try:

@@ -19,6 +19,7 @@ from tremula.django.loading import import_task_modules
 from tremula.django.management.service import ServiceCommand, find_backend
 from tremula.django.project_hooks import imported_hooks
 from tremula.django.worker import NO_SIGNAL_NOTE, Worker, program_of, run_in_threads
+from tremula.runtime import project
 from tremula.runtime.calls.logs import log, worker_log_handler
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.settings import (
@@ -80,7 +81,6 @@ class Command(ServiceCommand):
 
     def _supervise(self, workers: list[Worker], options: dict[str, Any]) -> None:
         # Windows cannot import these.
-        from tremula.runtime.runner.import_state import has_listener
         from tremula.worker.supervisor import supervise
         from tremula.worker.worker_site import take_role
 
@@ -113,7 +113,7 @@ class Command(ServiceCommand):
         try:
             supervise(program, settings)
         except WorkerError as error:
-            if _needing_processes(options) or not has_listener():
+            if _needing_processes(options) or not _seems_to_need_threads():
                 raise CommandError(str(error)) from None
         else:
             return
@@ -128,6 +128,14 @@ class Command(ServiceCommand):
         self.stdout.flush()
         for worker in workers:
             worker.start_adopting(unprefixed=options["adopt_unprefixed"])
+
+
+def _seems_to_need_threads() -> bool:
+    if not project.guesses_preloading():
+        return False
+    from tremula.runtime.compat.import_state import has_listener
+
+    return has_listener()
 
 
 def _needing_processes(options: dict[str, Any]) -> list[str]:

@@ -13,7 +13,7 @@ from tremula.client.api.jobs.work.threads import AsyncioAccess
 from tremula.runtime.api.decorators import CALLBACKS, CALLED_DIRECTLY
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.callbacks import CallBack, Callback, Callbacks
-from tremula.runtime.loading.loop_choice import choose_loop
+from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import resolve
 
 SHUT_DOWN_S_MAX: Final = 30.0

@@ -23,15 +23,18 @@ from tremula.errors import Malformed
 from tremula.events.topics import did_you_mean, validate_pattern
 from tremula.jobs.definition import Policy, definition_of
 from tremula.jobs.routes import Routes
-from tremula.runtime.api.decorators import Loop
+from tremula.runtime.api.decorators import ISOLATION
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.attempt import call_async, call_sync, log_failure
 from tremula.runtime.calls.context import JobContext, attach
-from tremula.runtime.calls.logs import WorkerLog
+from tremula.runtime.calls.logs import WorkerLog, log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.runtime.loading.loop_choice import choose_loop, project_loop
+from tremula.runtime.loading.callbacks import name_of
+from tremula.runtime.loading.decisions import decide_loop
+from tremula.runtime.loading.plans import injection_warning
 from tremula.runtime.loading.routes import policy_of, stacked_jobs
+from tremula.runtime.project import Loop, check_settings
 from tremula.runtime.tasks.callables import errors_in, is_async, is_wrong_loop, validate_callable
 
 if TYPE_CHECKING:  # slow to import
@@ -69,7 +72,7 @@ class ThreadExecutor:
             self._routes = self._route_all(functions)
         except (TypeError, ValueError) as error:
             raise Malformed(f"work: {error}") from None
-        project_loop()  # an invalid value must fail the worker, not its jobs
+        check_settings()  # an invalid value must fail the worker, not its jobs
         self._forms = client._load_job_forms()
         self._clients = self._forms.WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
@@ -103,7 +106,11 @@ class ThreadExecutor:
         if problem := validate_callable(function):
             raise TypeError(f"{function!r} {problem}")
         self.functions.append(function)
-        loop = cache(partial(choose_loop, function))
+        if warning := injection_warning(function):
+            log.warning("%s: %s", name_of(function), warning)
+        if getattr(function, ISOLATION, None) == "process":
+            log.warning("%s: `work` has only one process; use tremula-worker", name_of(function))
+        loop = cache(partial(_loop_of, function))
         return _Route(function, is_async(function), policy_of(function), loop)
 
     def policy_of(self, job: Job) -> Policy | None:
@@ -261,6 +268,14 @@ async def _await_on_asyncio(
         raise
     outcome: Outcome = task.result()
     return outcome
+
+
+def _loop_of(function: Function) -> Loop:
+    decided = decide_loop(function)
+    if decided.warning:
+        log.warning("%s: %s", name_of(function), decided.warning)
+    loop: Loop = decided.value
+    return loop
 
 
 def _fail_unknown(names: list[str], job: Any) -> None:

@@ -1,28 +1,26 @@
-"""Choose trio or asyncio for a user's function before it runs (docs/adr/0064).
+"""Guess trio or asyncio for a user's function before it runs (docs/adr/0064).
 
 In doubt the choice is trio, which ran all async functions in earlier releases.
 """
 
 import inspect
-import os
 import re
 import sys
 from collections.abc import Iterable
 from functools import cache
 from itertools import pairwise
 from types import FunctionType
-from typing import Any, Final, cast, get_args
+from typing import Any, Final
 
-from tremula.runtime.api.decorators import LOOP, LOOP_VARIABLE, Loop
-from tremula.runtime.loading.references import (
+from tremula.runtime.compat.references import References, instructions, module_of
+from tremula.runtime.interpreter.modules import (
     OWN_PACKAGES,
-    References,
     imported_modules,
-    instructions,
     is_user_file,
-    module_of,
     namespace_of,
 )
+from tremula.runtime.project import BY_PROJECT, GUESSED, Decision, Loop
+from tremula.runtime.tasks.callables import is_async
 
 _PORTABLE: Final = frozenset(("anyio", "httpcore", "httpx", "sniffio"))  # these run on both loops
 _STARTS_ASYNCIO: Final = frozenset(("asyncio.run", "run_until_complete"))  # fails inside asyncio
@@ -32,29 +30,28 @@ _ASYNC_ORM: Final = re.compile(
 )
 
 
-def project_loop() -> Loop | None:
-    """Return the loop for functions that declare none, if it is set. Raises ValueError."""
-    loop = os.environ.get(LOOP_VARIABLE) or None
-    if loop not in (None, *get_args(Loop)):
-        raise ValueError(f'{LOOP_VARIABLE}: expected "asyncio" or "trio", got "{loop}"')
-    return cast("Loop | None", loop)
-
-
-def choose_loop(function: Any, *, follows_project: bool = True) -> Loop:
-    """Return the loop that a function declares or needs, or the project's, or a guess. Slow.
-
-    Without `follows_project`, the guess ignores modules that the function does not refer to.
-    """
-    declared: Loop | None = getattr(function, LOOP, None)
-    if declared in ("asyncio", "trio"):
-        return declared
+def guess_loop(function: Any, of_project: str | None, *, follows_project: bool) -> Decision:
+    """Return the loop that a function plainly needs, or the project's, or a likely one. Slow."""
     found = References(function)
     used = set(map(_classify, found.libraries))
     used |= {loop for loop in ("asyncio", "trio") if f"open_{loop}_client" in found.names}
-    default = project_loop()
-    if default is None:
-        return _guess_loop(function, found, used, follows_project)
-    return _needed_loop(found, used) or default
+    if of_project is None:
+        loop: str = _likely_loop(function, found, used, follows_project)
+    else:
+        loop = _needed_loop(found, used) or of_project
+    plain = of_project or "asyncio"
+    if loop == plain:
+        return Decision(loop, BY_PROJECT if of_project else GUESSED)
+    warning = f'a guess has chosen {loop}: declare loop="{loop}" or "{plain}" in the decorator'
+    return Decision(loop, GUESSED, warning)
+
+
+def needs_main_thread(function: object) -> bool:
+    """An async function may set signal handlers, or use an SQLite connection from its import."""
+    if not is_async(function):
+        return False
+    found = References(function)
+    return "sqlite3" in found.libraries or bool(found.names & {"signal", "open_signal_receiver"})
 
 
 def _needed_loop(found: References, used: set[str]) -> Loop | None:
@@ -79,7 +76,7 @@ def _uses_blocking_orm(found: References, used: set[str]) -> bool:
     return "django.db.models.base" in found.libraries and not is_async
 
 
-def _guess_loop(function: Any, found: References, used: set[str], follows_project: bool) -> Loop:
+def _likely_loop(function: Any, found: References, used: set[str], follows_project: bool) -> Loop:
     """Decide by the nearest evidence: in the function, in its modules, or in the project."""
     if "trio" in used or _starts_asyncio(found):
         return "trio"
@@ -101,9 +98,14 @@ def _guess_loop(function: Any, found: References, used: set[str], follows_projec
     return "trio" if "trio" in nearby or nearby <= {"portable", "neutral"} else "asyncio"
 
 
-@cache
 def _classify(module: str) -> str:
     """Return what the use of a module says about the loop."""
+    return _classify_cached(module, len(sys.modules))
+
+
+@cache
+def _classify_cached(module: str, _module_count: int) -> str:
+    """The count invalidates the cache, because a start-up callback may import a library."""
     package, words = module.partition(".")[0], module.replace("_", ".").split(".")
     if _is_users(module):
         return "neutral"

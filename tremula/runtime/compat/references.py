@@ -8,17 +8,22 @@ import dis
 import gc
 import inspect
 import sys
-import sysconfig
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import resolve_name
 from itertools import pairwise
-from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple
+
+from tremula.runtime.interpreter.modules import (
+    MODULE_VARS,
+    OWN_PACKAGES,
+    is_user_file,
+    namespace_of,
+)
 
 _OBJECTS_MAX: Final = 20_000  # per function, nearest first: globals may hold a lot of data
 _ITEMS_MAX: Final = 200  # of one container
@@ -26,14 +31,8 @@ _HOLDERS: Final = (
     dict, list, tuple, set, partial, property, staticmethod, classmethod, CellType, MethodType,
     SimpleNamespace,
 )  # fmt: skip
-OWN_PACKAGES: Final = ("cluster", "hooks", "pubsub", "simulation", "tremula")
 _NOT_USER_PACKAGES: Final = {*OWN_PACKAGES, *sys.stdlib_module_names}
-_NOT_USER_FOLDERS: Final = (
-    Path(sysconfig.get_path("stdlib")),
-    *(Path(__file__).parents[3] / name for name in OWN_PACKAGES),
-)
-# These bypass what a metaclass or a subclass of ModuleType overrides.
-_MODULE_VARS: Final = vars(ModuleType)["__dict__"].__get__
+# These bypass what a metaclass overrides.
 _CLASS_VARS: Final = vars(type)["__dict__"].__get__
 _CLASS_BASES: Final = vars(type)["__bases__"].__get__
 _CLASS_MODULE: Final = vars(type)["__module__"].__get__
@@ -144,33 +143,9 @@ def module_of(value: Any) -> str:
     kind, name = type(value), None
     with suppress(AttributeError):  # a generated class may have no module
         if issubclass(kind, ModuleType):
-            name = _MODULE_VARS(value).get("__name__")
+            name = MODULE_VARS(value).get("__name__")
         elif kind is FunctionType:
             name = value.__globals__.get("__name__")  # decorators overwrite `__module__`
         else:
             name = _CLASS_MODULE(value if issubclass(kind, type) else kind)
     return name if type(name) is str else "builtins"
-
-
-def imported_modules() -> list[str]:
-    return [name for name in list(sys.modules) if type(name) is str]
-
-
-def namespace_of(module: str) -> dict[str, Any]:
-    """Return the globals of an imported module, without loading a lazy one."""
-    # A user's `hooks.py` has another key, because our package has its name (`tremula.shadowing`).
-    found = sys.modules.get(f"tremula_user_modules.{module}", sys.modules.get(module))
-    # sys.modules can hold anything, and cffi's libraries make isinstance take them for modules.
-    return _MODULE_VARS(found) if issubclass(type(found), ModuleType) else {}
-
-
-def is_user_file(file: object) -> TypeGuard[str]:
-    """Return whether a module's `__file__`, which can be any object, is in the user's code."""
-    return type(file) is str and _is_user_path(file)
-
-
-@cache
-def _is_user_path(file: str) -> bool:
-    if {"site-packages", "dist-packages"} & set(Path(file).parts):
-        return False
-    return not any(map(Path(file).is_relative_to, _NOT_USER_FOLDERS))

@@ -7,73 +7,31 @@ headers. Its import therefore writes to stand-ins, which the first import's file
 import builtins
 import fcntl
 import io
+import logging
 import os
 import shutil
-import stat
 import sys
 import tempfile
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from functools import cache, partial
+from collections.abc import Callable
+from functools import partial
 from typing import IO, Any, Final
 
-from tremula.runtime.calls.logs import log
+from tremula.runtime.interpreter import FILES_VARIABLE
+from tremula.runtime.interpreter.open_files import (
+    FileId,
+    end_streams,
+    file_id,
+    flush,
+    written_files,
+)
 from tremula.runtime.processes.process_tree import ProcessTree
-from tremula.runtime.runner import FILES_VARIABLE
-from tremula.runtime.runner.live_objects import classes, instances
 
-COMPRESSORS: Final = ("gzip.GzipFile", "bz2.BZ2File", "lzma.LZMAFile", "compression.zstd.ZstdFile")
-_LAYERS: Final = ("io.TextIOWrapper", "io.BufferedWriter", "io.BufferedRandom", "io.FileIO")
-
-FileId = tuple[int, int]  # the device and the inode
-
-
-def file_id(file: Any) -> FileId | None:
-    """Identify a regular file by its path, descriptor or object. Return None for anything else."""
-    with suppress(Exception):  # it may be closed, or wrap an object of the user's
-        status = os.stat(file.fileno() if isinstance(file, io.IOBase) else file)
-        if stat.S_ISREG(status.st_mode):
-            return status.st_dev, status.st_ino
-    return None
+log: Final = logging.getLogger("tremula.jobs")
 
 
 def open_descriptors() -> set[int]:
     """One of these is the listing's own, and is closed again."""
     return set(map(int, os.listdir("/dev/fd")))
-
-
-def written_files() -> tuple[list[Any], list[Any]]:
-    """Return each layer of the plain and of the compressed files that are open for writing."""
-    descriptors = {}
-    for file in instances(*_LAYERS, *COMPRESSORS):
-        with suppress(ValueError):  # another thread has just closed it
-            if file_id(file) and file.writable() and file.fileno() > 2:
-                descriptors[file] = file.fileno()
-    compressors = classes(*COMPRESSORS)
-    compressed = {descriptors[file] for file in descriptors if isinstance(file, compressors)}
-    return (
-        [file for file in descriptors if descriptors[file] not in compressed],
-        [file for file in descriptors if descriptors[file] in compressed],
-    )
-
-
-def flush(files: Iterable[Any]) -> None:
-    for file in files:
-        try:
-            file.flush()
-        except ValueError:  # it is closed or detached
-            pass
-        except Exception as error:
-            log.error("cannot write to %r: %s", file, error)
-
-
-def end_streams(compressed: list[Any]) -> None:
-    """Write the trailers of compressed files."""
-    flush(compressed)
-    for file in compressed:
-        if isinstance(file, classes(*COMPRESSORS)):
-            file.close()
-    flush(compressed)
 
 
 class SharedFiles:
@@ -156,11 +114,6 @@ class SharedFiles:
                 fcntl.lockf(real, fcntl.LOCK_EX)
                 stand_in.seek(0)
                 shutil.copyfileobj(stand_in, real)
-
-
-@cache
-def shared_files() -> SharedFiles:
-    return SharedFiles()
 
 
 def _replace_open(old: object, new: object) -> None:

@@ -1,20 +1,23 @@
-"""Read from a decorator's source which parameters it supplies, as in `function(job, db, *args)`.
+"""Guess which parameters a decorator supplies, as in `function(job, db, *args)`.
 
-The signature of such a wrapper is the same as that of one that only passes its arguments on.
-Whatever is not certain counts as not supplied.
+The signature of such a wrapper is the same as that of one that only passes its arguments on, so
+this reads its source. If that is not certain, the types of each submission's arguments decide.
 """
 
 import ast
 import inspect
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from inspect import Parameter
+from inspect import Parameter, Signature
 from itertools import dropwhile
 from textwrap import dedent
 from types import CodeType, FunctionType
 from typing import Any
 
 from tremula.values.signatures import signature_of
+
+_Given = Mapping[str, object]  # arguments by the names of their parameters
 
 
 def supplied_parameters(function: Any) -> set[str]:
@@ -79,3 +82,57 @@ def _supplied_by(call: ast.Call, wrapper: FunctionType, parameters: list[Paramet
             pairs += zip(reversed(positional), reversed(passed[split + 1 :]), strict=False)
         supplied |= {each.name for each, source in pairs if source not in forwarded}
     return supplied.difference(own.args)
+
+
+def guess_payload(
+    job_name: str,
+    signature: Signature,
+    args: Sequence[object],
+    kwargs: _Given,
+    encode: Callable[[_Given], dict[str, Any]],
+    fits: Callable[[_Given], bool],
+) -> dict[str, Any]:
+    """Bind and encode a submission. `fits` returns whether arguments have the annotated types."""
+    given = signature.bind_partial(*args, **kwargs).arguments
+    shifted = _skip_supplied(signature, args, kwargs)
+    if not shifted or fits(given) or not fits(shifted):
+        return encode(given)
+    first = next(iter(given))
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        _warn(f'{job_name}: a decorator seems to supply "{first}": declare it in injected=[...]')
+        return encode(shifted)
+    # The call is also complete for a decorator that supplies nothing.
+    advice = f'If a decorator supplies "{first}", pass the arguments by keyword'
+    try:
+        payload = encode(given)
+    except TypeError as error:
+        raise TypeError(f"{error}. {advice}") from None
+    _warn(
+        f"an argument of {job_name} will arrive as plain JSON, because its parameter has no"
+        f" annotation. {advice}"
+    )
+    return payload
+
+
+def _skip_supplied(signature: Signature, args: Sequence[object], kwargs: _Given) -> _Given | None:
+    """Bind arguments as if a decorator put its own in front: `function(job, db, *args)`."""
+    unfilled = [
+        each
+        for each in signature.parameters.values()
+        if each.kind <= Parameter.POSITIONAL_OR_KEYWORD and each.name not in kwargs
+    ]
+    required_count = sum(each.default is Parameter.empty for each in unfilled)
+    if not 0 < len(args) < len(unfilled) or not required_count:
+        return None
+    supplied = max(1, required_count - len(args))
+    names = [each.name for each in unfilled[supplied:]]
+    return {**dict(zip(names, args, strict=False)), **kwargs}
+
+
+@lru_cache  # so that each is logged once
+def _warn(text: str) -> None:
+    import logging  # slow to import
+
+    logging.getLogger("tremula.jobs").warning("%s", text)

@@ -15,13 +15,9 @@ from contextlib import suppress
 from types import CodeType, FunctionType, GeneratorType, ModuleType
 from typing import Final, NamedTuple
 
-from tremula.runtime.loading.references import (
-    Global,
-    References,
-    instructions,
-    module_of,
-    namespace_of,
-)
+from tremula.runtime.compat.references import Global, References, instructions, module_of
+from tremula.runtime.interpreter.modules import namespace_of
+from tremula.runtime.project import GUESSED, Decision
 
 _STATEFUL: Final[tuple[type, ...]] = (
     type(threading.Lock()), type(threading.RLock()), threading.Barrier, threading.Condition,
@@ -44,6 +40,45 @@ class Sharing(NamedTuple):
 
     with_jobs: Sequence[str]  # also with other attempts of the same function
     with_hooks: Mapping[str, Sequence[str]]  # with the names of the state
+
+
+def guess_isolation(jobs: Mapping[str, object], hooks: Sequence[object]) -> dict[str, Decision]:
+    """Guess the isolation of each job. `hooks` has all functions in the hooks' process."""
+    of_jobs = {job_id: References(function) for job_id, function in jobs.items()}
+    of_hooks = [References(function) for function in hooks]
+    sharing = find_sharing(of_jobs, of_hooks)
+    hook_modules: set[str] = set()
+    for function, found in zip(hooks, of_hooks, strict=True):
+        if not module_of(function).startswith("tremula."):  # such as the starter of a workflow
+            hook_modules |= found.user_modules
+    return {
+        job_id: _decide(job_id, sharing, is_near_hooks=bool(found.user_modules & hook_modules))
+        for job_id, found in of_jobs.items()
+    }
+
+
+def _decide(job_id: str, sharing: Sharing, *, is_near_hooks: bool) -> Decision:
+    if job_id in sharing.with_hooks:
+        names = ", ".join(sharing.with_hooks[job_id])
+        warning = (
+            f"the job shares globals with hooks ({names}), so it runs in their process, and a"
+            ' hook\'s crash repeats it: declare isolation="none", or "process" to isolate it'
+        )
+        return Decision("none", f"{GUESSED}: it shares {names} with hooks", warning)
+    if job_id in sharing.with_jobs:
+        warning = (
+            "the job seems to keep state in globals, so it shares a process with other jobs, but"
+            ' not with hooks: declare isolation="shared", "none" to share with hooks too, or'
+            ' "process" to isolate it'
+        )
+        return Decision("shared", f"{GUESSED}: it keeps state in globals", warning)
+    if is_near_hooks:  # the search misses many kinds of state, such as `functools.cache`
+        warning = (
+            "the job uses the same module as a hook, but has its own copy of the globals: declare"
+            ' isolation="process", or "none" to share them'
+        )
+        return Decision("process", GUESSED, warning)
+    return Decision("process", GUESSED)
 
 
 def find_sharing(jobs: Mapping[str, References], hooks: Iterable[References]) -> Sharing:

@@ -1,6 +1,5 @@
 """Find the objects that the user's code holds, without importing their libraries."""
 
-import atexit
 import gc
 import sys
 from itertools import chain, compress, tee
@@ -31,16 +30,3 @@ def instances(*paths: str) -> list[Any]:
     objects, copies = tee(chain.from_iterable(map(gc.get_objects, [None])))
     kinds = map(id, map(type, copies))
     return list(compress(objects, map(wanted.__contains__, kinds)))
-
-
-def atexit_functions() -> list[object]:
-    """Return the registered functions. `unregister` compares its argument with each of them."""
-    found = []
-
-    class Recorder:
-        def __eq__(self, function: object) -> bool:
-            found.append(function)
-            return False
-
-    atexit.unregister(Recorder())  # type: ignore[arg-type]
-    return found

@@ -1,5 +1,6 @@
 """Find what an import has left that forks of its process could not share."""
 
+import atexit
 import fcntl
 import os
 import socket
@@ -10,10 +11,11 @@ import weakref
 from contextlib import suppress
 from typing import Any, Final
 
-from tremula.runtime.loading.references import is_user_file, namespace_of
-from tremula.runtime.runner.generators import exclusive_generator
-from tremula.runtime.runner.live_objects import atexit_functions, classes, instances
-from tremula.runtime.runner.output_files import open_descriptors, written_files
+from tremula.runtime.compat.generators import exclusive_generator
+from tremula.runtime.compat.output_files import open_descriptors
+from tremula.runtime.interpreter.live_objects import classes, instances
+from tremula.runtime.interpreter.modules import is_user_file, namespace_of
+from tremula.runtime.interpreter.open_files import written_files
 
 _FORK_AWARE: Final = frozenset({
     "certifi", "colorama", "coverage", "django", "logging", "multiprocessing", "sentry_sdk",
@@ -56,7 +58,7 @@ def _is_of_library(function: object) -> bool:
 
 def exclusive_exit_functions() -> list[object]:
     """Return those that might save one process's data, or remove what all of them use."""
-    functions = atexit_functions()
+    functions = _atexit_functions()
     for finalizer in _finalizers():
         call = finalizer.peek()
         if call and not isinstance(call[0], classes("tempfile.TemporaryDirectory")):
@@ -108,3 +110,16 @@ def _has_stateful_descriptors(own: int) -> bool:
             if stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and is_read):
                 return True
     return False
+
+
+def _atexit_functions() -> list[object]:
+    """Return the registered functions. `unregister` compares its argument with each of them."""
+    found = []
+
+    class Recorder:
+        def __eq__(self, function: object) -> bool:
+            found.append(function)
+            return False
+
+    atexit.unregister(Recorder())  # type: ignore[arg-type]
+    return found

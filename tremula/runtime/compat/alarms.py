@@ -3,16 +3,15 @@
 The timer does not show who has set it, and the program's own alarm must stay.
 """
 
+import logging
 import signal
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
 
-from tremula.runtime.api.context import HookContext
-from tremula.runtime.calls.context import JobContext
-from tremula.runtime.calls.logs import CURRENT, log
+from tremula.runtime.tasks.causes import CURRENT
 
-_owner: HookContext | None = None
+_owner: object = None  # the context of the attempt that has set the alarm
 
 
 @cache
@@ -23,10 +22,12 @@ def watch_alarms() -> None:
         signal.setitimer = _watched(signal.setitimer)
 
 
-def cancel_alarm(job: JobContext) -> None:
+def cancel_alarm(job: object, job_id: int) -> None:
     """Call this when the job's function has ended. Hot path."""
     if _owner is job and signal.alarm(0):
-        log.warning("cancelled an alarm that was left set", extra={"job_id": job.id})
+        logging.getLogger("tremula.jobs").warning(
+            "cancelled an alarm that was left set", extra={"job_id": job_id}
+        )
 
 
 def _watched(set_timer: Callable[..., Any]) -> Callable[..., Any]:

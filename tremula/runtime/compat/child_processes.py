@@ -5,10 +5,12 @@ Hooks share a process and its environment, so the variable is added to each chil
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shlex
 import subprocess
 from functools import cache, wraps
+from itertools import takewhile
 from typing import Any, Final
 
 from tremula.runtime.tasks import causes
@@ -26,7 +28,7 @@ def pass_causes_to_children() -> None:
         if (cause := _cause_of_hook()) is not None and len(args) <= _ENV_POSITION:
             given = kwargs.get("env")
             if given is None:
-                kwargs["env"] = {**os.environ, **cause.to_environment()}
+                kwargs["env"] = {**_inherited_environment(), **cause.to_environment()}
             else:
                 kwargs["env"] = {**cause.to_environment(), **given}
         start(*args, **kwargs)
@@ -39,7 +41,21 @@ def pass_causes_to_children() -> None:
         return system(f"export {variables}; {os.fsdecode(command)}")
 
     subprocess.Popen.__init__ = start_with_cause  # type: ignore[method-assign]
+    system_with_cause.__module__ = "os"  # so that `multiprocessing` can send it by name
     os.system = system_with_cause
+
+
+def _inherited_environment() -> dict[str, str]:
+    """Return what a child inherits. `os.environ` lacks the changes of `os.putenv` and of C code."""
+    if os.name != "posix":
+        return dict(os.environ)
+    entries: Any = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.CDLL(None), "environ")
+    variables = {}
+    for entry in takewhile(lambda each: each is not None, entries or ()):
+        name, _, value = os.fsdecode(entry).partition("=")
+        if name:
+            variables[name] = value
+    return variables
 
 
 def _cause_of_hook() -> causes.Cause | None:

@@ -5,6 +5,7 @@ A path counts as shared if the user's code or the environment spells out its nam
 """
 
 import atexit
+import logging
 import os
 import re
 import shutil
@@ -18,9 +19,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
-from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.references import imported_modules, is_user_file, namespace_of
+from tremula.runtime.interpreter.modules import imported_modules, is_user_file, namespace_of
 
+log: Final = logging.getLogger("tremula.jobs")
 _REMOVERS: Final = (os.remove, os.unlink, os.rmdir, shutil.rmtree)
 _REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")  # audit events
 _WRITTEN_ARGUMENT: Final = {

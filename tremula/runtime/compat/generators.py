@@ -10,8 +10,8 @@ from weakref import WeakValueDictionary
 
 from trio import run as run_trio
 
-from tremula.runtime.loading.references import imported_modules, namespace_of
-from tremula.runtime.runner.live_objects import classes, instances
+from tremula.runtime.interpreter.live_objects import classes, instances
+from tremula.runtime.interpreter.modules import imported_modules, namespace_of
 
 _unseeded: Final[WeakValueDictionary[int, random.Random]] = WeakValueDictionary()  # by id
 

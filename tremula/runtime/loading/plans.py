@@ -1,0 +1,135 @@
+"""Describe where and on which loop each function runs, and why."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from inspect import unwrap
+from typing import Any, Final, NamedTuple
+
+from tremula.jobs.definition import definition_of
+from tremula.jobs.functions import WORKFLOW
+from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.api.marks import MARK
+from tremula.runtime.loading.callbacks import name_of
+from tremula.runtime.loading.decisions import decide_loop
+from tremula.runtime.loading.program import Handler
+from tremula.runtime.project import BY_DEFAULT, BY_FUNCTION, BY_PROJECT, Decision
+from tremula.runtime.tasks.callables import is_async
+
+OF_HOOKS: Final = Decision("none", "it is a hook")
+PROCESSES: Final = {
+    "process": "a process of its own",
+    "async": "a process for async jobs",
+    "workflows": "the process for sync workflows",
+    "shared": "the jobs' shared process",
+    "none": "the hooks' process",
+    "worker": "the hooks' process of a worker",
+    "each": "every process",
+}
+"""The kinds of processes, which include one for each `Isolation`."""
+
+
+class Plan(NamedTuple):
+    """How one function runs."""
+
+    name: str
+    route: tuple[str | None, str | None] | None  # as in its `Handler`; a callback has none
+    process: str  # a key of PROCESSES
+    process_reason: str
+    loop: str | None
+    loop_reason: str
+    warnings: Sequence[str] = ()
+
+    @property
+    def placement(self) -> str:
+        """Its process, as `JobPool` names it."""
+        return "process" if self.process == "async" else self.process
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether its process follows from a declaration or a plain default."""
+        return self.process_reason in (BY_FUNCTION, BY_PROJECT, BY_DEFAULT)
+
+    def as_dict(self) -> dict[str, str | None]:
+        """Return the fields that `hook info` and `hook validate` show."""
+        return {
+            "process": PROCESSES[self.process],
+            "process_reason": self.process_reason,
+            "loop": self.loop,
+            "loop_reason": self.loop_reason,
+        }
+
+    def __str__(self) -> str:
+        loop = f"on {self.loop}" if self.loop else "without an event loop"
+        return f"in {PROCESSES[self.process]} ({self.process_reason}), {loop} ({self.loop_reason})"
+
+
+def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
+    """Plan the user's handlers and callbacks. Guessing their loops is slow."""
+    plans = []
+    for each in handlers:
+        if each.isolation is not None or each.declaration is not None:  # otherwise it is built in
+            name = each.names or f"the other jobs of {each.queue}"
+            route = each.queue, each.names
+            plans.append(_plan(name, route, each.function, each.isolation or OF_HOOKS))
+    for when, callback in CALLBACKS:
+        if _is_awaited(callback):
+            everywhere = Decision("each", f"it has @on_{when}")
+            plans.append(_plan(name_of(callback), None, callback, everywhere))
+    return plans
+
+
+def describe_plans(plans: Iterable[Plan]) -> list[str]:
+    """Return a line for each group of functions that run alike."""
+    return _group((plan.name, f"runs {plan}") for plan in plans)
+
+
+def warnings_of(plans: Iterable[Plan]) -> list[str]:
+    """Return each warning once, with the functions that it concerns."""
+    return _group((plan.name, warning) for plan in plans for warning in plan.warnings)
+
+
+def injection_warning(function: object) -> str | None:
+    """Return what to declare if a job's or a workflow's injected parameters were guessed."""
+    names: Sequence[str] = ()
+    if hasattr(function, WORKFLOW):
+        names = getattr(function, WORKFLOW).guessed_injected
+    elif definition := definition_of(function):
+        names = definition.arguments.guessed_injected
+    if not names:
+        return None
+    listed = ", ".join(f'"{name}"' for name in names)
+    return f"a decorator seems to supply parameters: declare injected=[{listed}]"
+
+
+def _plan(name: str, route: Any, function: Any, isolation: Decision) -> Plan:
+    process = isolation.value
+    if process == "process" and is_async(function):
+        process = "async"
+    if _is_awaited(function):
+        loop = decide_loop(function)
+    elif hasattr(function, MARK):
+        loop = Decision(None, "it is sync")
+    else:
+        loop = Decision("asyncio", "if the Django task is async")
+    warnings = [isolation.warning, loop.warning, injection_warning(function)]
+    return Plan(
+        name=name,
+        route=route,
+        process=process,
+        process_reason=isolation.reason,
+        loop=loop.value,
+        loop_reason=loop.reason,
+        warnings=[each for each in warnings if each],
+    )
+
+
+def _is_awaited(function: Any) -> bool:
+    """A sync decorator may return the coroutine of the function that it wraps."""
+    return is_async(function) or is_async(unwrap(function))
+
+
+def _group(named_texts: Iterable[tuple[str, str]]) -> list[str]:
+    names: dict[str, list[str]] = defaultdict(list)
+    for name, text in named_texts:
+        names[text].append(name)
+    return [f"{', '.join(dict.fromkeys(each))}: {text}" for text, each in names.items()]
