@@ -146,6 +146,6 @@ def meta_after(apply: Apply, delay_ms: int) -> Meta | None:
 
 
 def restart_job(apply: Apply, job_id: int) -> None:
-    """Let the further writes of a job start a new chain. That of a schedule keeps its one hop."""
+    """Let the further writes of a job start a new chain. A scheduled job keeps its one hop."""
     if apply.version >= SINCE:
         apply.connection.execute("UPDATE jobs SET hops = 0 WHERE id = ? AND hops > 1", (job_id,))

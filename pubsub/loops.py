@@ -65,7 +65,7 @@ class LoopGuard:
         self._is_running = False
 
     def run_request(self, run: Callable[[str, Any], Any], name: str, args: Any) -> Any:
-        """Apply a request that names its source, unless it is beyond the hop limit of that."""
+        """Apply a request that names its source, unless it exceeds that source's hop limit."""
         return self._chain.check_hops() or run(name, args)
 
     def is_needed(self) -> bool:

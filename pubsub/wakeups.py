@@ -12,5 +12,5 @@ class Wakeups:
     """
 
     ready_jobs: int = 0  # that have waited
-    cancelled_jobs: int = 0  # that are running
-    leader_work: int = 0  # that is due at once, and that a client waits for
+    cancelled_jobs: int = 0  # cancellations of running jobs
+    leader_work: int = 0  # tasks of the leader that are due now, and that a client waits for

@@ -49,7 +49,7 @@ class Waiters:
     """The waiters of one node."""
 
     def __init__(self, port: ClusterPort) -> None:
-        # Asks a node to checkpoint a handler's event at once. If that is lost, its timer does it.
+        # Requests an immediate checkpoint of a handler's event. The node's timer is the fallback.
         self.expedite: Callable[[str, str, int], None] = lambda node, handler, revision: None
         self._port = port
         self._queues: dict[tuple[str, int], _WaitQueue] = {}

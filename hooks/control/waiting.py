@@ -1,8 +1,8 @@
 """Wait on any node until a handler has finished an event, using the replicated state.
 
 A handler has finished an event when its group has, which the cluster learns from the next
-checkpoint. The event's owner is asked to send that at once. A lagging node waits longer but never
-reports too early.
+checkpoint. The wait makes the event's owner send that immediately. A lagging node waits longer but
+never reports too early.
 """
 
 from collections.abc import Sequence

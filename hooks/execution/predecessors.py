@@ -3,7 +3,7 @@
 An event is finished when it is completed, skipped or dead-lettered, and its effects are applied. If
 the preceding handler runs on this node and returned no effects, its in-flight state shows this
 immediately. Otherwise the replicated floor and completions show it after the next checkpoint, which
-is sent at once.
+is sent without delay.
 
 A handler does not wait for one that is unknown to the cluster, is disabled, or does not match the
 event. It does wait for the first deploy of a `worker:NAME`. Handlers in a cycle do not wait at all.

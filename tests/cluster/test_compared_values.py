@@ -34,7 +34,7 @@ def test_no_compared_value_is_logged(name: str, args: Any) -> None:
 
 
 def test_digests_decide_as_their_values_do() -> None:
-    """That holds for missing keys, and for values around the length of a digest."""
+    """The cases include missing keys, and values around the length of a digest."""
     driver, values = with_history(), [b"", b"a", b"a" * 31, b"a" * 32]
     for number, value in enumerate(values):
         driver.do("put", str(number), value)

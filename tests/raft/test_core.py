@@ -570,7 +570,7 @@ def test_nodes_that_stall_in_every_step_still_time_out() -> None:
 
 
 def test_a_slow_disk_counts_for_admission_only_if_writes_wait_for_it() -> None:
-    """That is on its own node, and on all once the majority needs it."""
+    """The disk counts on its own node, and on all nodes once the majority needs it."""
     nodes = ensemble_with_leader()
     nodes.core("b").fsync_s = 0.2
     nodes.pass_time(0.2)

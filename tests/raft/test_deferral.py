@@ -150,7 +150,7 @@ def test_the_deferred_follower_replaces_a_silent_one() -> None:
 
 
 def test_followers_that_respond_to_entries_wait_for_no_timer() -> None:
-    """That lasts only for as long as they keep writing."""
+    """The leader defers their entries again when they stop writing."""
     nodes = ensemble_with_leader()
     nodes.with_waiters.update("bc")
     for through in "bcbc":

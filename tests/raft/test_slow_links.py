@@ -38,7 +38,7 @@ def test_parts_from_another_follower_do_not_keep_the_leader() -> None:
     assert nodes.core("b").leader is None
 
 
-def test_a_follower_that_has_given_up_on_its_leader_keeps_a_chunk() -> None:
+def test_a_follower_whose_leader_has_timed_out_keeps_a_chunk() -> None:
     """The chunk is not sent twice."""
     nodes = with_lagging_peer()
     nodes.alter = hold(nodes, "snapshot_reply")

@@ -15,7 +15,7 @@ from tremula.groups.steps import verdict_steps
 from tremula.limits.events import CHECKPOINT_STEPS_MAX, FETCH_EVENTS_MAX, SETTLE_ITEMS_MAX
 
 LINGER_S: Final = 0.02
-"""How long a plain ack may wait for those of the prefetched events."""
+"""The longest time that a plain ack waits for the acks of the prefetched events."""
 SETTLE_EVENTS: Final = 256
 """This many verdicts are sent at once."""
 JOBS_AHEAD_MAX: Final = 256

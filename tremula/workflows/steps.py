@@ -88,7 +88,7 @@ class StepCall(Call):
 
     @property
     def needs_other_process(self) -> bool:
-        """The async steps of other runs go on, as async jobs do."""
+        """The async steps of other runs continue, as async jobs do."""
         if not self.attempt.is_process_tainted:
             return False
         return self.attempt.was_interrupted or not is_async(self._function)

@@ -32,7 +32,7 @@ def redact_delivery(delivery: Delivery, grants: Grants) -> Delivery | None:
 
 
 class FilterView:
-    """What the filter of one handler may see, where none of its workers is connected."""
+    """Redact events for a handler's filter on a node to which none of its workers is connected."""
 
     def __init__(self, connection: apsw.Connection, handler: str) -> None:
         self._connection = connection
@@ -48,7 +48,7 @@ class FilterView:
 
     @cached_property
     def _grants(self) -> Grants | None:
-        """Those of the handler's owner. None means all, as for a handler of the nodes."""
+        """Return the grants of the handler's owner, or None if it is unrestricted."""
         connection = self._connection
         owner = worker_hooks.owner_of(connection, self._handler)
         if owner is None:

@@ -26,13 +26,13 @@ SYMPTOMS: Final = (
     apsw.Error, msgpack.UnpackException, ArithmeticError, AssertionError, AttributeError,
     LookupError, TypeError, ValueError,
 )  # fmt: skip
-"""What code raises if it reads rows that make no sense. A bug raises the same."""
+"""The errors that malformed rows can cause. A bug can cause them too."""
 
 
 class CorruptState(Exception):
     """`state.db` is damaged.
 
-    Raising it while the state is opened, or in any task, makes the node give up its state
+    Raising it while the state is opened, or in any task, makes the node discard its state
     (cluster/core/node/repair.py). A mere check passes it to `Comparisons.report_damage` instead.
     """
 

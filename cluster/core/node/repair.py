@@ -1,6 +1,6 @@
 """Replace a damaged state with a snapshot (docs/adr/0086-comparing-and-repairing-states.md).
 
-A node gives up its state by marking its directory and starting again. Before it opens the state, it
+A node discards its state by marking its directory and starting again. Before it opens the state, it
 asks the leader for a confirmed snapshot. Meanwhile it serves no clients, but keeps voting and
 storing entries (stateless_voter.py).
 """

@@ -27,7 +27,7 @@ class _Retry(NamedTuple):
 
 
 class RepairScheduler:
-    """The part that a node with an open state plays. `handlers` takes the messages of its peers."""
+    """Schedule repairs on a node whose state is open. `handlers` receives its peers' messages."""
 
     def __init__(
         self, engine: Engine, comparisons: Comparisons, peers: DamagedPeers, transport: Transport

@@ -215,7 +215,7 @@ class Replica:
 
     def contain_damage(self, error: BaseException) -> bool:
         """Report the damage that a read has met, like a check. Return False for any other error,
-        or if the node cannot go on."""
+        or if the node must stop."""
         assert self.storage is not None, _NOT_OPEN
         assert self.core is not None, _NOT_OPEN
         damage = find_damage(error, self.directory.state_path)

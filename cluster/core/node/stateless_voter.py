@@ -28,14 +28,14 @@ from cluster.core.storage.datadir import DataDir
 from pubsub.wall_clock import correction_at
 
 LOG_GROWTH_BYTES_MAX: Final = 256 << 20
-"""What a node appends to its log while it waits for a repair. The log is also in memory."""
+"""The limit on the log's growth while a node waits for a repair. The log is also in memory."""
 
 MakeCore = Callable[[SqliteLog, int, Membership], Core]
 """Takes the log, the applied index, and the members at that index."""
 
 
 class _Position(NamedTuple):
-    """What Raft needs to know of a state. It takes the place of the driver's state machine."""
+    """The fields of a state that Raft reads. It replaces the driver's state machine."""
 
     applied_index: int
     members: Membership

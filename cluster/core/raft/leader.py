@@ -35,8 +35,8 @@ DEFERRED_ENTRIES_MAX = 32
 DEFER_IDLE_S = 0.025
 """If nothing waits on those peers, each commit extends the wait, up to this long in all."""
 WRITER_ENTRIES = 12
-"""A peer that has forwarded one of this many last entries gets entries and notices at once, unless
-it is idle. Its hooks may respond to any entry, and a chain of them looks like a stream."""
+"""A peer that has forwarded one of this many last entries gets entries and notices immediately,
+unless it is idle. Its hooks may respond to any entry, and a chain of them looks like a stream."""
 
 
 _command_of, _match_of = attrgetter("command"), attrgetter("match")

@@ -303,7 +303,7 @@ class Snapshots:
     # --- receiving ---
 
     def receive_chunk(self, now: float, sender: str, message: Message) -> None:
-        # A term has one leader, even if this node has given up waiting for it.
+        # A term has one leader, even if this node has timed out waiting for it.
         if message["term"] != self._core.term or self._core.leader not in (sender, None):
             return  # from an old leader, or ahead of the new term's heartbeat and then resent
         core, index = self._core, message["index"]

@@ -104,8 +104,8 @@ class ServedNode(Protocol):
         """Count a request that lacked a grant or valid credentials, for periodic audit events."""
 
     def survive_damage(self, error: BaseException) -> bool:
-        """Return whether a read has met damage with which the node goes on, because no peer could
-        serve its clients better."""
+        """Return whether the node keeps running after a read has found damage, because no peer
+        could serve its clients better."""
 
     def report_fault(self, request: str, error: Exception) -> None:
         """Log that a request hit a bug."""

@@ -114,7 +114,7 @@ class Comparisons:
 
     @property
     def problem(self) -> str | None:
-        """What is wrong with this node's state, which it still uses."""
+        """A description of the fault in the state that this node still uses, or None."""
         if self._damage is not None:
             return f"its state is damaged: {self._damage.detail}"
         return self._dispute
@@ -145,7 +145,7 @@ class Comparisons:
         return bool(self._damaged_peers.intact_voters(self._core))
 
     async def wait_for_damage(self) -> CorruptState:
-        """Wait for damage with which the node serves on."""
+        """Wait for damage that does not stop the node."""
         while self._damage is None:
             await self._is_damaged.wait()
         return self._damage

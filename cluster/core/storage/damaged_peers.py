@@ -1,4 +1,4 @@
-"""What a node's peers have reported about damage to their own states."""
+"""Track the peers that have reported damage to their own states."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class DamagedPeers:
         return [v for v in core.members.voters if core.is_connected(v) and v not in reports]
 
     def hand_over(self, core: Core, *, is_serving: bool) -> None:
-        """If this damaged node leads, pass that to a voter whose state is of more use."""
+        """If this damaged node leads, transfer the leadership to a healthier voter."""
         if not core.is_leader:
             return
         candidates = self.intact_voters(core)

@@ -104,7 +104,7 @@ def rewrite_checksums(directory: DataDir) -> None:
     """Accept the state's pages as they are, and keep the old file. Raises like `recover`.
 
     A SQLite without the checksum VFS moves a killed node's write-ahead file into the database. The
-    pages are then right, and their checksums wrong. That cannot be told from a flipped bit.
+    pages are then right, and their checksums wrong. That is indistinguishable from a flipped bit.
     """
     _check(directory)
     with closing(SqliteLog.open(directory.log_path)) as log:

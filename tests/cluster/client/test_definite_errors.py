@@ -44,7 +44,7 @@ REVIEWED = {
         "etcd/maintenance:move_leader",
         "locks/__init__:__aenter__",
     ),
-    "it goes on only if the write has changed nothing": (
+    "it continues only if the write has changed nothing": (
         "gateway/keys:delete",
         "gateway/keys:write",
         "records/optimistic:transact",
@@ -62,7 +62,7 @@ REVIEWED = {
         "jobs/member:renew_through",
     ),
 }
-"""Why a function needs no `partly_applied_if`, although it goes on after a write."""
+"""The functions that continue after a write but need no `partly_applied_if`, by reason."""
 
 
 class Refusing:
@@ -108,7 +108,7 @@ async def test_a_refusal_is_definite_only_before_the_first_write(name: str) -> N
 
 
 async def test_a_failed_wait_does_not_deny_the_request() -> None:
-    """Its handler runs, although `reply.wait` by itself has changed nothing."""
+    """Its handler runs, although `reply.wait` alone has changed nothing."""
 
     async def call(client: Client) -> None:
         with pytest.raises(PartlyApplied) as raised:
@@ -176,7 +176,7 @@ async def test_a_write_that_a_close_cuts_short_is_unknown(name: str) -> None:
         cluster.node.release()
 
 
-def test_every_function_that_goes_on_after_a_write_is_guarded() -> None:
+def test_every_function_that_continues_after_a_write_is_guarded() -> None:
     """Put the later requests of a new method or route into `partly_applied_if`."""
     found = {
         f"{path.parent.name}/{path.stem}:{name}"

@@ -93,7 +93,7 @@ async def test_a_run_dies_only_after_the_step(endpoint: str, stops: list[object]
 
 
 async def test_an_interruption_in_the_users_process_is_reported(endpoint: str, caplog: Any) -> None:
-    """That process cannot be replaced, so the run goes on in it."""
+    """The user's process cannot be replaced, so the run continues in it."""
 
     def overrun() -> None:
         while True:

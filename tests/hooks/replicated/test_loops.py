@@ -260,7 +260,7 @@ def test_doubling_on_new_keys_ends_despite_a_raised_limit() -> None:
     [(chains.SINCE, 999, 9), (chains.SINCE, 1_000, 0), (chains.SINCE - 1, 1_000, 9)],
 )
 def test_a_long_delay_starts_a_new_chain(version: int, delay_ms: int, hops: int) -> None:
-    """That holds for events and for jobs. They keep their cause."""
+    """Delayed events and jobs both start one, and keep their cause."""
     driver, meta = Driver(version=version), ["c", 1, 9]
     driver.do("publish_later", "tick", None, b"", None, None, None, delay_ms, meta=meta)
     driver.do("job.submit", "q", "n", b"", None, None, {"delay_ms": delay_ms}, meta=meta)

@@ -1,4 +1,4 @@
-"""What a run and its worker tell each other about the threads of sync steps."""
+"""The interface between a run and its worker for supervising the threads of sync steps."""
 
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
@@ -20,4 +20,4 @@ class SupervisedChannel(JobChannel, Protocol):
         """Report that `Stopped` is about to be raised in the job's sync code."""
 
     def report_stuck(self, is_running: Callable[[], bool]) -> None:
-        """Ask the worker to settle the job only once a thread, or its process, has ended."""
+        """Make the worker settle the job only once a thread, or its process, has ended."""

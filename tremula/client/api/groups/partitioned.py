@@ -44,7 +44,7 @@ from tremula.groups.failures import Failure, size_of, to_wire, with_failure
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX
 
 LINGER_S: Final = 0.05
-"""How long an ack may wait for a batch, unless it is awaited or has effects."""
+"""The longest time that an ack waits for a batch, unless it is awaited or has effects."""
 CHECKPOINT_EVENTS: Final = 1_000
 """This many settlements trigger a checkpoint at once."""
 UNCONFIRMED_MAX: Final = 8_192
