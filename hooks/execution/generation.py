@@ -14,10 +14,11 @@ import trio
 from hooks.attempts.runner import Runner
 from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
-from hooks.configuration.discovery import Directory, read_directory
+from hooks.configuration.discovery import read_directory
 from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.configuration.terms import Problem
+from hooks.execution import file_watch
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
@@ -110,9 +111,9 @@ class Generation:
             run_blocking=env.run_blocking,
             predecessor=predecessor._files if predecessor else None,
         )
-        self._directory = Directory()
-        if config.enabled:
-            self._directory = read_directory(config.directory, limits)
+        self.directory_path = config.directory if config.enabled else None
+        self.directory_stamps = file_watch.stamps((), self.directory_path)  # before it is read
+        self._directory = read_directory(self.directory_path, limits)
         self._lazy_host: Host | None = None  # for webhooks that are added to the cluster later
         if registry is None and config.enabled:
             if self._needs_host():

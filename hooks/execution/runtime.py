@@ -50,11 +50,17 @@ class HookRuntime:
         self._boots = 0
         self._registry = registry
         self._current = self._new_generation(config, None)
+        self.newest = self._current  # the current generation, or a later one that was refused
         self._generations = [self._current]  # all that are running; the last is current
         self._reload_lock = trio.Lock()
         self._reloading: trio.CancelScope | None = None
         self._nursery: trio.Nursery | None = None
         self._stopped = trio.Event()
+
+    @property
+    def watched(self) -> set[Generation]:
+        """The generations whose files cause a reload: a change may also fix a refused one."""
+        return {self._current, self.newest}
 
     @property
     def config(self) -> HooksConfig:
@@ -131,6 +137,7 @@ class HookRuntime:
                 self._reloading = scope
                 old = self._current
                 new = self._new_generation(config, old)
+                self.newest = new
                 await self._nursery.start(new.run)
                 await new.serve()
                 self._generations.append(new)

@@ -240,6 +240,15 @@ def test_an_unknown_job_waits_for_new_code(start: Start, client: Client, tmp_pat
     assert new.wait(timeout=LONG) == "new"
 
 
+def test_a_change_during_the_first_load(start: Start, client: Client, tmp_path: Path) -> None:
+    """The import replaces its own file with an older one, as a deploy might at that moment."""
+    code = 'from tremula import job\n@job("harm")\ndef version(job): return {}\n'
+    (tmp_path / "next").write_text(code.format(2))
+    (tmp_path / "app.py").write_text(code.format(1) + 'import os; os.rename("next", "app.py")')
+    start("--reload", module="app").wait_for("running up to", 2)
+    assert client.submit("harm", "version").wait(timeout=LONG) == 2
+
+
 ONE_AT_A_TIME = """
 import os, time
 from tremula import job

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from hashlib import blake2b
-from importlib.util import cache_from_source
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -29,6 +29,7 @@ from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
+from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
 from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
 from tremula.worker.executor import ProcessExecutor, WorkerPool
@@ -183,9 +184,7 @@ class _Supervisor:
     async def _reload(self, working: trio.Nursery, reloading: trio.CancelScope) -> None:
         log.info("loading the code again")
         current = self._source_times()
-        for path, _ in current.items() - self._sources.items():
-            with suppress(OSError):  # Python would miss a second change within one second
-                os.unlink(cache_from_source(path))
+        remove_bytecode(path for path, _ in current.items() - self._sources.items())
         self._sources = current
         self._is_reload_requested = False
         try:
@@ -211,6 +210,7 @@ class _Supervisor:
         return times
 
     async def _load(self, working: trio.Nursery) -> None:
+        began_ns = time.time_ns()
         template = await start_template(self._program.command, self._folder, self._files)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
@@ -227,7 +227,9 @@ class _Supervisor:
             raise
         finally:
             warning.cancel()
-        self._sources = self._source_times() | self._sources
+        for path, modified_ns in self._source_times().items():
+            if not has_changed_since(path, began_ns):  # otherwise the load may have missed it
+                self._sources.setdefault(path, modified_ns)
         for line in describe_plans(template.plans):
             log.info("%s", line)
         for text in template.warnings:

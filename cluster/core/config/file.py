@@ -67,7 +67,7 @@ def load(
     if problems or hooks is None:
         raise ConfigError(tuple(sources.locate(problem) for problem in problems))
     warnings = tuple(str(sources.locate(problem)) for problem in relation_warnings(sections))
-    config = NodeConfig(**sections, hooks=hooks, warnings=warnings)
+    config = NodeConfig(**sections, hooks=hooks, warnings=warnings, modified_ns=sources.modified_ns)
     return _resolve_paths(config, path, sources)
 
 
@@ -83,8 +83,9 @@ def located(
 
 def _tables(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], _KeySources]:
     """Return the sections of a file and of the file that it includes."""
+    modified_ns = _modified_ns(path)
     table, lines = _read(path, text)
-    sources = _KeySources(path, lines)
+    sources = _KeySources(path, lines, modified_ns)
     if (name := table.pop("include", None)) is None:
         return table, sources
     if not isinstance(name, str):
@@ -94,11 +95,19 @@ def _tables(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], _K
         problem = Problem(("include",), f"there is no file {included}")
         raise ConfigError((sources.locate(problem),))
     sources.included = included
+    sources.modified_ns |= _modified_ns(included)
     more, lines = _read(included)
     if twice := [Problem((each,), f"is also defined in {name}") for each in more if each in table]:
         raise ConfigError(tuple(sources.locate(problem) for problem in twice))
     sources.included_lines = lines
     return {**table, **more}, sources
+
+
+def _modified_ns(path: FilePath) -> dict[str, int]:
+    try:
+        return {str(path.absolute()): path.stat().st_mtime_ns}
+    except OSError:
+        return {}  # reading it reports the error
 
 
 def _read(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], dict[Path, int]]:
@@ -111,7 +120,8 @@ def _read(path: FilePath, text: str | None = None) -> tuple[dict[str, Any], dict
 class _KeySources:
     """Maps each key to its source: a line of a file, or an environment variable."""
 
-    def __init__(self, file: FilePath, lines: dict[Path, int]) -> None:
+    def __init__(self, file: FilePath, lines: dict[Path, int], modified_ns: dict[str, int]) -> None:
+        self.modified_ns = modified_ns  # see `NodeConfig`
         self._file = file
         self._lines = lines
         self.included: FilePath | None = None
@@ -182,6 +192,7 @@ def _schemas(table: dict[str, Any], sources: _KeySources) -> Iterator[Problem]:
             continue
         file, key = sources.folder_of("hooks") / name, ("hooks", "veto", number, "schema")
         rule["schema"] = {}
+        sources.modified_ns |= _modified_ns(file)
         try:
             rule["schema"] = json.loads(read_text(file))
             sources.schemas.append(str(file))

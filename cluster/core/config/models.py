@@ -245,6 +245,8 @@ class NodeConfig:
     file: Path | None = None  # the configuration file, if there is one to reload
     included: Path | None = None  # the file that it includes
     warnings: tuple[str, ...] = ()  # settings that are valid but have no effect
+    # The modification time of each file just before it was read, by absolute path.
+    modified_ns: dict[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def etcd_port(self) -> EtcdSettings | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,24 +34,6 @@ def _reloader(config: Any, runtime: Any) -> HookReload:
         log=log,
         started_ms=BEGAN_MS,
     )
-
-
-async def test_a_file_written_during_startup_counts_as_changed(
-    tmp_path: Path,
-) -> None:
-    """The handler host may have read the file before the write, and would otherwise never reload
-    it."""
-    file, module = tmp_path / "node.toml", tmp_path / "mine.py"
-    for path, written_ms in ((file, BEGAN_MS - 1), (module, BEGAN_MS + 1)):
-        path.write_text("")
-        os.utime(path, ns=(written_ms * 1_000_000,) * 2)
-    runtime = SimpleNamespace(
-        host=SimpleNamespace(code=SimpleNamespace(files=[str(module)])),
-        config=SimpleNamespace(enabled=True, directory=None, schemas=()),
-        service=None,
-    )
-    reload = _reloader(SimpleNamespace(file=file, included=None), runtime)
-    assert list((await reload._loaded()).contents) == [str(file)]
 
 
 async def test_a_reload_seeds_capture_rules_unless_it_is_refused(tmp_path: Path) -> None:

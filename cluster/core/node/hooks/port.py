@@ -111,6 +111,7 @@ class HookPort:
             run_blocking=host.blocking,
         )
         boot_id = f"{host.random.getrandbits(48):012x}"
+        started_ms = host.wall_ms()  # before the hooks directory is read
         self.runtime = HookRuntime(
             environment, config.hooks, boot_id=boot_id, registry=host.registry
         )
@@ -120,7 +121,7 @@ class HookPort:
             environment=host.environment,
             blocking=host.blocking,
             log=log,
-            started_ms=host.wall_ms(),
+            started_ms=started_ms,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -8,7 +8,8 @@ published as an event.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,9 +27,11 @@ from hooks.execution import file_watch
 from hooks.execution.file_watch import Stamp
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.handlers.host import HostNotStarted
+from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
 """The sections of the configuration file that take effect only at the next start."""
+_UNKNOWN: Final = Stamp(inode=-1)  # differs from the stamp of any file
 
 
 class _Files(NamedTuple):
@@ -64,6 +67,7 @@ class HookReload:
         self._runtime = runtime
         self._requested = trio.Event()
         self._known = _Files({}, {})
+        self._rewritten: Mapping[str, bytes | None] = {}  # files that changed during the last load
         self._started_ns = started_ms * 1_000_000
 
     def request_reload(self) -> None:
@@ -74,7 +78,11 @@ class HookReload:
         """Watch for changes and reload, until cancelled."""
         if self._config.file is None or self._runtime.is_inline:
             return  # the hooks did not come from a file
-        self._known = await self._loaded()
+        before = dict(self._runtime.newest.directory_stamps)
+        for path, stamp in (await self._stat_files()).items():
+            if path in self._config.modified_ns:
+                before[path] = stamp._replace(changed_ns=self._config.modified_ns[path])
+        self._known = await self._loaded(before, self._started_ns)
         while True:
             await self._wait()
             stamps = await self._stat_files()
@@ -83,28 +91,34 @@ class HookReload:
                 self._known = _Files(stamps, contents)
                 self._log.info("reload: nothing has changed")
                 continue
-            before = _Files(stamps, contents)
-            is_loaded = await self._reload(_differing(self._known.contents, contents), reporting)
-            # The set of watched files may have changed. Later changes are compared with these.
-            after = await self._stat_files()
-            read = await self._read([path for path in after if path not in before.contents])
-            known = {path: before.contents.get(path, read.get(path)) for path in after}
-            self._known = _Files(
-                {path: before.stamps.get(path, stamp) for path, stamp in after.items()},
+            changed = _differing(self._known.contents, contents)
+            await self._blocking(remove_bytecode, map(Path, changed))
+            began_ns = time.time_ns()
+            previous = self._runtime.newest
+            is_loaded = await self._reload(changed, reporting)
+            if self._runtime.newest is not previous:
+                stamps = {**self._runtime.newest.directory_stamps, **stamps}
+            self._known = await self._loaded(stamps, began_ns)
+            if not is_loaded:
                 # A rejected configuration may name a file that is not watched yet. Forget the
                 # contents, so that a reload after that file is fixed is not skipped as unchanged.
-                known if is_loaded else {},
-            )
+                self._known = self._known._replace(contents={})
 
-    async def _loaded(self) -> _Files:
-        """Return the files that the node started with.
+    async def _loaded(self, before: Mapping[str, Stamp], began_ns: int) -> _Files:
+        """Return the files as a load has read them, given the stamps from before that load.
 
-        A file written during the start may have been read before the write, so it counts as
-        changed.
+        A file that was added, changed or removed meanwhile is unknown, and causes another load.
         """
-        stamps = await self._stat_files()
-        settled = [path for path, stamp in stamps.items() if stamp.changed_ns < self._started_ns]
-        return _Files({path: stamps[path] for path in settled}, await self._read(settled))
+        stamps = dict(await self._stat_files())
+        contents = dict(await self._read(stamps))
+        changed = await self._blocking(_changed_files, stamps, before, began_ns)
+        rewritten = {path: contents.get(path) for path in changed}
+        # An import that generates the same file each time must not cause endless reloads.
+        for path, _ in rewritten.items() - self._rewritten.items():
+            stamps[path] = _UNKNOWN
+            contents[path] = b""
+        self._rewritten = rewritten
+        return _Files(stamps, contents)
 
     async def _wait(self) -> None:
         """Wait for a request, or until files have changed and are the same in two checks in a row.
@@ -129,16 +143,18 @@ class HookReload:
         runtime = self._runtime
         config = self._config
         own = [str(file) for file in (config.file, config.included) if file is not None]
-        files = [*own, *runtime.config.schemas, *(runtime.host.code.files if runtime.host else ())]
         templates = [
             handler.settings.template
             for handler in _definitions(runtime).values()
             if isinstance(handler.settings, FileSettings) and handler.settings.template
         ]
-        directory = runtime.config.directory if runtime.config.enabled else None
-        return await self._blocking(file_watch.stamps, files, directory, templates)
+        stamps = await self._blocking(file_watch.stamps, own, None, templates)
+        for each in runtime.watched:
+            files = [*each.config.schemas, *(each.host.code.files if each.host else ())]
+            stamps |= await self._blocking(file_watch.stamps, files, each.directory_path)
+        return stamps
 
-    async def _read(self, paths: Mapping[str, Stamp] | list[str]) -> Mapping[str, bytes | None]:
+    async def _read(self, paths: Iterable[str]) -> Mapping[str, bytes | None]:
         return await self._blocking(file_watch.content_digests, list(paths))
 
     async def _reload(self, files: list[str], reporting: NodeReporter) -> bool:
@@ -195,6 +211,12 @@ class HookReload:
             for section in SECTIONS
             if getattr(config, section) != getattr(started, section)
         ]
+
+
+def _changed_files(paths: Iterable[str], before: Mapping[str, Stamp], began_ns: int) -> list[str]:
+    """Return the files that differ from their earlier stamp, or lack one and are newer."""
+    new = [path for path in paths if path not in before and has_changed_since(Path(path), began_ns)]
+    return new + _differing(before, file_watch.stamps(before, None))
 
 
 def _definitions(runtime: HookRuntime) -> dict[str, HandlerDefinition]:
