@@ -20,6 +20,7 @@ from hooks.ports import Unavailable
 from pubsub.group_state import job_definitions
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.api.requesting import Requesting
+from tremula.client.connection.dispatcher import Resumable
 from tremula.errors import Rejected, Timeout, TremulaError
 from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
@@ -147,8 +148,9 @@ class _NoConnection:
     def start(self, *request: object) -> None:
         """See `Dispatcher`."""
 
-    def subscribe(self, subscription: object) -> None:
-        """See `Dispatcher`."""
+    def subscribe(self, subscription: Resumable) -> None:
+        """End the subscription, which would otherwise warn that it has not started."""
+        subscription.client_closed()
 
     def unsubscribe(self, subscription: object) -> None:
         """See `Dispatcher`."""
