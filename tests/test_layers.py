@@ -35,7 +35,7 @@ IO_MODULES = {
     " large_files repairs stamp storage throttle",
     "cluster/core/system": "blocking file_permissions private_files",
     "cluster/features/backup": "archive atomic_file capture download schedule service",
-    "cluster/features/erasure": "purge",
+    "cluster/features/erasure": "purge watching",
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",
     "cluster/features/handlers": "deployer requests slow_nodes worker_port worker_session",

@@ -1,6 +1,7 @@
 """`cluster erase key | event | delayed | wait | list`."""
 
 import sys
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import trio
@@ -94,7 +95,7 @@ async def _follow(cli: Cli, client: Client, erasure: Erasure, wait_s: float) -> 
     with cli.out.progress(f"erasure {erasure['id']}") as show, trio.move_on_after(wait_s):
         advanced_at = trio.current_time()
         while erasure.get("state") != "done" and trio.current_time() < advanced_at + GRACE_S:
-            await trio.sleep(POLL_INTERVAL_S)
+            await _pause_unless_done(client, erasure["id"])
             try:
                 erasure = await client.erasures.get(erasure["id"])
             except TremulaError as error:
@@ -117,6 +118,14 @@ async def _follow(cli: Cli, client: Client, erasure: Erasure, wait_s: float) -> 
             error_code="erasure_incomplete",
             happened=True,
         )
+
+
+async def _pause_unless_done(client: Client, erasure_id: int) -> None:
+    with trio.move_on_after(POLL_INTERVAL_S):
+        with suppress(TremulaError):  # the caller's next request reports it
+            if (await client.erasures.wait(erasure_id))["state"] == "done":
+                return
+        await trio.sleep_forever()
 
 
 def _show(cli: Cli, erasure: Erasure) -> None:

@@ -158,6 +158,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "dlq.redrive": ["shop", [Id.EVENT]],
     "erasure.start": ["app/erased", None, None],
     "erasure.get": [Id.ERASURE],
+    "erasure.watch": [Id.ERASURE, 1],
     "erasure.list": [10],
     "replay.start": ["shop", 1, Id.EVENT, {"pattern": "orders.>", "key": "k", "rate_per_s": 10}],
     "replay.cancel": [1],

@@ -39,7 +39,14 @@ BOOKKEEPING = (
     "meta", "sessions", "session_results", "session_messages", "session_owners", "event_batches",
 )  # fmt: skip
 """Tables that change with every entry. Changes to events are detected by the revision."""
-WAITS = {"job.wait": 2, "reply.wait": 1, "hooks.wait": 2, "group.fetch": 4, "workflow.watch": 4}
+WAITS = {
+    "job.wait": 2,
+    "reply.wait": 1,
+    "hooks.wait": 2,
+    "group.fetch": 4,
+    "workflow.watch": 4,
+    "erasure.watch": 1,
+}
 """The position of the wait time in each request's arguments."""
 STREAM_ID = 1
 """The id of the stream of etcd watches that the examples name."""

@@ -131,6 +131,7 @@ DEFRAG_BACKLOG_BYTES_MAX: Final = 1 << 30  # writes buffered during the copy; wi
 ERASURES_RUNNING_MAX: Final = 100  # they run one after another
 ERASURES_KEPT_MAX: Final = 1_000  # records of erasures, including the running ones
 ERASURE_SLICE_COST_MAX: Final = 10_000  # estimated microseconds of one slice
+ERASURE_WATCH_MS: Final = 1_000  # how long `erasure.watch` waits at most
 ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
 
 # SQL outbox. The relay and the inbox apply these, not the nodes.

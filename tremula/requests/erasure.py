@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tremula.requests.row import BOUNDED, INTERNAL, MUTATION, PAGE, READ, Request
+from tremula.requests.row import BOUNDED, INTERNAL, MUTATION, PAGE, QUERY, READ, Request
 
 if TYPE_CHECKING:
     from tremula.requests.types import erasure as t
@@ -31,6 +31,11 @@ def erasure_start(
 @Request("erasure.get", READ, "cluster.features.erasure.queries:get", "admin")
 def erasure_get(id: t.ErasureId) -> t.Erasure:
     """Read the progress of an erasure. It returns to `purging` while a new member purges."""
+
+
+@Request("erasure.watch", QUERY, "cluster.features.erasure.watching:watch", "admin")
+def erasure_watch(id: t.ErasureId, timeout_ms: Count | None = None) -> bool:
+    """Wait up to a second until no node is working on an erasure. Return False at the timeout."""
 
 
 @Request("erasure.list", PAGE, "cluster.features.erasure.queries:listing", "admin")

@@ -19,6 +19,7 @@ from tremula.workflows.types import Suspended
 from tremula.workflows.waits import WaitCall
 
 POLL_S: Final = 0.5  # how often a run that is in memory checks for its waits and a cancellation
+WATCH_AFTER_S: Final = 0.1  # a shorter attempt without waits saves the request of a watch
 
 
 class Scheduler:
@@ -30,6 +31,8 @@ class Scheduler:
         self._attempt = journal.attempt
         self._cancellation = cancellation
         self._polled_at = self._attempt.started_at
+        self._is_watching = False
+        self._has_news = False  # from a watch, since the last poll began
 
     async def run(self, function: Callable[[], Awaitable[Any]]) -> outcome.Outcome[Any]:
         """Call the workflow function, and return how it has ended once no call is open."""
@@ -84,11 +87,25 @@ class Scheduler:
 
     def check_cancellation(self, call: Call) -> None:
         """Stop a running step if the run is cancelled. The step itself calls this."""
+        if not call.is_cancellable or call.running is None:
+            return
         now = self._attempt.runtime.now()
-        if call.is_cancellable and call.running is not None and now >= self._polled_at + POLL_S:
+        if self._has_news or now >= self._polled_at + POLL_S:
+            self._has_news = False
             self._polled_at = now
             if finish(self._journal.poll([])):
                 call.running.stop()
+                return
+        if not self._is_watching and now >= self._attempt.started_at + WATCH_AFTER_S:
+            self._is_watching = True
+            self._attempt.runtime.start_helper(self._watch)
+
+    async def _watch(self) -> None:
+        self._has_news = await self._journal.watch(self._waiting_names())
+        self._is_watching = False
+
+    def _waiting_names(self) -> list[str]:
+        return []
 
     async def _release(self) -> Suspended:
         """End the attempt without counting it. A replay continues the run."""

@@ -33,7 +33,7 @@ from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, 
 from tremula.workflows.orphans import Orphans
 from tremula.workflows.replay import INTERRUPTION_MARGIN_S
 from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
-from tremula.workflows.scheduler import POLL_S, Scheduler
+from tremula.workflows.scheduler import POLL_S, WATCH_AFTER_S, Scheduler
 from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
 from tremula.workflows.types import RunCancelled, Suspended
 
@@ -42,7 +42,6 @@ SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested
 START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their first call
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
-WATCH_AFTER_S: Final = 0.1  # a shorter attempt without waits saves the request of a watch
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
@@ -62,8 +61,6 @@ class TaskScheduler(Scheduler):
         self._has_seen_exception = False  # without one there are no orphans
         self._wakeup = runtime.new_event()
         self._changed_at = runtime.now()
-        self._is_watching = False
-        self._has_news = False  # from a watch, since the last poll began
         self._quiet_rounds = 0  # since the last change
         self._rounds_due = 0  # before the next decision
         self._restart: Event | None = None
@@ -227,8 +224,7 @@ class TaskScheduler(Scheduler):
         await self._sleep_until(self._polled_at + POLL_S)
 
     async def _watch(self) -> None:
-        self._has_news = await self._journal.watch(self._waiting_names())
-        self._is_watching = False
+        await super()._watch()
         self._wakeup.set()
 
     def _waiting_names(self) -> list[str]:

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, pairwise
+from math import inf
 from typing import Any, Final, Protocol
 
 import trio
@@ -49,7 +50,9 @@ from tremula.values.rejection import Rejection
 
 FETCH: Final = "group.fetch"
 POLL_INTERVAL_S: Final = 0.05
-"""The longest delay in noticing a change that has no entry, such as a redelivery becoming due."""
+"""The longest delay in noticing a change that has no entry, such as a rate allowing a job."""
+POLL_INTERVAL_MIN_S: Final = 0.01
+"""Redeliveries that become due within this time share a fetch."""
 RESPONSE_MARGIN_MS: Final = round(2_000 * POLL_INTERVAL_S)
 """A fetch stops waiting at least this long before its timeout, because only a poll ends it."""
 LEADERLESS_S: Final = 2.0
@@ -133,6 +136,8 @@ class Fetches:
         self._elapsed: tuple[int, float] = (0, 0.0)  # the elapsed clock, and when it was read
         self._leaderless_at: float | None = None
         self._work = trio.Event()
+        self._polled_at = -inf
+        self._pause = trio.CancelScope()  # its deadline is the next redelivery
 
     def start(
         self,
@@ -214,8 +219,10 @@ class Fetches:
         """Poll for events that become due, and end fetches that time out, until cancelled."""
         while True:
             await self._work.wait()
-            await trio.sleep(POLL_INTERVAL_S)
-            now = trio.current_time()
+            with self._pause:
+                await trio.sleep(POLL_INTERVAL_S)
+            self._pause = trio.CancelScope()
+            now = self._polled_at = trio.current_time()
             self._check_leader(now)
             for group in [each for each in self._groups.values() if each.expires_at <= now]:
                 self._poll(group, now)
@@ -336,9 +343,15 @@ class Fetches:
         expected = int(due is not None and due <= now_ms)
         if group_state.jobs is not None:
             return group_state.jobs * expected
+        if due is not None and due > now_ms:
+            self._poll_after((due - now_ms + 1) / 1000)  # both clocks are rounded down
         if group_state.may_read:
             expected += self._estimate_unread(group, group_state.cursor)
         return expected
+
+    def _poll_after(self, delay_s: float) -> None:
+        poll_at = max(trio.current_time() + delay_s, self._polled_at + POLL_INTERVAL_MIN_S)
+        self._pause.deadline = min(self._pause.deadline, poll_at)
 
     def _estimate_unread(self, group: _Group, cursor: int) -> int:
         """Estimate how many events after the cursor match, from a sample of the first ones."""

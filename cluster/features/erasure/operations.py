@@ -49,6 +49,7 @@ def start(
     audit = (None, "erasure.start", f"{erasure.kind}:{erasure.target}")
     erasure.id = apply.emit(AUDIT_CHANGED, None, audit, apply.meta)
     table.store(apply.connection, erasure)
+    apply.wakeups.leader_work += 1
     execute(
         "DELETE FROM erasures WHERE id IN"
         " (SELECT id FROM erasures ORDER BY id DESC LIMIT -1 OFFSET ?)",

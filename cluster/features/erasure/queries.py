@@ -22,26 +22,27 @@ def get(context: ReadContext, erasure_id: int) -> dict[str, Any]:
     erasure = table.find(context.machine.connection, erasure_id)
     if erasure is None:
         raise Rejected("unknown_erasure", f"there is no erasure {erasure_id}")
-    return _describe(context.machine, erasure)
+    return describe(context.machine, erasure)
 
 
 def listing(context: ReadContext, limit: int | None) -> list[dict[str, Any]]:
     """Serve `erasure.list`."""
     found = table.newest(context.machine.connection, context.page_rows(limit or LISTED_DEFAULT))
-    return [_describe(context.machine, erasure) for erasure in found]
+    return [describe(context.machine, erasure) for erasure in found]
 
 
 def findings(machine: Machine) -> Iterator[Finding]:
     """Report the members whose files may still have erased values."""
     for erasure in table.newest(machine.connection, 1):
         remedy = f"`cluster erase wait {erasure.id}` reports when it is complete."
-        for node in _describe(machine, erasure)["nodes"]:
+        for node in describe(machine, erasure)["nodes"]:
             if node["state"] != DONE:
                 detail = f"erasure {erasure.id} is not complete on node {node['node']}"
                 yield Finding("erasure", "warning", f"{detail}: {node['detail']}", remedy)
 
 
-def _describe(machine: Machine, erasure: Erasure) -> dict[str, Any]:
+def describe(machine: Machine, erasure: Erasure) -> dict[str, Any]:
+    """Return an erasure with its progress on each member."""
     nodes = [_progress(machine, erasure, name, uid) for name, uid, *_ in machine.members]
     state = DONE if all(node["state"] == DONE for node in nodes) else "purging"
     return {

@@ -80,6 +80,10 @@ class Runtime(ABC):
     async def run_step(self, step: RunningStep) -> Any:
         """Call a step's function, and return its result."""
 
+    @abstractmethod
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start short background work. An event loop cancels it when the supervisor ends."""
+
     async def join(self, thread: StepThread, timeout_s: float) -> None:
         """Wait for the end of a sync step, or return at the timeout."""
         deadline = self.now() + timeout_s
@@ -179,10 +183,6 @@ class LoopRuntime(Runtime):
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
     ) -> None:
         """Run `main` in the root task. If `supervisor` ends first, cancel it and wait for it."""
-
-    @abstractmethod
-    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Start a task for the supervisor, which is cancelled when the supervisor ends."""
 
     @abstractmethod
     def new_event(self) -> Event: ...

@@ -43,6 +43,9 @@ class BlockingRuntime(Runtime):
     async def request(self, name: str, args: list[Any]) -> Any:
         return self._request(name, args)
 
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        start_thread(lambda: finish(work()), name="tremula-helper")
+
     async def join(self, thread: StepThread, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         try:
@@ -84,6 +87,9 @@ class _TurnTakingRuntime(BlockingRuntime):
 
     async def request(self, name: str, args: list[Any]) -> Any:
         return CALL_IN_LOOP.get()(partial(self._request, name, args))
+
+    def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Skip it, because a second thread would not be deterministic."""
 
 
 async def take_turns(main: Callable[[Runtime], Coroutine[Any, Any, T]], request: Request) -> T:

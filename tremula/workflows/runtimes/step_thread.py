@@ -36,7 +36,7 @@ class StepThread:
             self._context.job.note_interruption()
 
 
-def start_thread(function: Callable[[], T]) -> Future[T]:
+def start_thread(function: Callable[[], T], name: str | None = None) -> Future[T]:
     """Start a function in a daemon thread, which is abandoned if the caller stops waiting."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
@@ -50,5 +50,5 @@ def start_thread(function: Callable[[], T]) -> Future[T]:
         except BaseException as error:
             future.set_exception(error)
 
-    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), deliver)
+    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), deliver, name)
     return future

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, Unpack
 
 from tremula.client.api.requesting import Requesting, TimeoutOptions
+from tremula.errors import TremulaError
 
 POLL_INTERVAL_S: Final = 0.2
 
@@ -43,7 +44,10 @@ class Erasures:
         """Return an erasure once it is done, or only waits for nodes that are unreachable or
         blocked. Check its `state`. The timeout applies to each request."""
         while is_advancing(erasure := await self.get(erasure_id, **wait)):
-            await self._requesting.driver.sleep(POLL_INTERVAL_S)
+            try:
+                await self._requesting.request("erasure.watch", [erasure_id], **wait)
+            except TremulaError:  # nodes before release 0.7 do not have this request
+                await self._requesting.driver.sleep(POLL_INTERVAL_S)
         return erasure
 
 
