@@ -31,6 +31,7 @@ class Scheduler:
         self._attempt = journal.attempt
         self._cancellation = cancellation
         self._polled_at = self._attempt.started_at
+        self._watch_at = self._attempt.started_at + WATCH_AFTER_S
         self._is_watching = False
         self._has_news = False  # from a watch, since the last poll began
 
@@ -96,7 +97,7 @@ class Scheduler:
             if finish(self._journal.poll([])):
                 call.running.stop()
                 return
-        if not self._is_watching and now >= self._attempt.started_at + WATCH_AFTER_S:
+        if not self._is_watching and now >= self._watch_at:
             self._is_watching = True
             self._attempt.runtime.start_helper(self._watch)
 

@@ -33,7 +33,7 @@ from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, 
 from tremula.workflows.orphans import Orphans
 from tremula.workflows.replay import INTERRUPTION_MARGIN_S
 from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
-from tremula.workflows.scheduler import POLL_S, WATCH_AFTER_S, Scheduler
+from tremula.workflows.scheduler import POLL_S, Scheduler
 from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
 from tremula.workflows.types import RunCancelled, Suspended
 
@@ -79,6 +79,8 @@ class TaskScheduler(Scheduler):
         self._runtime.set_in_call(call.task, True)
         if call.is_in_branch and call.entry is not None:
             self._note_change(RESULT_ROUNDS)  # the first time, its siblings had time to start
+        elif not self._is_watching and self._runtime.now() >= self._watch_at:
+            self._wakeup.set()
 
     def close(self, call: Call, *, has_raised: bool) -> None:
         self._timers.note_call()
@@ -214,9 +216,8 @@ class TaskScheduler(Scheduler):
 
     async def _wait_for_change(self) -> None:
         """Sleep until a task or the cluster has news. The next poll covers a failed watch."""
-        watch_at = self._attempt.started_at + WATCH_AFTER_S
-        if self._runtime.now() < watch_at and not self._waiting_names():
-            await self._sleep_until(watch_at)
+        if self._runtime.now() < self._watch_at and not self._waiting_names():
+            await self._sleep_until(self._watch_at)
             return
         if not self._is_watching and (self._calls.all or self._waiting_names()):
             self._is_watching = True

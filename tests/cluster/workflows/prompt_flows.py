@@ -25,6 +25,12 @@ async def in_step(run: Run) -> None:
 
 
 @workflow("q")
+async def in_late_step(run: Run) -> None:
+    await asyncio.sleep(0.12)
+    await run.step("long", asyncio.sleep, HOUR_S)
+
+
+@workflow("q")
 async def busy_on_asyncio(run: Run) -> None:
     step = asyncio.ensure_future(run.step("long", asyncio.sleep, HOUR_S))
     await run.wait_for("go")

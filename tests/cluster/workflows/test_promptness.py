@@ -40,6 +40,7 @@ def fast_links_and_disks(monkeypatch: pytest.MonkeyPatch) -> None:
         ("suspended", "cancel"),
         ("suspended", "publish"),
         ("in_step", "cancel"),
+        ("in_late_step", "cancel"),
         ("busy_on_asyncio", "publish"),
         ("busy_on_trio", "publish"),
     ],
