@@ -249,6 +249,13 @@ def test_a_change_during_the_first_load(start: Start, client: Client, tmp_path: 
     assert client.submit("harm", "version").wait(timeout=LONG) == 2
 
 
+def test_a_removal_during_the_first_load(start: Start, tmp_path: Path) -> None:
+    """The worker loads again, and finds that the module is missing."""
+    (tmp_path / "plugin.py").write_text("import os; os.remove(__file__)")
+    (tmp_path / "app.py").write_text(f"import plugin{ONE_AT_A_TIME}")
+    start("--reload", module="app").wait_for("No module named 'plugin'")
+
+
 ONE_AT_A_TIME = """
 import os, time
 from tremula import job

@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import time
-from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator
 from hashlib import blake2b
 from math import inf
-from pathlib import Path
 from typing import Final
 
 import trio
@@ -29,7 +26,6 @@ from tremula.runtime.processes.resources import resident_bytes
 from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
-from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
 from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template
 from tremula.runtime.tasks.callables import errors_in
 from tremula.worker.executor import ProcessExecutor, WorkerPool
@@ -37,6 +33,7 @@ from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
 from tremula.worker.log_thread import log_in_thread
 from tremula.worker.program import Program
+from tremula.worker.source_watch import SourceWatch
 
 WATCH_INTERVAL_S: Final = 0.5
 SLOW_LOAD_S: Final = 10.0
@@ -72,18 +69,6 @@ async def _warn_of_slow_load(scope: trio.CancelScope) -> None:
         log.warning("still waiting for the import of the code, an @on_startup function or a node")
 
 
-def _with_subpackages(folders: Iterable[bytes]) -> set[Path]:
-    found: set[Path] = set()
-    pending = [Path(os.fsdecode(each)) for each in folders]
-    while pending:
-        folder = pending.pop().resolve()
-        if folder not in found:
-            found.add(folder)
-            with suppress(OSError):  # it is being removed
-                pending += [each.parent for each in folder.glob("*/__init__.py")]
-    return found
-
-
 def _policies(template: Template, queue: str) -> dict[str | None, Policy]:
     routes = template.routes[queue].by_name if queue in template.routes else {}
     return {name: route.policy for name, route in routes.items()}
@@ -106,7 +91,7 @@ class _Supervisor:
         self._closing = trio.CancelScope()  # the shut-down callbacks
         self._closing_by = inf
         self._is_reload_requested = False
-        self._sources: dict[Path, int] = {}  # the modification times that were last seen
+        self._sources = SourceWatch()
 
     async def run(self, signals: AsyncIterator[int]) -> None:
         self._nursery.start_soon(self._obey, signals)
@@ -168,7 +153,8 @@ class _Supervisor:
 
     async def _keep_loaded(self, working: trio.Nursery) -> None:
         """Load the code, and again whenever needed. A newer change abandons a load that hangs."""
-        await self._load(working)
+        with self._sources.loading():
+            await self._load(working)
         while True:
             await trio.sleep(WATCH_INTERVAL_S)
             template = self._pool.template
@@ -183,12 +169,10 @@ class _Supervisor:
 
     async def _reload(self, working: trio.Nursery, reloading: trio.CancelScope) -> None:
         log.info("loading the code again")
-        current = self._source_times()
-        remove_bytecode(path for path, _ in current.items() - self._sources.items())
-        self._sources = current
         self._is_reload_requested = False
         try:
-            await self._load(working)
+            with self._sources.loading():
+                await self._load(working)
         except (WorkerError, OSError) as error:
             assert self._pool.template is not None, "it was loaded"
             self._pool.template.keep_code()
@@ -196,21 +180,9 @@ class _Supervisor:
         reloading.cancel()
 
     def _has_new_code(self) -> bool:
-        return self._is_reload_requested or self._source_times() != self._sources
-
-    def _source_times(self) -> dict[Path, int]:
-        """Cover whole folders, because a function may import its neighbours only when it runs."""
-        times = {}
-        template = self._pool.template
-        folders = template.folders if template and self._settings.reload else ()
-        for folder in _with_subpackages(folders):
-            for path in folder.glob("*.py"):
-                with suppress(OSError):  # an editor is replacing it
-                    times[path] = path.stat().st_mtime_ns
-        return times
+        return self._is_reload_requested or self._sources.has_changed()
 
     async def _load(self, working: trio.Nursery) -> None:
-        began_ns = time.time_ns()
         template = await start_template(self._program.command, self._folder, self._files)
         warning = trio.CancelScope()
         self._nursery.start_soon(_warn_of_slow_load, warning)
@@ -227,9 +199,8 @@ class _Supervisor:
             raise
         finally:
             warning.cancel()
-        for path, modified_ns in self._source_times().items():
-            if not has_changed_since(path, began_ns):  # otherwise the load may have missed it
-                self._sources.setdefault(path, modified_ns)
+        if self._settings.reload:
+            self._sources.watch(template.files)
         for line in describe_plans(template.plans):
             log.info("%s", line)
         for text in template.warnings:

@@ -5,7 +5,7 @@ If the supervisor has settings for them, each gets [SETTINGS, value] first. From
     [LOADING, name]         it is about to import this
     [REFUSED, text]
     [LOADED, [handler, ...], [plan, ...], [warning, ...], the site's details,
-     [source folder, ...], [temporary folder, ...]]
+     [source file, ...], [temporary folder, ...]]
 
 It then forks a child for each three descriptors that it receives: the keeper's socket, the runner's
 socket and the `Board`. To a runner:

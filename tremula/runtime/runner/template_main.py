@@ -115,14 +115,14 @@ def _run_fork(
 def _describe(site: Site, handlers: Sequence[Handler], plans: Sequence[Plan]) -> bytes:
     routes = [each.describe() for each in handlers]
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
-    folders = {os.path.dirname(os.path.abspath(each)) for each in files if is_user_file(each)}
+    user_files = {os.path.abspath(each) for each in files if is_user_file(each)}
     return pack(
         protocol.LOADED,
         routes,
         plans,
         [*preloading().warnings, *site.warnings],
         site.details,
-        [*map(os.fsencode, folders)],
+        [*map(os.fsencode, user_files)],
         [*map(os.fsencode, preloading().temporary_folders)],
     )
 

@@ -102,7 +102,7 @@ class Template(trio.abc.AsyncResource):
         self.details: Any = None  # see `Site`
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
-        self.folders: Sequence[bytes] = ()  # of the user's modules
+        self.files: Sequence[bytes] = ()  # of the user's modules
         self.temporary_folders: Sequence[bytes] = ()  # to remove after the last runner
         self._warnings: Sequence[str] = ()
         self._described: Sequence[Any] = ()
@@ -131,7 +131,7 @@ class Template(trio.abc.AsyncResource):
     def _accept(self, described: Sequence[Any], plans: Sequence[Any], *others: Any) -> None:
         self._described = described
         self.set_plans(plans)
-        self._warnings, self.details, self.folders, self.temporary_folders = others
+        self._warnings, self.details, self.files, self.temporary_folders = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
         for queue, names, is_async, policy, declaration in described:
             if is_async:
