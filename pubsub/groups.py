@@ -29,6 +29,7 @@ from pubsub.group_state import (
     leasing_groups,
     rates,
     reservations,
+    worker_losses,
 )
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import Settings
@@ -65,6 +66,7 @@ SCHEMA: Final = (
     + job_definitions.SCHEMA
     + failed_changes.SCHEMA
     + first_failures.SCHEMA
+    + worker_losses.SCHEMA
     + released_loops.SCHEMA
     + loops.SCHEMA
 )
@@ -82,6 +84,7 @@ _TABLES_BY_GROUP: Final = (
     *job_definitions.TABLES_BY_GROUP,
     *failed_changes.TABLES_BY_GROUP,
     *first_failures.TABLES_BY_GROUP,
+    *worker_losses.TABLES_BY_GROUP,
 )
 
 
@@ -204,6 +207,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     inheritance.discard(apply, row)
     losses.record_start(apply, row.id, row.pattern, floor)
     first_failures.forget(apply.connection, row.id)
+    worker_losses.forget(apply.connection, row.id)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)

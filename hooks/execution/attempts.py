@@ -115,6 +115,7 @@ class Attempts:
             coalesced=newest.coalesced,
             traceparent=None if span is None else span.traceparent,
             earlier=work.transactions.uncommitted.earlier(items),
+            is_suspect=newest.is_suspect,
         )
         slot = Slot()
         self._slots.add(slot, work, now_ms)

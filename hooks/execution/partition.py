@@ -85,6 +85,7 @@ class Item:
     arrived_ms: int | None = None  # with shaping: when it arrived; None if not recorded yet
     coalesced = 0  # how many earlier events of its key it replaced
     alone = False  # must not be batched again
+    is_suspect = False  # it may have killed its workers, so nothing runs beside it
     was_snoozed = False
     was_returned = False  # a slow or failed attempt ended its series
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions

@@ -25,7 +25,7 @@ from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
-from hooks.execution import retry, series
+from hooks.execution import retry, series, suspects
 from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
@@ -73,6 +73,7 @@ class HandlerWork:
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
         self.inherited = inheritance.NOTHING  # what was completed before a transition
+        self.suspects: dict[int, int] = {}  # see `worker_losses.suspects`
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
@@ -320,6 +321,8 @@ class HandlerWork:
         """Apply an attempt's outcome. `random`, in [0, 1), is the jitter for the retry delay."""
         self.running -= 1
         newest = items[-1]
+        if newest.is_suspect:
+            newest.is_suspect = suspects.is_crash(outcome)
         if self.transactions.losers and any(item.is_stale for item in items):
             self._discard(items)
             return
@@ -480,7 +483,8 @@ class HandlerWork:
                 return True
         if delivery.redrives and failure is None:
             failure = self.key_changes.check_redrive(delivery, partition)
-        if shaped is not None and shaped.coalesces and failure is None:
+        losses = self.suspects.get(delivery.revision) if self.suspects else None
+        if shaped is not None and shaped.coalesces and failure is None and losses is None:
             queue = partition.queues.get(key)
             if queue and queue[-1].is_unstarted:
                 self._coalesce(queue[-1], delivery)
@@ -488,6 +492,8 @@ class HandlerWork:
         item = Item(delivery, partition, key)
         self.buffer.events_left -= 1
         self.buffer.bytes_left -= item.size_bytes
+        if losses is not None:
+            suspects.isolate(item, losses)
         if failure is not None:
             item.failure = failure
         if partition.add(item):

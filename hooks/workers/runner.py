@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from hooks.attempts.attempt import Attempt, Series
+from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.execution.series import SERIES_EVENTS_MAX
@@ -42,13 +42,15 @@ _REVEALING: Final = Failed(
 class _Call(NamedTuple):
     on_end: OnEnd
     allows_effects: bool
-    series: Series | None
+    attempt: Attempt
+    deliveries: Sequence[Delivery]  # with those of its series
 
 
 class WorkerRunner(Runner):
     """Runs attempts in one worker, which enforces their timeouts.
 
     Even a stopped attempt lasts until the worker reports its end, so that no other overlaps it.
+    A suspect waits for the earlier attempts, and the later ones wait for it.
     """
 
     def __init__(
@@ -59,6 +61,8 @@ class WorkerRunner(Runner):
         self._send = send
         self._limits = limits
         self._calls: dict[int, _Call] = {}
+        self._unsent: dict[int, _Call] = {}
+        self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self._last_id = 0
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
@@ -77,10 +81,28 @@ class WorkerRunner(Runner):
             allows_effects = not _hides_trace(attempt.delivery, shown[-1])
             attempt = replace(attempt, deliveries=shown, traceparent=None)
         self._last_id = call_id = self._last_id + 1
-        self._calls[call_id] = _Call(on_end, allows_effects, attempt.series)
-        size_bytes = sum([each.event.size_bytes for each in (*shown, *following)])
-        self._send((RUN, call_id, request_of(attempt)), size_bytes)
+        self._unsent[call_id] = _Call(on_end, allows_effects, attempt, (*shown, *following))
+        self._send_calls()
         return partial(self._stop, call_id)
+
+    def _send_calls(self) -> None:
+        """Hot path."""
+        while self._unsent:
+            call_id, call = next(iter(self._unsent.items()))
+            if self._calls and (self.is_isolating or call.attempt.is_suspect):
+                return
+            self._calls[call_id] = self._unsent.pop(call_id)
+            self.is_isolating = call.attempt.is_suspect
+            size_bytes = sum([each.event.size_bytes for each in call.deliveries])
+            self._send((RUN, call_id, request_of(call.attempt)), size_bytes)
+
+    def running(self) -> dict[str, list[int]]:
+        """Return the revisions that the worker may be running, by handler."""
+        found: dict[str, set[int]] = {}
+        for call in self._calls.values():
+            revisions = found.setdefault(call.attempt.handler.name, set())
+            revisions.update(each.revision for each in call.deliveries)
+        return {name: sorted(revisions) for name, revisions in found.items()}
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Fail an attempt that `begin` may not send, such as a replay of another team's event."""
@@ -94,19 +116,20 @@ class WorkerRunner(Runner):
         if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
             outcome = _REVEALING
         call.on_end(outcome)
+        self._send_calls()
 
     def advance(self, call_id: int, wires: Sequence[Any], output: str) -> None:
         """End attempts of a series that goes on. `output` belongs to the first. Hot path."""
         call = self._calls.get(call_id)
-        if call is not None and call.series is not None and wires:
+        if call is not None and call.attempt.series is not None and wires:
             others = map(self._checked, wires[1:SERIES_EVENTS_MAX])
-            call.series.advance([self._checked(wires[0], output), *others])
+            call.attempt.series.advance([self._checked(wires[0], output), *others])
 
     def cut(self, call_id: int) -> None:
         """Take back the events that a series has not started."""
         call = self._calls.get(call_id)
-        if call is not None and call.series is not None:
-            call.series.cut()
+        if call is not None and call.attempt.series is not None:
+            call.attempt.series.cut()
 
     def report_given_up(self, handler: str, revision: int, error: str, fate: str) -> None:
         """Let the worker log it. It sees neither refused effects nor the errors of a filter."""
@@ -119,14 +142,23 @@ class WorkerRunner(Runner):
         except (TypeError, ValueError, LookupError):
             return Failed("the worker has reported an invalid outcome")
 
+    def withdraw_unsent(self) -> None:
+        """End the attempts that wait for their turn, without an outcome."""
+        while self._unsent:
+            _, call = self._unsent.popitem()
+            call.on_end(None)
+
     def abandon_all(self) -> None:
         """End all attempts without an outcome, because the worker no longer runs them."""
+        self.withdraw_unsent()
         for call_id in list(self._calls):
             self.finish(call_id, None, "")
 
     def _stop(self, call_id: int) -> None:
         if call_id in self._calls:
             self._send((STOP, call_id), 0)
+        elif call_id in self._unsent:
+            self._unsent.pop(call_id).on_end(None)
 
 
 def _hides_trace(original: Delivery, shown: Delivery) -> bool:

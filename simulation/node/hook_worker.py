@@ -86,6 +86,7 @@ class HookWorker:
                 heartbeat_ms, refusals, _ = fields
                 self._heartbeat_s = heartbeat_ms / 1000
                 self.refusals = {each.name: each for each in map(Refusal._make, refusals)}
+                self.send(messages.BEGUN)
             elif kind == messages.STANDBY:
                 name, reason = fields
                 self.standby[name] = reason

@@ -58,6 +58,7 @@ TABLES = (
     "dead_letter_bytes",
     "failed_changes",
     "first_failures",
+    "worker_losses",
     "key_loops",
     "loops",
     "loop_writes",

@@ -16,6 +16,7 @@ DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
 # From the worker to the node:
 HEARTBEAT: Final = "heartbeat"  # stamp
+BEGUN: Final = "begun"
 DRAIN: Final = "drain"
 
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]

@@ -181,6 +181,11 @@ def hook_retrying(group: str, revisions: list[Count]) -> None:
     """Record that the `retry_for` of these events has begun."""
 
 
+@Request("hook.lost", INTERNAL, "pubsub.group_state.worker_losses:record", "", BOUNDED, since=14)
+def hook_lost(group: str, revisions: list[Count], was_alone: bool) -> None:
+    """Record that a worker was lost while it ran these events."""
+
+
 @Request("hook.trigger", INTERNAL, "hooks.replicated.trigger:trigger", "", GROWS)
 def hook_trigger(
     topic: str, key: str | None, payload: bytes, content_type: str | None = None

@@ -46,6 +46,9 @@ class _HookCall(Call):
     def safe_until(self) -> float:
         return self._session.lease_until
 
+    def on_begin(self) -> None:
+        self._session.report_begin()
+
     def on_advance(self, successes: Sequence[Any]) -> None:
         """Collect them for one message, because the series soon ends or is cut."""
         if self.output:
@@ -89,6 +92,7 @@ class HookSession:
         self._stream_id = 0
         self._opened_at = -inf
         self._heartbeat_s = inf
+        self._has_begun = False
         self._calls: dict[int, _HookCall] = {}  # by the node's id of the attempt
         self._outbox: list[Message] = []
         self._changed = trio.Event()
@@ -203,6 +207,14 @@ class HookSession:
             self.end(ConnectionLost("the lease has expired"))
 
     # --- reports ---
+
+    def report_begin(self) -> None:
+        """Report the first call at once, because it may kill this process. Hot path."""
+        if not self._has_begun:
+            assert self.link is not None, "it is attached"
+            self._has_begun = True
+            self._report([(worker_session.BEGUN,)])
+            self.link.flush()
 
     async def _send_heartbeats(self) -> None:
         await self.attached.wait()

@@ -8,6 +8,7 @@ only once no attempt can still run. So a worker stops before its partitions move
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -17,9 +18,12 @@ from cluster.core.server.caller import Caller
 from cluster.features.handlers.deployer import Deployer
 from cluster.features.handlers.worker_port import WorkerPort
 from hooks.conditions.evaluator import Evaluator
+from hooks.configuration.definition import group_name
 from hooks.execution.session import lease_clock_ms
+from hooks.ports import Unavailable
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
+from pubsub.group_state import worker_losses
 from tremula.errors import Malformed, NoLeader, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
@@ -60,6 +64,8 @@ class WorkerSession:
         self._draining = trio.Event()
         self._drain_error: TremulaError | None = None
         self._is_leaving = False  # the worker itself has asked to drain, and will not reconnect
+        self._has_begun = False  # the worker has survived the start-up of its code
+        self._lost: dict[str, list[int]] = {}  # the revisions that ran when it vanished, by handler
         self._closed = trio.Event()
 
     async def run(self, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
@@ -88,6 +94,7 @@ class WorkerSession:
                     working.start_soon(self._report_state, service, deployer)
                     await self._draining.wait()
                     working.cancel_scope.cancel()
+                await self._record_loss()  # before the partitions move
                 await service.stop()
                 if self._is_leaving and service.has_left:
                     await deployer.withdraw(service.member, service.handlers)
@@ -109,6 +116,8 @@ class WorkerSession:
                 case [messages.HEARTBEAT, int(stamp) | float(stamp), *_]:
                     self._stamp, self._heard_ms = stamp, lease_clock_ms()
                     self._has_output.set()
+                case [messages.BEGUN, *_]:
+                    self._has_begun = True
                 case [messages.DRAIN, *_]:
                     self._is_leaving = True
                     self.drain()
@@ -124,6 +133,7 @@ class WorkerSession:
             self._draining.set()
         if self._service is not None:
             self._service.stop_starting()
+            self._runner.withdraw_unsent()
 
     def close(self, error: TremulaError | None) -> None:
         """Send the last response. The worker may run its attempts until its lease ends."""
@@ -131,7 +141,7 @@ class WorkerSession:
             self._flush()
             self._caller.send(self._request_id, ERROR if error else OK, error and error.to_wire())
             self._caller.flush()
-            self.end()
+            self._end_stream()
 
     def grant(self, credits: int) -> None:
         """Ignore credits: the concurrency of its handlers limits this stream."""
@@ -143,9 +153,27 @@ class WorkerSession:
 
     def end(self) -> None:
         """End the stream without a response, as when the connection is lost."""
+        self._note_loss()
+        self._end_stream()
+
+    def _end_stream(self) -> None:
         self._caller.streams.pop(self._request_id, None)
         self._closed.set()
         self.drain()
+
+    def _note_loss(self) -> None:
+        """A worker that is killed during its drain is being replaced, so no event is to blame."""
+        if self._has_begun and not self._draining.is_set():
+            self._lost = self._runner.running()
+
+    async def _record_loss(self) -> None:
+        if self._node.machine.entry_version < worker_losses.SINCE:
+            return
+        was_alone = self._runner.is_isolating
+        with suppress(Unavailable):  # then this node may be the cause
+            for name, revisions in self._lost.items():
+                arguments = [group_name(name), revisions[: worker_losses.REPORTED_MAX], was_alone]
+                await self.port.submit(worker_losses.OPERATION, arguments)
 
     async def _fence(self) -> None:
         """Give up the attempts of a worker that is gone, once it must have stopped them."""
@@ -165,6 +193,7 @@ class WorkerSession:
             else:  # without a group, it has no membership to renew
                 useful_until_ms = now_ms + self._lease_ms
             if now_ms > max(attached_ms, self._heard_ms) + self._lease_ms:
+                self._note_loss()
                 self.close(Timeout(self._lease_ms))
             elif now_ms > useful_until_ms:
                 self.close(NoLeader())

@@ -1,0 +1,89 @@
+"""Only an event that keeps killing its workers fails for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tests.hooks.workers.test_sessions import hang
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed
+from tremula.runtime.runner.protocol import Request
+
+ONCE = PACK | {"retry_count": 0, "start": "earliest"}
+
+
+async def lose_worker(teams: Teams, token: str, hook: Any = ONCE, *, drains: bool = False) -> int:
+    """Kill a worker during an attempt, and return the number of that."""
+    worker = await teams.start(token, hook, handle=hang)
+    await teams.eventually(lambda: worker.requests)
+    if drains:
+        worker.drain()
+    await teams.cluster.sleep(1)
+    worker.disconnect()
+    return worker.requests[0].attempt
+
+
+@simulated(nodes=3)
+async def test_the_cause_is_found_across_nodes_hooks_and_batches(teams: Teams) -> None:
+    """Its neighbours are slower, so they run at each loss that they can share."""
+    token = await teams.token("shop", *SHOP)
+    hooks = ONCE | {"batch_max": 4, "partitions": 1}, ONCE | {"name": "shop.ship"}
+    revisions = [await teams.order(key) for key in "abcb"]
+    poison = revisions[1]
+    attempts: list[int] = []
+
+    async def handle(request: Request, delivery: Delivery) -> Outcome:
+        await trio.sleep(1)  # sleep: a slow handler, on the simulator's clock
+        batch = [Delivery.from_wire(each).revision for each in request.deliveries]
+        if request.handler == "shop.pack" and poison in batch:
+            attempts.append(request.attempt)
+            worker.fall_silent()
+        await trio.sleep(1)  # sleep: the same
+        return DONE
+
+    for node in "abcab":
+        worker = await teams.start(token, *hooks, handle=handle, node=node)
+        await teams.eventually(lambda: worker.has_ended, within_s=60)  # noqa: B023
+    await teams.start(token, *hooks, handle=handle, node="c")
+    for revision in revisions:
+        assert await teams.outcome(revision, "shop.ship") == "done"
+        assert (await teams.outcome(revision) == "done") == (revision != poison)
+    assert attempts == [1, 1, 1, 2, 3]
+
+
+@simulated()
+async def test_kills_during_deploys_do_not_count(teams: Teams) -> None:
+    """The platform's SIGKILL follows its SIGTERM."""
+    token = await teams.token("shop", *SHOP)
+    await teams.order()
+    assert [await lose_worker(teams, token, drains=True) for _ in range(6)] == [1] * 6
+
+
+@simulated()
+async def test_an_outcome_restarts_the_count(teams: Teams) -> None:
+    """An event that snoozes for weeks may see many kills."""
+    token = await teams.token("shop", *SHOP)
+    await teams.order()
+    assert [await lose_worker(teams, token) for _ in range(4)] == [1, 1, 1, 2]
+
+    async def snooze_once(request: Request, delivery: Delivery) -> Outcome:
+        return Postponed() if len(worker.requests) == 1 else await hang(request, delivery)
+
+    worker = await teams.start(token, ONCE, handle=snooze_once)
+    await teams.eventually(lambda: len(worker.requests) == 2)
+    worker.disconnect()
+    assert await lose_worker(teams, token) == 1
+
+
+@simulated()
+async def test_a_blocking_hook_keeps_trying(teams: Teams) -> None:
+    """Corrected code gets the event."""
+    token = await teams.token("shop", *SHOP)
+    hook = ONCE | {"on_failure": "block"}
+    revision = await teams.order()
+    assert [await lose_worker(teams, token, hook) for _ in range(6)] == [1, 1, 1, 2, 3, 4]
+    await teams.start(token, hook)
+    assert await teams.outcome(revision) == "done"
