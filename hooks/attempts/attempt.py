@@ -64,6 +64,7 @@ class Attempt:
     traceparent: str | None = None  # the trace context for the work that the attempt causes
     earlier: Earlier = NOTHING_EARLIER
     series: Series | None = None
+    is_leased: bool = True  # after a stop, another node may run it
     is_suspect: bool = False  # a worker must run no other attempt beside it
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only

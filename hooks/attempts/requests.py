@@ -4,6 +4,7 @@ from hooks.attempts.attempt import Attempt
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from tremula.events.ancestry import ancestors_of
+from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 from tremula.runtime.runner.protocol import Request, RouteKey
 
 
@@ -36,4 +37,15 @@ def request_of(attempt: Attempt) -> Request:
         is_batch=handler.batch_max > 1,
         follows=attempt.earlier.follows,
         values=attempt.earlier.values,
+        runs_once=attempt.is_job and _has_one_attempt(attempt),
+        is_leased=attempt.is_leased,
     )
+
+
+def _has_one_attempt(job: Attempt) -> bool:
+    if not job.delivery.is_job:  # an event that has become a job
+        return job.handler.retry_count == 0
+    match job.delivery.event.data:  # `headers` could raise, because a submitter can forge these
+        case [_, _, dict(headers), *_]:
+            return headers.get(MAX_ATTEMPTS_HEADER) == "1"
+    return False

@@ -4,7 +4,7 @@ import apsw
 
 from pubsub.group_state import group_settings
 from tremula.events.event import Event
-from tremula.jobs.states import SUSPECT_HEADER
+from tremula.jobs.states import MAX_ATTEMPTS_HEADER, SUSPECT_HEADER
 
 
 def mark_suspect(connection: apsw.Connection, job: Event, attempt: int) -> Event:
@@ -28,5 +28,5 @@ def _is_suspect(connection: apsw.Connection, job: Event, attempt: int) -> bool:
     if not losses:
         return False
     default = group_settings.load(connection, group_id).max_deliveries
-    attempts_max = int(job.headers.get("job-max_attempts", default))
+    attempts_max = int(job.headers.get(MAX_ATTEMPTS_HEADER, default))
     return bool(losses + 1 >= losses_max or attempt >= attempts_max)

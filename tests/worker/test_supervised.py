@@ -139,11 +139,13 @@ def test_a_blocked_loop_costs_its_neighbours_no_attempt(
 ) -> None:
     """The neighbour's time runs out first, but it fails only when it has run alone."""
     start("--concurrency=1000")
-    victims = [client.submit(act_async.using(timeout="10s"), "hang") for _ in range(core_count())]
+    victim = act_async.using(timeout="10s", max_attempts=2, backoff="1h")
+    victims = [client.submit(victim, "hang") for _ in range(core_count())]
     begun(tmp_path, *victims)
     spinning = client.submit(act_async.using(timeout="11s"), "spin")
     for each in (*victims, spinning):
-        fails(each, "no end after")
+        (failure,) = until_sync(lambda: each.info()["failures"])  # noqa: B023
+        assert "no end after" in failure["error"]
         assert each.info()["attempt"] == 1
     starts = (tmp_path / "begun").read_text().split()
     assert any(starts.count(str(each.id)) > 1 for each in victims)

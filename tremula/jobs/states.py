@@ -21,6 +21,8 @@ CANCELLED: Final = 6
 
 NAMES: Final = ("scheduled", "ready", "held", "running", "completed", "dead", "cancelled")
 
+RESTART_NOTE: Final = "this start was interrupted, and uses no attempt"
+MAX_ATTEMPTS_HEADER: Final = "job-max_attempts"
 SUSPECT_HEADER: Final = "job-suspect"
 """A node adds this to a leased job that has lost a worker, and is dead if it loses another."""
 REVIVED_HEADER: Final = "job-revived"

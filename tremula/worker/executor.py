@@ -11,6 +11,7 @@ from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, Attempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
+from tremula.jobs.states import MAX_ATTEMPTS_HEADER
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
@@ -40,6 +41,8 @@ class _JobCall(Call):
             cluster=(job.cluster_id, ancestors_of(job.cluster_id)),
             timeout_ms=None,
             queue=job.queue,
+            runs_once=event.headers.get(MAX_ATTEMPTS_HEADER, str(attempt.policy.max_attempts))
+            == "1",
         )
         super().__init__(request, on_end)
         self.job_id = job.id

@@ -119,6 +119,11 @@ class Attempt:
         """Whether one of its own steps got `Stopped`."""
         return getattr(self._channel, "was_interrupted", False)
 
+    def report_once(self) -> None:
+        """Ask a supervisor, if there is one, not to kill this attempt for a neighbour's timeout."""
+        if report := getattr(self._channel, "report_once", None):
+            report()
+
     def ms_since(self, moment: float) -> int:
         return round((self.runtime.now() - moment) * 1000)
 

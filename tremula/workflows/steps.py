@@ -88,12 +88,15 @@ class StepCall(Call):
 
     @property
     def needs_other_process(self) -> bool:
-        """The async steps of other runs continue, as async jobs do."""
+        """The async steps of other runs continue, as async jobs do, if they may be repeated."""
         if not self.attempt.is_process_tainted:
             return False
-        return self.attempt.was_interrupted or not is_async(self._function)
+        may_stay = is_async(self._function) and self._policy.max_attempts > 1
+        return self.attempt.was_interrupted or not may_stay
 
     async def start(self) -> None:
+        if self._policy.max_attempts == 1:
+            self.attempt.report_once()  # first, because a supervisor taints before it kills
         if self.needs_other_process:  # since the scheduler has checked, which it now does again
             return
         entry = self.entry

@@ -34,6 +34,7 @@ from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.job_tables import event_of, is_queue
 from pubsub.group_state.worker_limits import WorkerLimits, held_functions
+from pubsub.jobs.one_attempt import has_one_attempt, with_one_attempt
 from pubsub.jobs.revived import mark_revived, revived_versions
 from pubsub.jobs.suspects import mark_suspect
 from pubsub.log import read_one
@@ -418,12 +419,15 @@ class Fetches:
         machine = self._node.machine
         found: list[list[object]] = []
         revived = revived_versions(machine.connection, [each[0] for each in leased])
+        is_single = has_one_attempt(machine.connection, group.name)
         for job_id, attempt, *begun in leased:
             job = event_of(machine.connection, group.name, job_id, *begun)
             if job is not None:
                 job = mark_suspect(machine.connection, machine.jobs.for_worker(job), attempt)
                 if job_id in revived:
                     job = mark_revived(job)
+                if is_single:
+                    job = with_one_attempt(job)
             found.append([attempt, job_id if job is None else job])
         return found
 

@@ -85,6 +85,7 @@ class RuleCaller:
                 number=1,
                 token=_TOKEN,
                 cluster_id=cluster_id,
+                is_leased=False,
             )
             for item in items
         )

@@ -29,6 +29,7 @@ From a runner:
     [CUT, id]               no more attempts of the series will start
     [STUCK, id]             all that is left of it is a thread that it cannot stop; if that ends
                             in time, its outcome is `Postponed`
+    [ONCE, id]              its job or one of its steps begins, and has only one attempt
     [DONE, id, outcome or nil, traceparent, peak memory, whether it has left code running,
      whether its sync code was interrupted]     nil means that it was stopped, or has not begun
 """
@@ -56,7 +57,7 @@ QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK = range(9, 17)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE = range(9, 18)
 
 
 RouteKey = tuple[str | None, str | None]
@@ -84,6 +85,8 @@ class Request(NamedTuple):
     following: Sequence[Follower] = ()  # a series: each runs if the one before it has succeeded
     follows: int = 0  # see `Earlier`
     values: Mapping[str, bytes | None] | None = None
+    runs_once: bool = False  # a job with one attempt: send ONCE when it begins
+    is_leased: bool = True  # after a stop, another node may run it
 
 
 class Board(ctypes.Structure):
@@ -97,7 +100,7 @@ class Board(ctypes.Structure):
         ("begun", ctypes.c_int64),  # the last attempt that was about to begin
         ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S
         ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read
-        ("is_tainted", ctypes.c_int64),  # whether sync code was interrupted; nothing begins then
+        ("is_tainted", ctypes.c_int64),  # nothing begins then; see `TaintedProcesses`
     )
 
     @classmethod

@@ -146,6 +146,8 @@ class Running:
             self._deadline = Deadline(self.request.timeout_ms or inf, time.monotonic)
             if self.series is not None:
                 self.series.began = self.began
+            if self.request.runs_once:
+                self.report_once()
 
     # --- stopping ---
 
@@ -199,6 +201,9 @@ class Running:
 
     def set_policy(self, policy: Policy) -> None:
         self._channel.send(protocol.SET_POLICY, self.id, policy)
+
+    def report_once(self) -> None:
+        self._send(protocol.ONCE)
 
     def report_stuck(self, is_running: Callable[[], bool]) -> None:
         self._send(protocol.STUCK)

@@ -24,6 +24,8 @@ class Call:
     is_stopped = False
     is_overdue = False  # that was for a timeout
     was_interrupted = False  # in sync code, which has tainted its process
+    is_cancelled = False
+    must_finish = False  # it has begun a job or a step that has only one attempt
     was_excused = False  # it has failed in a tainted process, and that did not count
     is_suspect = False  # it may have brought down a process, and must be isolated
     group_max = 1  # how many suspects may then run together
@@ -39,6 +41,12 @@ class Call:
     def subject(self) -> Hashable:
         """The job or the handler that a pool blames for what this call does to its process."""
         return self.job_id or self.request.handler
+
+    @property
+    def is_handed_over(self) -> bool:
+        """Whether it was stopped because its event's partition moves."""
+        has_partition = self.job_id is None and self.request.is_leased
+        return has_partition and self.is_stopped and not self.is_overdue
 
     def safe_until(self) -> float:
         """Return when the keeper kills its process, even if the supervisor is paused."""

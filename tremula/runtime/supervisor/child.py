@@ -2,6 +2,8 @@
 
 An attempt that was stopped or has crashed ends only when the keeper reports that no process is
 left. The exception is one in a shared process that obeys, and leaves nothing running.
+
+A process that must be killed is *doomed*. It lives on while a job with one attempt runs there.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ _CALL_IDS: Final = count(1)
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
 TAINTED: Final = (
-    "a sync function was interrupted. Calls that still run there can commit its half of a"
-    " transaction, unless it rolls back in `finally`"
+    "a sync function was interrupted, or stopped code runs on. Calls that still run there can"
+    " commit its half of a transaction, unless it rolls back in `finally`"
 )
+_SPARED_NOTE: Final = "a neighbour was stopped, so this process is killed after this job\n"
 
 
 class Fate(Enum):
@@ -110,6 +113,7 @@ class Child:
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
         self.was_dismissed = False  # it was asked to exit
+        self.is_doomed = False
         self.was_killed = False
         self.calls: dict[int, Call] = {}  # they are sent once it is ready
         self._limits = limits
@@ -139,7 +143,7 @@ class Child:
 
     @property
     def is_tainted(self) -> bool:
-        """Whether sync code was interrupted in it; see `TaintedProcesses`."""
+        """See `TaintedProcesses`."""
         return bool(self._board.is_tainted)
 
     @property
@@ -157,7 +161,7 @@ class Child:
     @property
     def needs_checks(self) -> bool:
         has_deadline = min(self._kill_at, self.keeper.lease_until) < inf
-        return bool(self.calls or has_deadline or self._limits.kill_memory)
+        return bool(self.calls or self.is_doomed or has_deadline or self._limits.kill_memory)
 
     # --- requests of the pool ---
 
@@ -205,12 +209,25 @@ class Child:
     def retire(self, within_s: float = inf, *, is_last: bool = False) -> None:
         """Take no more calls, and exit after the last one. The caller enforces `within_s`."""
         self._is_retired = True
-        if len(self.calls) == len(self._held):
+        if len(self.calls) == len(self._held) and not self.is_doomed:
             self.was_dismissed = True
             threads_s = 0 if self._held else min(self._limits.threads_s_max, within_s / 2)
             self.send(protocol.EXIT, threads_s, is_last)
             exit_s = self._limits.exit_s_max if self.is_ready else 0
             self._kill_at = min(self._kill_at, trio.current_time() + exit_s)
+
+    def doom(self) -> None:
+        """Kill it as soon as that restarts no job or step that has only one attempt."""
+        if self.is_doomed:
+            return
+        self.is_doomed = True
+        if self.is_shared and any(each.job_id is not None for each in self.calls.values()):
+            self._board.is_tainted = True  # by the next check, all that has begun is reported
+            for call in self.calls.values():
+                if self._is_awaited(call, trio.current_time()):
+                    call.report(_SPARED_NOTE, None)
+        else:
+            self.kill()
 
     def kill(self, fault: str | None = None) -> None:
         if not self.was_killed:
@@ -221,7 +238,10 @@ class Child:
 
     def check(self, now: float) -> None:
         """Pass on leases and cancellations, and enforce the limits. Call this often."""
-        self.keeper.set_lease(min((each.safe_until() for each in self.calls.values()), default=inf))
+        is_spared = any(self._is_awaited(each, now) for each in self.calls.values())
+        # The lease of a cancelled job ends early, but no other worker will run it.
+        leased = (each for each in self.calls.values() if not (is_spared and each.is_cancelled))
+        self.keeper.set_lease(min((each.safe_until() for each in leased), default=inf))
         for call in self.calls.values() if self.is_ready else ():
             if now >= call.deadline and not call.is_stopped:
                 call.is_overdue = True
@@ -233,15 +253,27 @@ class Child:
                 self._nursery.start_soon(self._forward_cancellation, call, scope)
         limit = self._limits.kill_memory
         are_all_stuck = self._stuck and self._stuck >= self.calls.keys() and not self.was_dismissed
-        if are_all_stuck or now >= min([self._kill_at, *self._stopping.values()]):
+        late = [self.calls[each] for each, kill_at in self._stopping.items() if now >= kill_at]
+        is_urgent = now >= self._kill_at or any(each.is_handed_over for each in late)
+        if are_all_stuck or is_urgent or (self.is_doomed and not is_spared):
             self.kill()
+        elif late and not self.is_doomed:
+            self.doom()
         elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
+
+    def _is_awaited(self, call: Call, now: float) -> bool:
+        """Return whether a kill must wait for a call."""
+        if not call.must_finish or call.is_cancelled:
+            return False
+        has_ended = call.id in self._held or call.id in self._stuck
+        return not has_ended and now < self._stopping.get(call.id, inf)
 
     async def _forward_cancellation(self, call: Call, scope: trio.CancelScope) -> None:
         with scope:
             await call.wait_cancelled()
         if not scope.cancel_called:
+            call.is_cancelled = True
             self._board.cancelled = call.id
             self.send(protocol.CANCEL, call.id, call.cancels_task)
 
@@ -292,8 +324,12 @@ class Child:
             self.keeper.set_lease(until)
         self._set_deadline(call)
         call.on_begin()
+        call.must_finish = False
+        request = call.request
+        if request.runs_once and not self.is_shared:  # without neighbours, it needs no report
+            request = request._replace(runs_once=False)
         start_by = min(until, self._start_by(call)) + self.keeper.to_monotonic
-        self.send(protocol.RUN, call.id, call.request, not self.is_shared, start_by)
+        self.send(protocol.RUN, call.id, request, not self.is_shared, start_by)
 
     def _start_by(self, call: Call) -> float:
         return inf
@@ -393,7 +429,7 @@ class Child:
         if not call.is_stopped:
             was_our_doing = self.keeper.has_expired or (self.was_killed and self._fault is None)
             return is_alone and not was_our_doing
-        if is_alone or call.id in self._held or self._board.on_loop == call.id:
+        if is_alone or call.must_finish or call.id in self._held or self._board.on_loop == call.id:
             return True
         was_loop_blocked = self._board.on_loop and self.is_async(call)
         was_gil_held = self._board.stops_read < call.stop_number
@@ -476,6 +512,8 @@ class Child:
             self._on_cut(*fields)
         elif kind == protocol.STUCK:
             self._stuck.add(self.calls[fields[0]].id)
+        elif kind == protocol.ONCE:
+            self.calls[fields[0]].must_finish = True
         elif kind == protocol.SET_POLICY:
             self.calls[fields[0]].set_policy(Policy(*fields[1]))
         elif call := self.calls.get(fields[0]):

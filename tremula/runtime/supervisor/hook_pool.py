@@ -59,9 +59,11 @@ class HookPool(Pool):
         """Return the tainted process that must exit before a successor can start."""
         if self._blocker in self._tainted.children:
             return self._blocker
-        if self.main in self._tainted.children and self.main.has_shutdown:
+        # A doomed process runs no shut-down callbacks, and may have to wait for a long job.
+        exiting = [each for each in self._tainted.children if each.was_killed or not each.is_doomed]
+        if self.main in exiting and self.main.has_shutdown:
             return self.main
-        return next(iter(self._tainted.children)) if self._tainted.is_full else None
+        return exiting[0] if exiting and self._tainted.is_full else None
 
     def _on_failed_start(self, child: Child, allowed_s: float) -> None:
         if child.predecessor is None:
@@ -129,7 +131,7 @@ class HookPool(Pool):
             return
         if self._tainted.age_s(child) >= HOOK_WAIT_S_MAX:
             self._evicted = child
-            child.kill()
+            child.doom()
 
     def _check_memory(self) -> None:
         """Only after a call, or a process that starts above the limit would restart forever."""

@@ -13,9 +13,11 @@ from typing import Final
 
 import trio
 
+from tremula.jobs.states import RESTART_NOTE
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.program import WorkerError
+from tremula.runtime.processes.process_tree import describe_status
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import Child, Fate, Observer
 from tremula.runtime.supervisor.settings import ProcessLimits
@@ -184,6 +186,9 @@ class Pool(ABC):
         elif fate is Fate.TAKEN_BACK:
             self.start(call)
         else:
+            if call.job_id is not None and fate is not Fate.NOT_STARTED:
+                status = describe_status(child.keeper.status)
+                call.report(f"{RESTART_NOTE}: its process has ended ({status})\n", None)
             self._repeat(call, fate)
 
     # --- processes ---

@@ -1,7 +1,8 @@
 """The processes in which a sync function was interrupted, until they have exited.
 
 `Stopped` skips `except Exception`, so such a process may hold half a transaction or a broken
-connection. It begins no further call, and exits after those that are running.
+connection. It begins no further call, and exits after those that are running. A doomed process
+that waits for its jobs is replaced in the same way.
 """
 
 from collections.abc import Hashable
