@@ -1,17 +1,29 @@
 """The bodies of the requests that define a queue, submit a job or start a run."""
 
-from typing import Annotated, Any, Required
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Required
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from cluster.gateway.schemas import Encoding, Payload
+from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.requests.types import jobs
-from tremula.requests.types.base import (
-    Doc,
-    Duration,
-    Headers,
-)
+from tremula.requests.types.base import Doc, Duration, Headers, closed, with_fields
+from tremula.values import units
+
+_JSON_TYPES: Final[dict[object, Any]] = {
+    units.Duration | None: Duration,
+    units.Duration | Iterable[units.Duration] | None: list[Duration] | Duration,
+    units.Duration | bool | None: str | bool,
+    Iterable[str]: list[str] | str,
+}
+
+
+def _json_type(name: str) -> Any:
+    """Return the type of a job option as users write it. A duration describes its own syntax."""
+    hint = _JSON_TYPES.get(type_of(name), str)
+    return hint if hint is Duration else Annotated[hint, Doc(DECLARED[name].description)]
 
 
 class QueueDefinition(jobs.QueueLimits, total=False):
@@ -30,20 +42,15 @@ class JobContent(TypedDict, total=False):
     headers: Headers
 
 
+_CONVERTED: Final = [
+    name for name in OLDEST_FIRST if name not in jobs.UntaggedJobOptions.__annotations__
+]
+
+
+@closed
+@with_fields({name: _json_type(name) for name in _CONVERTED})
 class _JobOptions(jobs.UntaggedJobOptions, total=False):
-    delay: Duration
-    at: Annotated[str, Doc("When the job may start, in ISO 8601.")]
-    unique: Annotated[str | bool, Doc("Deduplicate identical jobs, for a duration or while open.")]
-    tags: list[str] | str
-    timeout: Duration
-    backoff: list[Duration] | Duration
-    max_age: Duration
-    deadline: Duration
-    expires: Duration
-    backoff_max: Duration
-    rate: Annotated[str, Doc("A rate limit for each `rate_key`, such as `10/1m`.")]
-    debounce: Duration
-    debounce_max: Duration
+    pass
 
 
 class JobSubmission(JobContent, _JobOptions):

@@ -1,7 +1,7 @@
 """Read the signatures and descriptions of the Python API from its source.
 
 Introspection would lose the names of type aliases, and the descriptions of attributes. An attribute
-is described by the string below it or by the comment beside or above it.
+is described by the string below it, by the comment beside or above it, or within `Annotated`.
 """
 
 import ast
@@ -155,6 +155,10 @@ def _read_attributes(module: str, body: list[ast.stmt]) -> Iterator[tuple[str, D
                 description = inspect.cleandoc(text)
             case _:
                 description = _comment(module, node)
+        if annotation.startswith("Annotated["):
+            hint, declared = node.annotation.slice.elts
+            annotation = ast.unparse(hint)
+            description = declared.args[0].value
         attribute = Definition(
             description,
             location=f"{module}:{node.lineno}",

@@ -11,7 +11,8 @@ import apsw
 from pubsub import log
 from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL
 from tremula.events.topics import did_you_mean
-from tremula.jobs.validation import QUEUE_OPTIONS, Option
+from tremula.jobs.declaration import Option
+from tremula.jobs.validation import QUEUE_OPTIONS
 from tremula.limits.events import BACKOFF_STEPS_MAX, COOLDOWN_MS_MAX, REDELIVERY_DELAY_MS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection

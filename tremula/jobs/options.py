@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Any, Final, Literal, TypedDict
+from typing import Any, Final, TypedDict
 
 from tremula.events.topics import did_you_mean
-from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, Option, validate_options
+from tremula.jobs.declaration import DECLARED, Option
+from tremula.jobs.declaration import JobOptions as JobOptions
+from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, validate_options
 from tremula.values import zoned_json
 from tremula.values.units import (
     Duration,
@@ -27,48 +29,6 @@ JSON: Final = "application/json"
 PARENT_HEADER: Final = "job-parent"  # the id of the run that waits for this job's result
 EVENT_HEADER: Final = "workflow-event"
 """The revision of the event that started a run and, if it changed a key, a space and that key."""
-
-
-class JobOptions(TypedDict, total=False):
-    """The options of a job; see docs/guides/job-options.md."""
-
-    priority: Literal["critical", "high", "normal", "low"] | int
-    """From -100 to 100; higher runs first."""
-    delay: Duration | None  # the time before it may start
-    delay_ms: int | None
-    at: datetime | str | None  # the earliest start; a time without a zone is local time
-    at_ms: int | None
-    key: str | None  # jobs with the same key run one at a time
-    concurrency_key: str | None  # jobs with this key share the limit `concurrency`
-    concurrency: int | None  # how many jobs with its `concurrency_key` may run together
-    tenant: str | None  # tenants take turns in the queue
-    unique_key: str | None  # only one unfinished job can have this key
-    unique: Duration | bool | None
-    """The time for which the unique key stays reserved, or True for as long as the job is
-    unfinished. Without `unique_key`, the key is derived from the name and payload."""
-    unique_ms: int | None  # the same in milliseconds; requires `unique_key`
-    if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
-    """The action for a duplicate submission. The default returns the existing job."""
-    tags: Iterable[str]  # labels to search by
-    timeout: Duration | None  # the time limit of one attempt
-    timeout_ms: int | None
-    max_attempts: int | None  # the number of attempts, by default the queue's
-    backoff: Duration | Iterable[Duration] | None  # the delays between attempts; the last repeats
-    backoff_ms: Iterable[int] | None
-    backoff_max: Duration | None  # `backoff` doubles up to this, with jitter
-    backoff_max_ms: int | None
-    max_age: Duration | None  # it is not retried later than this after its submission
-    max_age_ms: int | None
-    deadline: Duration | None  # it is cancelled this long after its submission
-    deadline_ms: int | None
-    expires: Duration | None  # it is cancelled if it still waits this long after it is due
-    expires_ms: int | None
-    rate: str | None  # a limit on starts for its `rate_key`, such as "10/1m"
-    rate_key: str | None  # by default the tenant, or else the job's name
-    debounce: Duration | None  # it is due once no duplicate was submitted for this long
-    debounce_ms: int | None
-    debounce_max: Duration | None  # the longest such wait, by default ten times `debounce`
-    debounce_max_ms: int | None
 
 
 class QueueOptions(TypedDict, total=False):
@@ -88,26 +48,14 @@ class QueueOptions(TypedDict, total=False):
     losses_max: int | None  # a job is dead after losing this many workers; default 3
 
 
-_DURATIONS: Final = (
-    "delay", "unique", "timeout", "backoff_max", "max_age", "deadline", "expires", "debounce",
-    "debounce_max", "lease", "keep",
-)  # fmt: skip
 _LISTS: Final = {
     "backoff": 'a duration such as "10s", or a list of them',
     "backoff_ms": "a list of integers",
     "tags": "a list of strings",
 }
-_ALSO_OVERRIDES: Final = {
-    "delay": ("at", "debounce"),
-    "at": ("delay", "debounce"),
-    "debounce": ("delay", "at", "debounce_max"),
-    "backoff": ("backoff_max",),
-}
+_ALSO_OVERRIDES: Final = {name: option.also_overrides for name, option in DECLARED.items()}
 _NEEDS_ONE_OF: Final = {
-    "concurrency": {"concurrency_key"},
-    "debounce_max": {"debounce"},
-    "if_exists": {"unique", "unique_key", "debounce"},
-    "rate_key": {"rate"},
+    name: set(option.needs_one_of) for name, option in DECLARED.items() if option.needs_one_of
 }
 _COMPANIONS: Final = {
     "concurrency_key": "any",
@@ -218,10 +166,10 @@ def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, An
     for name, value in given.items():
         if name in _LISTS and not isinstance(value, Iterable | Duration | None):
             raise ValueError(f"{name}: expected {_LISTS[name]}, got {value!r}")
-        if name in _DURATIONS and f"{name}_ms" in known:
-            options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
-        elif name == "backoff":
+        if name == "backoff":
             options["backoff_ms"] = None if value is None else backoff_in_ms(value)
+        elif f"{name}_ms" in known:
+            options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
         elif name in ("backoff_ms", "tags") and value is not None:
             options[name] = [value] if isinstance(value, str) else list(value)
         elif name in known:

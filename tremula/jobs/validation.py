@@ -1,23 +1,27 @@
-"""The options of jobs and queues, and their validation."""
+"""Validate the options of jobs and queues, in the form that requests have."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from tremula.events.topics import did_you_mean
+from tremula.jobs.declaration import (
+    BACKOFF,
+    DECLARED,
+    OLDEST_FIRST,
+    Option,
+    choice,
+    count,
+    request_fields,
+)
 from tremula.jobs.states import PRIORITIES
 from tremula.limits.events import (
-    BACKOFF_STEPS_MAX,
     DELAY_MS_MAX,
     DELIVERIES_MAX,
     IN_FLIGHT_MAX,
     JOB_KEEP_MS_MAX,
-    JOB_TAGS_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
-    NAME_BYTES_MAX,
-    REDELIVERY_DELAY_MS_MAX,
 )
-from tremula.values.arguments import is_count
 
 QUEUE_PREFIX: Final = "job."
 """The consumer group of queue "mail" is "job.mail"."""
@@ -36,100 +40,27 @@ POLICY: Final = (
 """The job options that are stored with the content, for workers, retries and display."""
 
 
-class Option(NamedTuple):
-    """The check for an option's value, and a description of the accepted values."""
-
-    is_valid: Callable[[Any], bool]
-    expected: str
-    bounds: tuple[int, int] | None = None  # of an integer
+def _fields_at(version: int) -> dict[str, Option]:
+    names = [name for name in OLDEST_FIRST if DECLARED[name].since <= version]
+    return {field: check for name in names for field, check in request_fields(name).items()}
 
 
-def _count(minimum: int, maximum: int) -> Option:
-    return Option(
-        lambda value: is_count(value, minimum) and value <= maximum,
-        f"an integer from {minimum} to {maximum}",
-        (minimum, maximum),
-    )
-
-
-def _choice(*words: str) -> Option:
-    expected = f"one of {', '.join(words)}"
-    return Option(lambda value: isinstance(value, str) and value in words, expected)
-
-
-def _is_key(value: object) -> bool:
-    return isinstance(value, str) and 0 < len(value.encode("utf-8", "replace")) <= NAME_BYTES_MAX
-
-
-def _is_backoff(value: Any) -> bool:
-    return (
-        isinstance(value, list | tuple)
-        and len(value) <= BACKOFF_STEPS_MAX
-        and all(is_count(step) and step <= REDELIVERY_DELAY_MS_MAX for step in value)
-    )
-
-
-_PRIORITY_NUMBER: Final = _count(-100, 100)  # the range of Django's tasks
-_KEY: Final = Option(_is_key, f"a string of 1 to {NAME_BYTES_MAX} bytes")
-_BACKOFF: Final = Option(
-    _is_backoff, f"a list of at most {BACKOFF_STEPS_MAX} delays up to {REDELIVERY_DELAY_MS_MAX} ms"
-)
-
-JOB_OPTIONS: Final[dict[str, Option]] = {
-    "priority": Option(
-        lambda value: value in PRIORITIES or _PRIORITY_NUMBER.is_valid(value),
-        f"one of {', '.join(PRIORITIES)}, or {_PRIORITY_NUMBER.expected}",
-    ),
-    "delay_ms": _count(0, DELAY_MS_MAX),
-    "at_ms": Option(is_count, "milliseconds since 1970"),
-    "key": _KEY,
-    "concurrency_key": _KEY,
-    "concurrency": _count(1, IN_FLIGHT_MAX),
-    "tenant": _KEY,
-    "unique_key": _KEY,
-    "unique_ms": _count(1, JOB_KEEP_MS_MAX),
-    "if_exists": _choice(RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL),
-    "tags": Option(
-        lambda value: (
-            isinstance(value, list | tuple)
-            and len(value) <= JOB_TAGS_MAX
-            and all(map(_is_key, value))
-        ),
-        f"a list of at most {JOB_TAGS_MAX} strings of 1 to {NAME_BYTES_MAX} bytes",
-    ),
-    "timeout_ms": _count(1, LEASE_MS_MAX),
-    "max_attempts": _count(1, DELIVERIES_MAX),
-    "backoff_ms": _BACKOFF,
-    "max_age_ms": _count(1, JOB_KEEP_MS_MAX),
-    "deadline_ms": _count(1, DELAY_MS_MAX),
-    "expires_ms": _count(1, DELAY_MS_MAX),
-    "backoff_max_ms": _count(1, REDELIVERY_DELAY_MS_MAX),
-    "rate_jobs": _count(1, IN_FLIGHT_MAX),
-    "rate_ms": _count(1, JOB_KEEP_MS_MAX),
-    "rate_key": _KEY,
-    "debounce_ms": _count(1, JOB_KEEP_MS_MAX),
-    "debounce_max_ms": _count(1, DELAY_MS_MAX),
-}
+JOB_OPTIONS: Final = _fields_at(12)
 NO_DEFAULTS: Final = "no_defaults"
 """True among the options of a submission that gets none from its definition. Nodes add it."""
 NO_DEFAULTS_SINCE: Final = 14  # entry version
-JOB_OPTIONS_SINCE_12: Final = (
-    "deadline_ms", "expires_ms", "backoff_max_ms", "rate_jobs", "rate_ms", "rate_key",
-    "debounce_ms", "debounce_max_ms",
-)  # fmt: skip
-_JOB_OPTIONS_11: Final = {
-    name: option for name, option in JOB_OPTIONS.items() if name not in JOB_OPTIONS_SINCE_12
-}
-_EARLIER_JOB_OPTIONS: Final = _JOB_OPTIONS_11 | {"priority": _choice(*PRIORITIES)}
+_JOB_OPTIONS_11: Final = _fields_at(11)
+JOB_OPTIONS_SINCE_12: Final = tuple(name for name in JOB_OPTIONS if name not in _JOB_OPTIONS_11)
+_EARLIER_JOB_OPTIONS: Final = _JOB_OPTIONS_11 | {"priority": choice(*PRIORITIES)}
 _QUEUE_OPTIONS_11: Final[dict[str, Option]] = {
-    "lease_ms": _count(LEASE_MS_MIN, LEASE_MS_MAX),
-    "max_attempts": _count(1, DELIVERIES_MAX),
-    "backoff_ms": _BACKOFF,
-    "concurrency": _count(1, IN_FLIGHT_MAX),
-    "keep_ms": _count(0, JOB_KEEP_MS_MAX),
-    "losses_max": _count(1, DELIVERIES_MAX),
-    "rate_jobs": _count(1, IN_FLIGHT_MAX),
-    "rate_ms": _count(0, JOB_KEEP_MS_MAX),
+    "lease_ms": count(LEASE_MS_MIN, LEASE_MS_MAX),
+    "max_attempts": count(1, DELIVERIES_MAX),
+    "backoff_ms": BACKOFF,
+    "concurrency": count(1, IN_FLIGHT_MAX),
+    "keep_ms": count(0, JOB_KEEP_MS_MAX),
+    "losses_max": count(1, DELIVERIES_MAX),
+    "rate_jobs": count(1, IN_FLIGHT_MAX),
+    "rate_ms": count(0, JOB_KEEP_MS_MAX),
 }
 QUEUE_OPTIONS: Final = _QUEUE_OPTIONS_11 | {"backoff_max_ms": JOB_OPTIONS["backoff_max_ms"]}
 _REFUSED_BEFORE_12: Final = (

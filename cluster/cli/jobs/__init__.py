@@ -13,12 +13,13 @@ import typer
 from cluster.cli.files import Payload, PayloadFile, value_bytes
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.jobs.exact_values import ExactJobHandle
+from cluster.cli.jobs.option_flags import Command, with_job_options
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output
 from cluster.cli.own_grants import has_grant
 from cluster.cli.paging import MaxResults
 from cluster.cli.publish import content_type_of
-from cluster.cli.quantities import duration_option, durations_option, with_durations
+from cluster.cli.quantities import duration_option, with_durations
 from cluster.cli.session import BreakGlass, Cli, Wide, Yes, parameter
 from cluster.cli.times import parse_time_option, show_time
 from cluster.core.machine.access.grants import Need
@@ -28,19 +29,17 @@ from tremula.client.api.jobs import Filters, JobHandle
 from tremula.client.connection.call import is_permanent
 from tremula.errors import JobFailed, Rejected, Timeout, TremulaError
 from tremula.jobs.states import NAMES, PRIORITIES
-from tremula.jobs.validation import CANCEL, QUEUE_PREFIX, REFUSE, REPLACE, RESCHEDULE, RETURN
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import JOBS_CHANGED_MAX
 from tremula.values import exact_json
 from tremula.values.units import format_duration
 
-Command = Callable[..., Awaitable[None]]
 COLUMNS = (
     "id", "name", "state", "attempt", "priority", "submitted", "starts", "key", "tenant",
     "unique_key",
 )  # fmt: skip
 FIRST_COLUMNS = ("id", "name", "state", "attempt", "submitted", "starts", "priority")
 LIST_DEFAULT = 100
-IF_EXISTS = ", ".join((RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL))
 
 QueueArgument = Annotated[str, typer.Argument(help="Queue name.")]
 IdArgument = Annotated[int, typer.Argument(help="Job ID, as shown by `job list`.")]
@@ -58,10 +57,6 @@ Wait = Annotated[
     typer.Option(
         "--wait", help="Wait until the job ends, or up to --timeout, and print its result."
     ),
-]
-BackoffMax = Annotated[
-    int | None,
-    duration_option("--backoff-max", help="Double the --backoff up to this delay, with jitter."),
 ]
 _FILTERS = {
     "state": f"Select jobs in this state: {', '.join(NAMES)}. A waiting run is scheduled.",
@@ -91,108 +86,15 @@ async def _submit(
     name: Annotated[str, typer.Argument(help="Job name, such as send.")],
     payload: Payload = None,
     file: PayloadFile = None,
-    priority: Priority = None,
-    delay_ms: Annotated[
-        int | None, duration_option("--delay", help="Start the job after this delay.")
-    ] = None,
-    at: Annotated[
-        str | None,
-        typer.Option("--at", help="Start the job at this time, such as 2027-01-31T12:00."),
-    ] = None,
-    key: Annotated[
-        str | None,
-        typer.Option(
-            "--key", help="Ordering key. Jobs with the same key run one at a time, in order."
-        ),
-    ] = None,
-    concurrency_key: Annotated[
-        str | None,
-        typer.Option(
-            "--concurrency-key",
-            help="Jobs with the same concurrency key share the --concurrency limit.",
-        ),
-    ] = None,
-    concurrency: Annotated[
-        int | None,
-        typer.Option("--concurrency", help="Maximum running jobs with this --concurrency-key."),
-    ] = None,
-    tenant: Annotated[
-        str | None,
-        typer.Option("--tenant", help="Tenant of the job. Tenants share the workers fairly."),
-    ] = None,
-    unique_key: Annotated[
-        str | None,
-        typer.Option("--unique-key", help="Allow only one unfinished job with this key."),
-    ] = None,
-    unique: Annotated[
-        str | None,
-        typer.Option(
-            "--unique",
-            help="Treat identical jobs submitted within this period, such as 1h, as one job.",
-        ),
-    ] = None,
-    if_exists: Annotated[
-        str | None,
-        typer.Option(
-            "--if-exists", help=f"What to do if the unique job already exists: {IF_EXISTS}."
-        ),
-    ] = None,
-    tag: Annotated[list[str] | None, typer.Option("--tag", help="Tag the job. Repeatable.")] = None,
-    time_limit_ms: Annotated[
-        int | None, duration_option("--time-limit", help="Time limit for each attempt.")
-    ] = None,
-    max_attempts: Annotated[
-        int | None, typer.Option("--max-attempts", help="Maximum attempts before the job is dead.")
-    ] = None,
-    backoff_ms: Annotated[
-        Any, durations_option("--backoff", help="Delays between attempts, such as 1s,10s,1m.")
-    ] = None,
-    backoff_max_ms: BackoffMax = None,
-    max_age_ms: Annotated[
-        int | None, duration_option("--max-age", help="Do not retry the job once it is this old.")
-    ] = None,
-    expires_ms: Annotated[
-        int | None,
-        duration_option("--expires", help="Cancel the job if it waits this long after it was due."),
-    ] = None,
-    deadline_ms: Annotated[
-        int | None,
-        duration_option(
-            "--deadline", help="Cancel the job after this time, even if it is running."
-        ),
-    ] = None,
-    rate: Annotated[
-        str | None, typer.Option("--rate", help="Rate limit for each --rate-key, such as 10/1m.")
-    ] = None,
-    rate_key: Annotated[
-        str | None,
-        typer.Option("--rate-key", help="Key of the --rate. Default: the tenant, or the job name."),
-    ] = None,
-    debounce_ms: Annotated[
-        int | None,
-        duration_option(
-            "--debounce", help="Start the job when no duplicate has come for this long."
-        ),
-    ] = None,
-    debounce_max_ms: Annotated[
-        int | None,
-        duration_option("--debounce-max", help="Longest delay. Default: ten times --debounce."),
-    ] = None,
+    *,
+    options: dict[str, Any],
     wait: Wait = False,
     break_glass: BreakGlass = None,
 ) -> None:
     """Submit a job to a queue. The queue is created if it does not exist."""
     data = value_bytes(payload if payload is not None or file else "", file)
-    given = {
-        "priority": _parse_priority(priority), "delay_ms": delay_ms, "at": at, "key": key,
-        "concurrency_key": concurrency_key, "concurrency": concurrency, "unique_key": unique_key,
-        "unique": unique, "if_exists": if_exists, "tags": tag, "timeout_ms": time_limit_ms,
-        "max_attempts": max_attempts, "backoff_ms": backoff_ms, "max_age_ms": max_age_ms,
-        "tenant": tenant, "backoff_max_ms": backoff_max_ms, "expires_ms": expires_ms,
-        "deadline_ms": deadline_ms, "rate": rate, "rate_key": rate_key, "debounce_ms": debounce_ms,
-        "debounce_max_ms": debounce_max_ms,
-    }  # fmt: skip
-    options: Any = {option: value for option, value in given.items() if value is not None}
+    options["priority"] = _parse_priority(options["priority"])
+    options = {option: value for option, value in options.items() if value is not None}
     await submit_job(cli, context, queue, name, data, options, wait=wait, break_glass=break_glass)
 
 
@@ -525,7 +427,7 @@ def _print_lines(out: Output, text: str) -> None:
 
 
 COMMANDS = {
-    "job submit": _submit,
+    "job submit": with_job_options(_submit),
     "job list": _with_filters(_list),
     "job show": _show,
     "job wait": wait_command,

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.jobs import BackoffMax, QueueArgument, format_options
+from cluster.cli.jobs import QueueArgument, format_options
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import cells_of
 from cluster.cli.quantities import duration_option, durations_option, show_size
@@ -50,7 +50,12 @@ async def _set(
         Any,
         durations_option("--backoff", help="Default delays between attempts, such as 1s,10s,1m."),
     ] = None,
-    backoff_max_ms: BackoffMax = None,
+    backoff_max_ms: Annotated[
+        int | None,
+        duration_option(
+            "--backoff-max", help="Double the --backoff up to this delay, with jitter."
+        ),
+    ] = None,
     concurrency: Annotated[
         int | None, typer.Option("--concurrency", help="Maximum jobs running at once.")
     ] = None,

@@ -3,13 +3,17 @@
 A TypedDict is a map on the wire, and a NamedTuple is an array.
 """
 
+from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 from pydantic import AfterValidator, Field, with_config
+from typing_extensions import TypedDict
 
 from tremula.events.topics import validate_pattern
 from tremula.values.doc import Doc as Doc
+
+_Map = TypeVar("_Map", bound=type)
 
 
 class Check(Enum):
@@ -21,6 +25,21 @@ class Check(Enum):
 
 closed: Final = with_config(extra="forbid")
 """Decorates a map in which unknown keys are refused."""
+
+
+def with_fields(fields: Mapping[str, Any]) -> Callable[[_Map], _Map]:
+    """Decorate a map whose fields are all optional, to add computed fields to them."""
+
+    def extend(declared: _Map) -> _Map:
+        build: Any = TypedDict
+        extended: _Map = build(
+            declared.__name__, {**declared.__annotations__, **fields}, total=False
+        )
+        extended.__doc__ = declared.__doc__
+        extended.__module__ = declared.__module__
+        return extended
+
+    return extend
 
 
 def _check_pattern(pattern: str) -> str:

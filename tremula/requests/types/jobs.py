@@ -1,10 +1,13 @@
 """Types of the requests for jobs and queues."""
 
-from typing import Annotated, Literal, NotRequired
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
-from tremula.requests.types.base import Count, Doc, Headers, Time, closed
+from tremula.jobs.declaration import DECLARED, request_fields, type_of
+from tremula.jobs.validation import POLICY
+from tremula.requests.types.base import Count, Doc, Headers, Time, closed, with_fields
 from tremula.requests.types.groups import FailedAttempt
 from tremula.requests.types.schedules import Timing
 
@@ -14,53 +17,41 @@ Result = Annotated[str | bytes | None, Doc("The job's result. A string contains 
 Backoff = Annotated[list[Count], Doc("The delays between attempts. The last one repeats.")]
 BackoffMax = Annotated[Count, Doc("Double the first delay up to this one, with jitter.")]
 
+_WIRE_TYPES: Final[dict[object, Any]] = {
+    int | None: Count,
+    Iterable[int] | None: list[Count],
+    Iterable[str]: list[str],
+}
+_OPTION_FIELDS: Final = {
+    field: Annotated[
+        _WIRE_TYPES.get(type_of(field), type_of(field)) | None,
+        Doc(option.field_description or option.description),
+    ]
+    for name, option in DECLARED.items()
+    for field in request_fields(name)
+}
 
+
+@with_fields({name: _OPTION_FIELDS[name] for name in POLICY})
 class JobPolicy(TypedDict, total=False):
     """The time limits, the retry options and the rate of a job."""
 
-    timeout_ms: Annotated[Count | None, Doc("The time limit of one attempt.")]
-    max_attempts: Annotated[Count | None, Doc("Attempts before the job becomes a dead letter.")]
-    backoff_ms: Backoff | None
-    backoff_max_ms: BackoffMax | None
-    max_age_ms: Annotated[Count | None, Doc("The age after which the job is not retried.")]
-    expires_ms: Annotated[Count | None, Doc("Cancel it if it waits this long after it was due.")]
-    rate_jobs: Annotated[Count | None, Doc("How many jobs per `rate_key` may start in `rate_ms`.")]
-    rate_ms: Count | None
-
 
 @closed
+@with_fields({name: _OPTION_FIELDS[name] for name in ("priority", "delay_ms")})
 class JobChanges(TypedDict, total=False):
     """The options that can be changed while a job waits."""
 
-    priority: Priority | None
-    delay_ms: Annotated[Count | None, Doc("The delay before the job may start.")]
 
-
+@with_fields({name: hint for name, hint in _OPTION_FIELDS.items() if name != "tags"})
 class UntaggedJobOptions(JobChanges, JobPolicy, total=False):
     """The options of a job that are the same in the native protocol and over HTTP."""
 
-    at_ms: Annotated[Count | None, Doc("When the job may start, in milliseconds since 1970.")]
-    deadline_ms: Annotated[Count | None, Doc("Cancel it this long after its submission.")]
-    key: Annotated[str | None, Doc("Jobs with the same key run one at a time.")]
-    concurrency_key: str | None
-    concurrency: Annotated[Count | None, Doc("The maximum of running jobs per `concurrency_key`.")]
-    tenant: Annotated[str | None, Doc("Tenants take turns.")]
-    rate_key: Annotated[str | None, Doc("Default: the tenant, or else the job's name.")]
-    debounce_ms: Annotated[Count | None, Doc("Start when no duplicate has come for this long.")]
-    debounce_max_ms: Annotated[Count | None, Doc("The longest delay. Default: ten times as long.")]
-    unique_key: Annotated[str | None, Doc("Allow only one unfinished job with this key.")]
-    unique_ms: Annotated[Count | None, Doc("How long after submission the key stays taken.")]
-    if_exists: Annotated[
-        Literal["return", "refuse", "replace", "reschedule", "cancel"] | None,
-        Doc("What to do if `unique_key` is taken. Default: `return`."),
-    ]
-
 
 @closed
+@with_fields(_OPTION_FIELDS)
 class JobOptions(UntaggedJobOptions, total=False):
     """Options of a job."""
-
-    tags: list[str] | None
 
 
 @closed
