@@ -2,8 +2,6 @@
 
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.handlers import parse_handler
-from hooks.execution.retry import delay_ms
-from hooks.limits import DEFAULT_LIMITS
 from hooks.routing import Verdict, decide_filter
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.marks import Mark
@@ -26,7 +24,3 @@ class OfflineHook:
         if decision.kind is Verdict.ERROR:
             raise ValueError(f"filter: {decision.detail}")
         return decision.matches
-
-    def retry_delay_ms(self, attempt: int) -> int:
-        """Return the average delay after a failed attempt."""
-        return delay_ms(self._handler.settings, attempt, 0.5, DEFAULT_LIMITS)

@@ -20,6 +20,7 @@ from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.limits import RETRY_FOR_MS_MAX
 from tremula.events.topics import Pattern
 from tremula.groups.assignment import partition_of
+from tremula.jobs.backoff import HOOK_RETRIES
 from tremula.jobs.states import PRIORITIES
 from tremula.limits.events import DECLARED_HOPS_MAX, EFFECT_HOPS_MAX, PARTITIONS_DEFAULT
 
@@ -176,7 +177,7 @@ class HandlerDefinition:
     )
     retry_count: int = setting(
         integer(0, lambda limits: limits.retry_count_max),
-        3,
+        HOOK_RETRIES.max_attempts - 1,
         "The number of attempts. `retry_count` does not count the first, so it is one less.",
         spelling=spellings.MAX_ATTEMPTS,
     )

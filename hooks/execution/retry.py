@@ -1,6 +1,6 @@
 """Decide whether and when to retry a failed attempt.
 
-This is pure code: randomness is passed in as an argument.
+Pure code, no I/O.
 """
 
 from collections.abc import Callable
@@ -9,50 +9,25 @@ from typing import Final
 from hooks.configuration.backoff_settings import BackoffSettings
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure
-from hooks.configuration.type_settings import TypeSettings
 from hooks.execution import key_hooks
 from hooks.execution.partition import Item
 from hooks.limits import HookLimits
-from tremula.jobs.backoff import DEFAULT_DELAYS_MS
+from tremula.jobs.backoff import Backoff, Retries
 from tremula.runtime.calls.outcomes import Failed
 
-JITTER: Final = 0.1
-"""Explicitly configured delays are lengthened by up to this fraction."""
 _CONTENT_STATUSES: Final = (400, 409, 413, 415, 422)
 
 
-def delay_ms(settings: TypeSettings | None, attempt: int, random: float, limits: HookLimits) -> int:
-    """Return a handler's delay after the failed `attempt` (from 1)."""
-    if isinstance(settings, BackoffSettings):
-        pauses = settings.retry_pauses
-        if settings.backoff_max_ms is not None:
-            first_ms = (pauses or DEFAULT_DELAYS_MS)[0]
-            return _doubled_ms(first_ms, settings.backoff_max_ms, attempt, random)
-        if pauses:
-            listed_ms = pauses[min(attempt, len(pauses)) - 1]
-            return listed_ms + int(listed_ms * random * JITTER)
-    return backoff_ms(attempt, random, limits)
-
-
-def backoff_ms(attempt: int, random: float, limits: HookLimits) -> int:
-    """Return the delay of a handler without a backoff of its own."""
-    return _doubled_ms(limits.backoff_first_ms, limits.backoff_ms_max, attempt, random)
-
-
-def _doubled_ms(first_ms: int, max_ms: int, attempt: int, random: float) -> int:
-    """Return a delay of capped exponential backoff.
-
-    `random` is in [0, 1). Half of the delay is random, to spread a burst of failures. The other
-    half is fixed, because full jitter could return 0 and retry immediately.
-    """
-    doublings = min(attempt - 1, 32)
-    ceiling = min(first_ms << doublings, max_ms)
-    return ceiling // 2 + int(random * (ceiling - ceiling // 2 + 1))
-
-
-def is_last(attempt: int, retry_count: int) -> bool:
-    """Return whether `attempt` (from 1) was the last of one attempt plus `retry_count` retries."""
-    return attempt > retry_count
+def policy_of(definition: HandlerDefinition, limits: HookLimits) -> Retries:
+    """Return a handler's retry policy on a node with these limits."""
+    standard = Backoff((limits.backoff_first_ms,), max_ms=limits.backoff_ms_max)
+    retries = Retries(1 + definition.retry_count, standard, definition.retry_for_ms)
+    settings = definition.settings
+    if not isinstance(settings, BackoffSettings):
+        return retries
+    return retries.with_options(
+        {"backoff_ms": settings.retry_pauses or None, "backoff_max_ms": settings.backoff_max_ms}
+    )
 
 
 def blames_event(failure: Failed) -> bool:
@@ -80,14 +55,18 @@ class RetryTimes:
 
 
 def gives_up(
-    item: Item, outcome: Failed, definition: HandlerDefinition, times: RetryTimes, now_ms: int
+    item: Item,
+    outcome: Failed,
+    definition: HandlerDefinition,
+    retries: Retries,
+    times: RetryTimes,
+    now_ms: int,
 ) -> bool:
     """Return whether the attempt that has just failed was the event's last."""
     if definition.keys is not None:  # the cluster retries its keys, but only with its own delays
         return outcome.retry_in_ms is None
-    if definition.retry_for_ms is None:
-        return is_last(item.attempt, definition.retry_count)
-    return times.on_failure(item, now_ms) >= definition.retry_for_ms
+    failing_ms = 0 if retries.retry_for_ms is None else times.on_failure(item, now_ms)
+    return retries.is_last(item.attempt, failing_ms)
 
 
 def blocks(definition: HandlerDefinition) -> bool:

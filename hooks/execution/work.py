@@ -29,7 +29,6 @@ from hooks.execution import retry, series, suspects
 from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
-from hooks.execution.retry import delay_ms
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.execution.transactions import Transactions
 from hooks.limits import HookLimits
@@ -346,12 +345,13 @@ class HandlerWork:
                 return
             outcome = effects
         is_probe = is_probe and not retry.blames_event(outcome)
+        retries = retry.policy_of(self.definition, self._limits)
         is_exhausted = not is_probe and retry.gives_up(
-            newest, outcome, self.definition, self.retry_times, now_ms
+            newest, outcome, self.definition, retries, self.retry_times, now_ms
         )
         blocks = retry.blocks(self.definition) and not outcome.never_blocks
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
-            planned_ms = delay_ms(self.definition.settings, newest.attempt, random, self._limits)
+            planned_ms = retries.backoff.random_delay_ms(newest.attempt, random)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
             self._starts.retry(

@@ -26,6 +26,7 @@ from pubsub.group_state.effect_unit import STORED_BYTES_SINCE
 from pubsub.group_state.group_settings import Settings
 from pubsub.group_state.group_tables import DeadLetter
 from tremula.groups.failures import REPORTED_SINCE, Failure, with_failure
+from tremula.jobs.backoff import Backoff
 from tremula.limits.events import DEAD_LETTERS_MAX, FAILED_BYTES_MAX
 from tremula.values.rejection import Rejection
 
@@ -198,8 +199,7 @@ class CompetingGroup:
             self._add_dead_letter(event, error)
             return
         if delay_ms is None:
-            backoff = settings.backoff_ms
-            delay_ms = backoff[min(event.attempt, len(backoff)) - 1] if backoff else 0
+            delay_ms = Backoff(settings.backoff_ms).planned_ms(event.attempt)
         self.schedule_redelivery(event, event.attempt, self._apply.elapsed_ms + delay_ms)
 
     def record_loss(self, event: PendingEvent, error: str) -> None:

@@ -31,7 +31,7 @@ from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.worker_limits import MARK, WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
-from tremula.jobs.backoff import own_backoff
+from tremula.jobs.backoff import Retries
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import INTEGER_MAX, JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
@@ -318,13 +318,11 @@ class Queue(CompetingGroup):
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
+        delays = backoff.of_queue(self._apply.connection, self.id, self.settings.backoff_ms)
+        retries = Retries(self.settings.max_deliveries, delays).with_options(policy)
         if delay_ms is None:
-            delays = own_backoff(policy) or backoff.of_queue(
-                self._apply.connection, self.id, self.settings.backoff_ms
-            )
-            delay_ms = delays.delay_ms(job.id, job.attempt)
-        attempts_max = policy.get("max_attempts", self.settings.max_deliveries)
-        if job.attempt >= attempts_max or self._exceeds_max_age(job, policy, delay_ms):
+            delay_ms = retries.backoff.delay_ms(job.id, job.attempt)
+        if retries.is_last(job.attempt) or self._exceeds_max_age(job, policy, delay_ms):
             self._dead_letter_job(job, error)
         else:
             self._schedule(job, delay_ms, job.attempt)

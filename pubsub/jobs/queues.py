@@ -10,7 +10,7 @@ from pubsub.group_state import backoff, group_settings
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import JOBS, Settings
 from tremula.events.topics import did_you_mean, validate_name
-from tremula.jobs.backoff import DEFAULT_DELAYS_MS
+from tremula.jobs.backoff import DEFAULT_DELAYS_MS, JOB_RETRIES
 from tremula.jobs.states import NAMES, RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX, queue_options_at, validate_options
 from tremula.limits.events import (
@@ -26,7 +26,7 @@ from tremula.values.rejection import Rejection
 KEEP_MS: Final = 3_600_000
 LOSSES_MAX: Final = 3  # Sidekiq gives up after three, Kafka's share groups after five
 _SETTINGS: Final = Settings(
-    JOBS, protected=False, max_deliveries=5, backoff_ms=DEFAULT_DELAYS_MS,
+    JOBS, protected=False, max_deliveries=JOB_RETRIES.max_attempts, backoff_ms=DEFAULT_DELAYS_MS,
     max_in_flight=IN_FLIGHT_MAX,
 )  # fmt: skip
 _PATTERN: Final = "hooks.job"

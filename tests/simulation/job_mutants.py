@@ -175,11 +175,11 @@ JOB_MUTANTS = [
     ),
     Mutant(
         edit("a_job_gets_one_attempt_more", Queue.record_failure,
-             ">= attempts_max", "> attempts_max"),
+             "is_last(job.attempt)", "is_last(job.attempt - 1)"),
         "expected .*'dead'", pinned=QUEUES,
     ),
     Mutant(
-        edit("backoff_starts_at_its_second_pause", Backoff.delay_ms,
+        edit("backoff_starts_at_its_second_pause", Backoff.planned_ms,
              "min(attempt,", "min(attempt + 1,"),
         "due_ms", pinned=QUEUES,
     ),
@@ -199,8 +199,8 @@ JOB_MUTANTS = [
         "the job events of job.due", pinned=QUEUES,
     ),
     Mutant(
-        edit("backoff_doubles_too_early", Backoff.delay_ms,
-             "(attempt - 1)", "attempt"),
+        edit("backoff_doubles_too_early", Backoff.planned_ms,
+             "attempt - 1", "attempt"),
         "due_ms", pinned=QUEUES,
     ),
     Mutant(

@@ -15,6 +15,7 @@ from hooks.handlers.inprocess import InlineRunner
 from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
+from tremula.jobs.backoff import Backoff
 
 POLICIES = {**QUIET, "workloads": ("policies",)}
 
@@ -31,9 +32,9 @@ POLICY_MUTANTS = [
          "found[: shaped.batch_max]", "found[: shaped.batch_max + 1]", "not a valid batch"),
         ("concurrency_admits_one_more", HandlerWork.take,
          "self.running >=", "self.running >", "exceeds concurrency"),
-        ("an_event_gets_one_retry_more", retry.is_last,
-         "> retry_count", "> retry_count + 1", "follows the last attempt"),
-        ("retries_do_not_back_off", retry._doubled_ms,
+        ("an_event_gets_one_retry_more", retry.policy_of,
+         "1 + definition", "2 + definition", "follows the last attempt"),
+        ("retries_do_not_back_off", Backoff.planned_ms,
          "<< doublings", ">> doublings", "ignores the backoff"),
         ("skip_keeps_a_dead_letter", retry.record_failure,
          "definition.on_failure is OnFailure.SKIP", "False", "skipping gave up wrongly"),
@@ -47,7 +48,7 @@ POLICY_MUTANTS = [
          "self._owned = partitions", "self._owned = partitions = 2", "the rate of the cluster"),
         ("debounce_has_no_maximum", coalescing.debounced_until_ms,
          "definition.debounce_ms_max or ", "", "debounced: .* late"),
-        ("the_backoff_is_doubled", retry._doubled_ms, "attempt - 1", "attempt", "is .* late"),
+        ("the_backoff_is_doubled", Backoff.planned_ms, "attempt - 1", "attempt", "is .* late"),
         ("handlers_start_in_order_of_name", Lanes.in_order,
          "lane.definition.priority", "0", "casual started before urgent"),
         ("wait_handled_does_not_wait", waiting._wait,

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol
+from typing import Any, Literal, NamedTuple, NoReturn, Protocol
 
 from tremula.client.blocking import BlockingClient
 from tremula.events.decoded import Event
 from tremula.events.topics import Pattern, did_you_mean
+from tremula.jobs.backoff import HOOK_RETRIES, Retries
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import validate_function
@@ -29,10 +30,8 @@ from tremula.testing.fake_jobs import unsupported
 from tremula.testing.fake_keys import FakeFeed
 from tremula.testing.fake_loops import LoopCheck
 from tremula.testing.fake_state import FakeState
-from tremula.values.units import in_ms
+from tremula.values.units import backoff_in_ms, in_ms
 
-_DEFAULT_RETRIES: Final = 3
-_CLIENT_ONLY_DELAY_MS: Final = 10_000  # the longest default backoff, without the code of nodes
 _State = Literal["completed", "scheduled", "dead", "skipped"]
 
 
@@ -49,7 +48,6 @@ class NodeRules(Protocol):
     """The part of a hook that needs the code of nodes."""
 
     def passes_filter(self, delivery: Delivery) -> bool: ...
-    def retry_delay_ms(self, attempt: int) -> int: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,11 +92,7 @@ class _Hook:
         self.pattern = Pattern(str(mark.pattern))
         self.batch_max: int = options.get("batch_max", 1)
         self.max_hops: int = options.get("max_hops") or EFFECT_HOPS_MAX
-        retries = options.get("retry_count", _DEFAULT_RETRIES)
-        self._max_attempts: int = options.get("max_attempts", 1 + retries)
-        self._retry_for_ms = in_ms(
-            "retry_for", options.get("retry_for"), options.get("retry_for_ms")
-        )
+        self._retries = _retries_of(options)
         self._on_failure = options.get("on_failure")
         if "keys" in options:
             self._on_failure = "block"
@@ -197,13 +191,11 @@ class _Hook:
     def _is_exhausted(self, revision: int, failed: Failed) -> bool:
         """The fake has no clock. Each retry counts for `retry_for` with the delay that it skips."""
         attempt, waited = self.progress.failures[revision], self.progress.waited_ms
-        if self._retry_for_ms is None:
-            return attempt >= self._max_attempts
         waited_ms, delay_ms = waited.get(revision, 0), failed.retry_in_ms
         if delay_ms is None:
-            delay_ms = self._rules.retry_delay_ms(attempt) if self._rules else _CLIENT_ONLY_DELAY_MS
+            delay_ms = self._retries.backoff.random_delay_ms(attempt, random=0.5)  # the average
         waited[revision] = waited_ms + max(1, delay_ms)
-        return waited_ms >= self._retry_for_ms
+        return self._retries.is_last(attempt, waited_ms)
 
     def _may_join(self, batch: Sequence[Delivery], delivery: Delivery) -> bool:
         has_failed = self.progress.failures.keys() & {batch[0].revision, delivery.revision}
@@ -312,6 +304,17 @@ def _validate(name: str, function: Callable[..., Any], mark: Mark) -> None:
     problem = validate_function(function) or validate_hook(function, options.get("batch_max"))
     if problem := problem or missing_context(function):
         raise TypeError(f"{name} {problem}")
+
+
+def _retries_of(options: dict[str, Any]) -> Retries:
+    given = dict(options)
+    if "retry_count" in options:
+        given.setdefault("max_attempts", 1 + options["retry_count"])
+    delays = options.get("backoff", options.get("retry_pauses", ()))
+    given["backoff_ms"] = backoff_in_ms(delays) or None
+    for name in ("backoff_max", "retry_for"):
+        given[f"{name}_ms"] = in_ms(name, options.get(name), options.get(f"{name}_ms"))
+    return HOOK_RETRIES.with_options(given)
 
 
 def _node_rules(name: str, mark: Mark) -> NodeRules | None:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from tremula.errors import Rejected
 from tremula.events.publisher import job_content
 from tremula.groups.failures import Failure
+from tremula.jobs.backoff import JOB_RETRIES
 from tremula.jobs.defaults import DERIVES_KEY, UNIQUENESS, with_defaults
 from tremula.jobs.routes import Routes
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
@@ -16,7 +17,6 @@ from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE,
 from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
 
 NOT_SUPPORTED: Final = "not_supported"
-_DEFAULT_ATTEMPTS: Final = 5  # of a queue
 _WAITING: Final = ("scheduled", "ready")
 _ONLY_AT_SUBMISSION: Final = (DERIVES_KEY, *UNIQUENESS, "delay_ms", "at_ms")
 _FILTERS: Final = ("state", "name", "tenant", "unique_key")
@@ -204,8 +204,7 @@ class FakeJobs:
         else:
             failure = Failure(job.attempt, job.started_ms, now_ms(), outcome.error)
             self.update(job.id, state="scheduled", failures=(*job.failures, failure))
-            attempts_max = job.options.get("max_attempts") or _DEFAULT_ATTEMPTS
-            if outcome.final or job.attempt >= attempts_max:
+            if outcome.final or JOB_RETRIES.with_options(job.options).is_last(job.attempt):
                 self.update(job.id, state="dead", ended_ms=now_ms())
 
     def _in(self, queue: str) -> list[SubmittedJob]:

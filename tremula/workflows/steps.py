@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tremula.effects import Effect
+from tremula.jobs.backoff import Backoff, Retries
 from tremula.jobs.options import parse_job_options
 from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Stopped, retry_delay_ms
@@ -40,11 +41,8 @@ class RetryPolicy(NamedTuple):
 
     def retry_delay_ms(self, attempt: int) -> int | None:
         """Return the delay after a failed attempt, or None if it was the last."""
-        if attempt >= self.max_attempts:
-            return None
-        if not self.backoff_ms:
-            return 0
-        return self.backoff_ms[min(attempt, len(self.backoff_ms)) - 1]
+        retries = Retries(self.max_attempts, Backoff(self.backoff_ms))
+        return None if retries.is_last(attempt) else retries.backoff.planned_ms(attempt)
 
 
 def parse_options(options: StepOptions) -> RetryPolicy:

@@ -4,7 +4,7 @@ import pytest
 
 from hooks.configuration.handlers import parse_handler
 from hooks.execution.rates import KeyRate
-from hooks.execution.retry import delay_ms
+from hooks.execution.retry import policy_of
 from hooks.limits import DEFAULT_LIMITS
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}
@@ -56,7 +56,8 @@ def test_rates_and_backoff_mean_what_they_do_for_jobs() -> None:
     assert handler is not None
     assert handler.with_policy(handler.policy()) == handler
     for random, delays in (0.0, [1_000, 2_000, 3_000]), (0.9999, [2_000, 4_000, 6_000]):
-        assert [delay_ms(handler.settings, n, random, DEFAULT_LIMITS) for n in (1, 2, 3)] == delays
+        backoff = policy_of(handler, DEFAULT_LIMITS).backoff
+        assert [backoff.random_delay_ms(n, random) for n in (1, 2, 3)] == delays
     assert handler.rate_limit_per_key is not None
     rate = KeyRate(handler.rate_limit_per_key, keys_max=1)
     rate.start("k", 0)
