@@ -19,6 +19,7 @@ from hooks.configuration.terms import Scope
 from hooks.execution.partition import Item, State
 from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
+from hooks.ports import ClusterPort
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
 from tremula.groups.assignment import partition_of
@@ -28,9 +29,9 @@ from tremula.runtime.api.delivery import Delivery
 class Predecessors:
     """One node's view of the handlers that other handlers wait for."""
 
-    def __init__(self, node: str, decide_filter: DecideFilter) -> None:
+    def __init__(self, port: ClusterPort, decide_filter: DecideFilter) -> None:
         self._decide_filter = decide_filter
-        self._node = node
+        self._port = port
         self._definitions: dict[str, HandlerDefinition] = {}
         self._works: dict[str, HandlerWork] = {}
         self._registered: Container[str] = ()
@@ -87,7 +88,7 @@ class Predecessors:
         known = None if work is None else is_done(work, delivery)
         if known is not None:
             return known
-        group = definition.group_of(self._node)
+        group = definition.group_of(self._port.node)
         completed = groups.is_completed(connection, group, delivery.order_key, delivery.revision)
         return not self._will_get(definition, delivery.revision) if completed is None else completed
 
@@ -96,7 +97,7 @@ class Predecessors:
         lacks_code = definition.scope is Scope.NODE and definition.name not in self._works
         if lacks_code or not definition.gets_events:
             return False
-        start = definition.start
+        start = self._port.start_of(definition)
         return start <= revision if isinstance(start, int) else start == "earliest"
 
 

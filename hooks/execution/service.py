@@ -133,7 +133,7 @@ class HookService:
             port, self.member, limits, self.history,
             on_fenced=self._poll_soon, on_response=self._on_checkpointed,
         )  # fmt: skip
-        self._after_rules = Predecessors(port.node, self._decide_awaited)
+        self._after_rules = Predecessors(port, self._decide_awaited)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
@@ -202,6 +202,12 @@ class HookService:
         has_lanes = self._lanes.may_join and self._on_demand.is_settled
         return has_lanes and all(lane.is_settled for lane in self._lanes.by_name.values())
 
+    @property
+    def has_groups(self) -> bool:
+        """Like `is_settled`, without the on-demand webhooks, whose lanes keep opening."""
+        resident = self._lanes.resident.values()
+        return self._lanes.may_join and all(lane.is_settled for lane in resident)
+
     def lane_of(self, name: str) -> Lane | None:
         """Return a handler's lane, if it has one on this node."""
         return self._lanes.by_name.get(name)
@@ -256,6 +262,7 @@ class HookService:
         finally:
             self._nursery = None
             unwatch()
+            self._announce_change()
 
     def report_problem(self, name: str, problem: str | None) -> None:
         """Report why a running handler does not work on this node, or why a file was not reread.

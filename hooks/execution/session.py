@@ -114,7 +114,7 @@ class MemberSession:
                 now=pattern,
             )
             version += 1
-        start = definition.start
+        start = self._port.start_of(definition)
         return await self._port.submit(
             "group.define", [group, pattern, definition.partitions, start, version]
         )

@@ -76,6 +76,7 @@ class NodeReporter:
 
     def __post_init__(self) -> None:
         self._number = 0
+        self._is_held = True
         self._waiting: list[Report] = []
         self._rules: Sequence[capture.Rule] = ()  # capture rules that were just loaded
         self._snapshot: tuple[int, int, int] | None = None
@@ -167,6 +168,11 @@ class NodeReporter:
 
     # --- sending ---
 
+    def release(self) -> None:
+        """Start sending the queued reports, because the node's handlers can now get them."""
+        self._is_held = False
+        self._wake.set()
+
     async def run(self) -> None:
         """Send reports until cancelled."""
         while True:
@@ -181,7 +187,8 @@ class NodeReporter:
                 continue
             self._enqueue_snapshot()
             self._enqueue_counts(trio.current_time())
-            await self._send_waiting()
+            if not self._is_held:
+                await self._send_waiting()
             await self._report_reachability()
 
     async def _send_waiting(self) -> None:

@@ -68,6 +68,7 @@ class Node:
             "a", 7, core=self.core, machine=lambda: self.driver.machine,  # type: ignore[arg-type]
             client=LocalClient("a", self.propose, Random(0)), log=log,
         )  # fmt: skip
+        self.reporting.release()
 
     def propose(self, operation: bytes, done: Done) -> None:
         self.proposed += 1

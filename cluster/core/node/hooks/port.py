@@ -15,6 +15,7 @@ from cluster.core.config import NodeConfig
 from cluster.core.machine import kv
 from cluster.core.net.network import Network
 from cluster.core.node.hooks import client
+from cluster.core.node.hooks.founding import is_founding
 from cluster.core.node.hooks.reload import HookReload
 from cluster.core.node.local_client import LocalClient
 from cluster.core.node.replica import Replica
@@ -24,6 +25,7 @@ from cluster.core.system.findings import Finding, QuotingDetail
 from cluster.core.system.logs import NodeLog
 from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
+from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import HooksConfig
 from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
@@ -89,6 +91,7 @@ class HookPort:
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
+        self._is_founding: bool | None = None  # None until the first group needs it
         self.skipped_ms = 0  # by `Cluster.advance`, in simulated tests
         self.is_loaded = False
         self.is_upgraded = False
@@ -152,6 +155,15 @@ class HookPort:
         nursery.start_soon(self.evaluator.run)
         nursery.start_soon(self.reload.run, reporting)
         nursery.start_soon(self.waiters.run)
+        nursery.start_soon(self._finish_start, reporting)
+
+    async def _finish_start(self, reporting: NodeReporter) -> None:
+        """Publish this node's events once its handlers have their groups, and so will get them."""
+        # A reload may replace the service meanwhile.
+        while self.runtime.service is not None and not self.runtime.service.has_groups:
+            await self.runtime.service.changed.wait()
+        self._is_founding = False
+        reporting.release()
 
     @property
     def is_running(self) -> bool:
@@ -240,6 +252,13 @@ class HookPort:
 
     def may_read_key(self, key: str) -> bool:
         return True
+
+    def start_of(self, handler: HandlerDefinition) -> str | int:
+        if handler.start != "latest" or handler.is_stored or handler.keys is not None:
+            return handler.start
+        if self._is_founding is None:
+            self._is_founding = is_founding(self.connection, self.node)
+        return "earliest" if self._is_founding else "latest"
 
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         return FilterView(self.connection, handler)(delivery)
