@@ -56,7 +56,7 @@ IO_MODULES = {
     " runtime service session",
     "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"
     " inprocess managed_file orphans output_capture shell",
-    "hooks/jobs": "attempts pool workers",
+    "hooks/jobs": "attempts executor workers",
     "hooks/outgoing": "http_client http_connection",
     "hooks/processes": "command watchdog",
     "hooks/templates": "renderer worker_main",

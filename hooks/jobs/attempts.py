@@ -1,4 +1,4 @@
-"""Run one attempt of a job, and report its outcome to the cluster.
+"""Run one attempt of a job, and record it in this node's history, metrics and log.
 
 the handler                 the job
 returns                     is completed with its effects and result
@@ -24,11 +24,12 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables
-from tremula.client.api.jobs.handle import Job
+from tremula.client.api.jobs.work.attempt import Attempt as ClaimedJob
 from tremula.client.api.jobs.work.attempt import margin_s
-from tremula.errors import LimitExceeded, Malformed, Rejected, TremulaError
+from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import Pattern
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
+from tremula.runtime.calls.tracebacks import error_text
 from tremula.values.read_sets import RETRIED
 
 NO_HANDLER_DELAY_MS: Final = 10_000
@@ -46,17 +47,20 @@ class JobAttempts:
 
     async def run(
         self,
-        job: Job,
+        claimed: ClaimedJob,
         handler: HandlerDefinition | None,
         free: Mapping[str, trio.CapacityLimiter],
         scope: trio.CancelScope,
     ) -> None:
         """Run an attempt once its handler has a slot in `free`. Cancelling `scope` stops it."""
+        job = claimed.job
         outcome: Outcome | None = None
-        with scope:
-            if handler is not None:
+        if handler is None:
+            outcome = Postponed(NO_HANDLER_DELAY_MS)
+        else:
+            with scope:
                 async with free[handler.name]:
-                    outcome = await self._execute(job, handler)
+                    outcome = await self._execute(claimed, handler)
         timeout_s = self._limits.settle_ms_max / 1000
         if report := job.output.take_all():  # awaited, or the outcome could overtake it
             percent, text = report
@@ -68,7 +72,9 @@ class JobAttempts:
         try:
             # The outcome is sent immediately. The wait only shows whether it was accepted.
             with trio.move_on_after(timeout_s, shield=True):
-                await self._report_outcome(job, handler, outcome)
+                await claimed.commit(outcome)
+                if handler is not None and isinstance(outcome, Succeeded):
+                    self._history.metrics_of(handler.name).completed += 1
         except Rejected as error:
             assert handler is not None, "it returned effects"
             if error.code in RETRIED:
@@ -86,7 +92,8 @@ class JobAttempts:
         if handler is not None and job_tables.is_dead(self._port.connection, job.id):
             self._history.metrics_of(handler.name).dead_letters += 1
 
-    async def _execute(self, job: Job, handler: HandlerDefinition) -> Outcome:
+    async def _execute(self, claimed: ClaimedJob, handler: HandlerDefinition) -> Outcome:
+        job = claimed.job
         port, metrics = self._port, self._history.metrics_of(handler.name)
         try:
             delivery, coalesced = delivery_of(job.delivery.event)
@@ -108,7 +115,7 @@ class JobAttempts:
             traceparent=None if span is None else span.traceparent,
             cancel_signal=job.cancelling,
             job_output=job.output.add,
-            safe_until=lambda: job.until - margin_s(job) / 4,  # the pool stops it before
+            safe_until=lambda: job.until - margin_s(job) / 4,  # `Work` stops it before
         )
         metrics.attempts += 1
         metrics.retries += job.attempt > 1
@@ -133,8 +140,8 @@ class JobAttempts:
                 attempt=job.attempt,
                 **outcome.log_fields(),
             )
-            policy = self._runners[handler.type].job_policy(attempt)
-            outcome = outcome.under(policy, job.delivery.event, job.attempt)
+            claimed.set_policy(self._runners[handler.type].job_policy(attempt))
+            outcome = replace(outcome, error=error_text(outcome.error))  # shortens it
         return outcome
 
     def _refuse_topic(self, handler: HandlerDefinition, topic: str) -> Outcome:
@@ -144,23 +151,3 @@ class JobAttempts:
             return Postponed(self._limits.rejected_pause_ms)  # this node is about to go on standby
         error = f'the pattern is now "{handler.pattern.text}", which excludes this event'
         return Failed(f"{error}: restore the pattern and retry the job", final=True)
-
-    async def _report_outcome(
-        self, job: Job, handler: HandlerDefinition | None, outcome: Outcome | None
-    ) -> None:
-        if isinstance(outcome, Succeeded):
-            try:
-                await job._complete_encoded(outcome)
-            except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
-                await job.give_up(error)
-                raise Rejected("malformed", error.message()) from None
-            if handler is not None:
-                self._history.metrics_of(handler.name).completed += 1
-        elif isinstance(outcome, Postponed):
-            await job.snooze(delay_ms=outcome.delay_ms)
-        elif outcome is None:
-            await job.snooze(delay_ms=NO_HANDLER_DELAY_MS if handler is None else 0)
-        elif outcome.final:
-            await job.give_up(outcome.error)
-        else:
-            await job.fail(outcome.error, retry_in_ms=outcome.retry_in_ms)

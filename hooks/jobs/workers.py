@@ -1,4 +1,4 @@
-"""Run a worker pool for each queue that this node has handlers for."""
+"""Work on each queue that this node has handlers for."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from hooks.attempts.history import History
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.jobs.attempts import JobAttempts
-from hooks.jobs.pool import Pool
+from hooks.jobs.executor import NodeExecutor
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 
 
 class Workers:
-    """Keeps one pool per queue."""
+    """Keeps one executor per queue."""
 
     def __init__(
         self,
@@ -33,19 +33,21 @@ class Workers:
         self._port = port
         self._attempts = JobAttempts(port, runners, limits, history)
         self._slots_max = limits.attempts_in_flight_max
-        self._pools: list[Pool] = []
+        self._executors: list[NodeExecutor] = []
         self._wanted: dict[str, tuple[HandlerDefinition, ...]] = {}
         self._is_retired = False
 
     @property
     def in_flight(self) -> int:
         """The number of jobs in flight."""
-        return sum(len(pool.in_flight) for pool in self._pools)
+        return sum(len(executor.in_flight) for executor in self._executors)
 
     def running_of(self, name: str) -> int:
         """Return the number of a handler's running jobs."""
-        has_pool = any(each.name == name for pool in self._pools for each in pool.handlers)
-        return self._limiters[name].borrowed_tokens if has_pool else 0
+        is_served = any(
+            each.name == name for executor in self._executors for each in executor.handlers
+        )
+        return self._limiters[name].borrowed_tokens if is_served else 0
 
     def set_handlers(self, handlers: Iterable[HandlerDefinition], nursery: trio.Nursery) -> None:
         """Switch to these handlers. Running jobs finish with their old definition."""
@@ -57,9 +59,9 @@ class Workers:
                 wanted[handler.queue] = (*wanted.get(handler.queue, ()), handler)
         if wanted == self._wanted:
             return
-        for pool in self._pools:
-            if wanted.get(pool.queue) != pool.handlers:
-                pool.retire()
+        for executor in self._executors:
+            if wanted.get(executor.queue) != executor.handlers:
+                executor.retire()
         for queue, queue_handlers in wanted.items():
             if self._wanted.get(queue) != queue_handlers:
                 for each in queue_handlers:
@@ -67,7 +69,7 @@ class Workers:
                         each.name, trio.CapacityLimiter(each.concurrency)
                     )
                     free.total_tokens = each.concurrency
-                pool = Pool(
+                executor = NodeExecutor(
                     self._port,
                     self._attempts,
                     queue,
@@ -75,26 +77,26 @@ class Workers:
                     self._slots_max,
                     self._limiters,
                 )
-                self._pools.append(pool)
-                nursery.start_soon(self._run, pool)
+                self._executors.append(executor)
+                nursery.start_soon(self._run, executor)
         self._wanted = wanted
 
     def retire(self) -> None:
         """Stop taking jobs."""
         self._is_retired = True
-        for pool in self._pools:
-            pool.retire()
+        for executor in self._executors:
+            executor.retire()
 
     def stop(self) -> None:
         """Stop the running jobs and return them to their queues."""
-        for pool in self._pools:
-            pool.stop()
+        for executor in self._executors:
+            executor.stop_all()
 
     async def wait_ended(self) -> None:
         """Wait until all taken jobs have ended and been reported."""
-        for pool in list(self._pools):
-            await pool.ended.wait()
+        for executor in list(self._executors):
+            await executor.ended.wait()
 
-    async def _run(self, pool: Pool) -> None:
-        await pool.run()
-        self._pools.remove(pool)
+    async def _run(self, executor: NodeExecutor) -> None:
+        await executor.run()
+        self._executors.remove(executor)

@@ -11,7 +11,7 @@ from cluster.features.jobs import waiting
 from hooks.execution import roster
 from hooks.execution.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
-from hooks.jobs.pool import Pool
+from hooks.jobs.executor import NodeExecutor
 from hooks.jobs.workers import Workers
 from hooks.schedules import file_state
 from pubsub.apply import Apply
@@ -24,6 +24,7 @@ from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
 from tests.simulation.webhook_mutants import QUIET
 from tremula.client.api.jobs import JobHandle
+from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.work.worker import Work
 from tremula.jobs import unique_keys
 from tremula.jobs.backoff import Backoff
@@ -56,7 +57,7 @@ def a_unique_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
 
 def a_handler_ignores_its_concurrency(patch: pytest.MonkeyPatch) -> None:
     """The node neither registers the limit nor enforces it."""
-    patch.setattr("hooks.jobs.pool.PREFETCHED_FROM", 0)
+    patch.setattr("hooks.jobs.executor.PREFETCHED_FROM", 0)
     edit("unlimited", JobAttempts.run, "free[handler.name]", "trio.Lock()")(patch)
 
 
@@ -290,17 +291,17 @@ JOB_MUTANTS = [
         "after its timeout|was settled with nack", pinned=HANDLERS,
     ),
     Mutant(
-        edit("giving_up_only_fails_the_attempt", JobAttempts._report_outcome,
+        edit("giving_up_only_fails_the_attempt", Job._send_outcome,
              "outcome.final", "False"),
         "was settled with nack", pinned=HANDLERS,
     ),
     Mutant(
-        edit("a_handler_is_not_cancelled", Pool._watch_leases,
+        edit("a_handler_is_not_cancelled", NodeExecutor._watch_state,
              "job.cancelling.set()", "pass"),
         "after it was cancelled", pinned=HANDLERS,
     ),
     Mutant(
-        edit("a_node_that_is_cut_off_goes_on", Pool._watch_leases,
+        edit("a_node_that_is_cut_off_goes_on", NodeExecutor.stop,
              "scope.cancel()", "pass"),
         "after its lease", pinned=CUT_OFF,
     ),

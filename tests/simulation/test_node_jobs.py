@@ -139,3 +139,21 @@ def test_removed_queue_is_recreated() -> None:
             assert (await mail.wait(timeout="20s"))["attempt"] == 1
 
     SimulatedCluster(0).run(scenario, hooks=[job_hooks])
+
+
+def test_removing_a_queue_stops_its_running_job(caplog: pytest.LogCaptureFixture) -> None:
+    """The handler's only slot is free again. The workers' loop does not bypass the node's log."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.submit("long", "export")
+            await cluster.eventually(lambda: cluster.attempts("export"))
+            await client.queue("long").remove()
+            await cluster.eventually(lambda: cluster.attempts("export")[0].ended_s, within_s=1)
+            await client.submit("long", "export")
+            await cluster.eventually(lambda: cluster.attempts("export")[1:], within_s=10)
+            cluster.stop(cluster.attempts("export")[1].node)
+            await cluster.eventually(lambda: cluster.attempts("export")[1].ended_s, within_s=45)
+
+    SimulatedCluster(0).run(scenario, hooks=[job_hooks])
+    assert not [each for each in caplog.records if each.name == "tremula.jobs"]

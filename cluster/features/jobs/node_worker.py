@@ -139,8 +139,8 @@ class _LocalFetchCaller:
 class _NoConnection:
     """Stands in for a client's dispatcher.
 
-    A session that is not closed expires, and the pool learns of cancelled jobs from the node's own
-    state.
+    A session that is not closed expires, and the executor learns of cancelled jobs from the node's
+    own state.
     """
 
     link = None

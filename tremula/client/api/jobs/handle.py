@@ -227,10 +227,6 @@ class Job(metaclass=LeasedJobType):
                 raise
         await self._settle("ack", kept, verdict)
 
-    async def _complete_encoded(self, outcome: Succeeded) -> None:
-        """Like `complete`, for what a function returned. A refused result is not an error."""
-        await self._settle("ack", *_encode_completion(outcome.result, verdict_of(outcome.effects)))
-
     def complete_nowait(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
         """Complete the job without waiting. A rejection shows up in its dead letter."""
         self._holder.settle_job(self, "ack", *self._encode(result, effects), None)
@@ -254,29 +250,29 @@ class Job(metaclass=LeasedJobType):
 
     def settle_nowait(self, outcome: Outcome) -> None:
         """Settle the job without waiting. Raises only for effects that cannot be sent."""
-        settle = self._holder.settle_job
         if self._unstored and isinstance(outcome, Failed) and outcome.cause is self._unstored[0]:
             outcome = self._without_result(*self._unstored)
         try:
-            if outcome is DONE:
-                return settle(self, "ack", None, None, None)
-            if isinstance(outcome, Succeeded):
-                settle(
-                    self,
-                    "ack",
-                    *_encode_completion(outcome.result, verdict_of(outcome.effects)),
-                    None,
-                )
-            elif isinstance(outcome, Postponed):
-                settle(self, "later", outcome.delay_ms, None, None)
-            elif outcome.final:
-                settle(self, "dead", outcome.error, Verdict(error=outcome.error), None)
-            else:
-                settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, None)
+            self._send_outcome(outcome)
         except Fenced:
             log.warning("%r was lost: its lease has ended", self, extra={"job_id": self.id})
         if not isinstance(outcome, Succeeded):
             self._holder.expedite()  # further work waits for this outcome
+
+    def _send_outcome(self, outcome: Outcome, waiter: Waiter | None = None) -> None:
+        """Raises Fenced, and the error of effects that cannot be sent. Hot path."""
+        settle = self._holder.settle_job
+        if outcome is DONE:
+            settle(self, "ack", None, None, waiter)
+        elif isinstance(outcome, Succeeded):
+            result, verdict = _encode_completion(outcome.result, verdict_of(outcome.effects))
+            settle(self, "ack", result, verdict, waiter)
+        elif isinstance(outcome, Postponed):
+            settle(self, "later", outcome.delay_ms, None, waiter)
+        elif outcome.final:
+            settle(self, "dead", outcome.error, Verdict(error=outcome.error), waiter)
+        else:
+            settle(self, "nack", [outcome.retry_in_ms, outcome.error], None, waiter)
 
     def report_nowait(self, report: Report | None) -> None:
         """Send what was taken from `output`, without waiting."""

@@ -8,12 +8,15 @@ from typing import Final, Protocol
 
 import trio
 
+from tremula.client.api.groups.delivery import Waiter
 from tremula.client.api.jobs.handle import Job
+from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.groups.lease import EventsLease
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import JobChannel
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Outcome
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
+from tremula.values.units import format_duration
 
 MARGIN_S: Final = 0.5
 """An attempt is stopped this long before its lease expires, but only within the last eighth of the
@@ -54,7 +57,9 @@ class Attempt:
         self.policy = policy
         self.function_id = id(policy)  # see `Executor.policy_of`
         self._own_timeout_ms = job.timeout_ms
-        self._begun_at = inf
+        self.has_begun = False
+        self.is_reported = False  # by `commit`, even if the job was lost
+        self._timed_from = inf
         self.cancelled_at = inf  # when the worker noticed the job's cancellation
         self.stop_reason: str | None = None
         self.is_stuck = False  # it was stopped, but its code runs on
@@ -64,24 +69,52 @@ class Attempt:
         self._on_end = on_end
 
     @property
-    def has_begun(self) -> bool:
-        return self._begun_at < inf
-
-    @property
     def timeout_ms(self) -> int | None:
         return self._own_timeout_ms or self.policy.timeout_ms
 
     @property
     def deadline(self) -> float:
-        return self._begun_at + (self.timeout_ms or inf) / 1000
+        return self._timed_from + (self.timeout_ms or inf) / 1000
 
-    def begin(self) -> None:
-        """Start the time limit."""
-        self._begun_at = trio.current_time()
+    def begin(self, *, is_timed: bool = True) -> None:
+        """Start the time limit, unless the executor enforces that itself."""
+        self.has_begun = True
+        if is_timed:
+            self._timed_from = trio.current_time()
 
     def end(self, outcome: Outcome | None) -> None:
         """Settle the job. None means that it was stopped before it had an outcome."""
         self._on_end(self, outcome)
+
+    async def commit(self, outcome: Outcome | None) -> None:
+        """Settle the job before `end` frees its slot, and wait for the cluster's response.
+
+        Raises Rejected if its effects were refused, and Fenced if the job was lost.
+        """
+        self.is_reported = True
+        waiter = Waiter()
+        try:
+            self.job._send_outcome(self.outcome_to_report(outcome), waiter)
+            await waiter.wait()
+        except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
+            await self.job.give_up(error)
+            raise Rejected("malformed", error.message()) from None
+
+    def outcome_to_report(self, outcome: Outcome | None) -> Outcome:
+        """Give a stop its outcome, and apply the function's retry policy. Hot path."""
+        outcome = outcome or self._outcome_of_stop()
+        if isinstance(outcome, Failed):
+            return outcome.under(self.policy, self.job.delivery.event, self.job.attempt)
+        return outcome
+
+    def _outcome_of_stop(self) -> Outcome:
+        if self.stop_reason == TIMEOUT:
+            return Failed(f"TimeoutError: no end after {format_duration(self.timeout_ms or 0)}")
+        if self.stop_reason == CANCELLED:
+            return Failed("InterruptedError: it was cancelled")
+        if self.stop_reason is None:
+            return Failed("the function has cancelled its own cancel scope")
+        return Postponed()  # The cluster ignores this for a lost job, but it frees the slot.
 
     @property
     def is_cancelled(self) -> bool:

@@ -1,9 +1,9 @@
-"""The loop of every worker program: claim the jobs of a queue, watch their limits, settle them.
+"""The loop of every worker and node: claim the jobs of a queue, watch their limits, settle them.
 
-An executor runs the functions, in this process (threads.py) or in others (`tremula.worker`). An
-attempt is stopped when it times out, when the worker may have lost the lease, or when the grace
-period of a cancellation or a shutdown ends. Its job stays leased, and so keeps its key, until the
-executor reports that its code has ended.
+An executor runs the functions: in this process (threads.py), in others (`tremula.worker`), or with
+a node's runners (`hooks.jobs`). An attempt is stopped when it times out, when the worker may have
+lost the lease, or when the grace period of a cancellation or a shutdown ends. Its job stays leased,
+and so keeps its key, until the executor reports that its code has ended.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ from tremula.jobs.states import STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.values.units import format_duration
 
 __all__ = ["Stopped", "Work", "on_stop_signal", "work"]
 
@@ -57,9 +56,18 @@ STUCK_SLOTS_MAX: Final = 64
 class Work:
     """A worker for one queue."""
 
-    def __init__(self, jobs: Jobs, executor: Executor, *, grace_s: float, drain_s: float) -> None:
+    def __init__(
+        self,
+        jobs: Jobs,
+        executor: Executor,
+        *,
+        grace_s: float,
+        drain_s: float,
+        logs_stops: bool = True,
+    ) -> None:
         self.drain_s = drain_s  # for running jobs after a shutdown; it may be shortened at any time
         self._grace_s = grace_s  # after a cancellation
+        self._logs_stops = logs_stops
         self._jobs = jobs
         self._executor = executor
         self._concurrency = jobs.concurrency
@@ -113,6 +121,7 @@ class Work:
         while True:
             await self._wait_until(self._has_slot)
             self._admit(await self._jobs.take())
+            self._changed.set()
 
     def _has_slot(self) -> bool:
         return len(self._attempts) < self._jobs.concurrency
@@ -182,8 +191,8 @@ class Work:
         self._running[attempt.function_id] -= 1
         if self._by_key.get(job.key or job.id) is attempt:
             del self._by_key[job.key or job.id]
-        if not job.is_settled:
-            self._settle(attempt, outcome or _outcome_of_stop(attempt))
+        if not (job.is_settled or attempt.is_reported):
+            self._settle(attempt, outcome)
         else:
             job.report_nowait(job.output.take_all())
         if attempt in self._stuck:
@@ -195,12 +204,10 @@ class Work:
                 return
         self._changed.set()
 
-    def _settle(self, attempt: Attempt, outcome: Outcome) -> None:
+    def _settle(self, attempt: Attempt, outcome: Outcome | None) -> None:
         job = attempt.job
-        if isinstance(outcome, Failed):
-            outcome = outcome.under(attempt.policy, job.delivery.event, job.attempt)
         try:
-            job.settle_nowait(outcome)
+            job.settle_nowait(attempt.outcome_to_report(outcome))
         except TremulaError as error:
             assert isinstance(outcome, Succeeded), "only effects can be unfit to send"
             log.error("%r: %s", job, error, extra={"job_id": job.id})
@@ -211,16 +218,15 @@ class Work:
     async def _watch(self) -> None:
         """Send the logs of the attempts, and stop those that have run out of time."""
         while True:
+            await self._wait_until(lambda: bool(self._attempts))
             await trio.sleep(POLL_INTERVAL_S)
             now = trio.current_time()
             for attempt in list(self._attempts):
                 attempt.job.report_nowait(attempt.job.output.take_if_due(now))
                 if attempt.is_stuck and attempt not in self._stuck:
                     self._replace_stuck(attempt)
-                elif attempt.stop_reason is None and attempt in self._attempts:
-                    attempt.stop_reason = self._stop_reason(attempt, now)
-                    if attempt.stop_reason is not None:
-                        self._stop(attempt)
+                elif reason := self._stop_reason(attempt, now):
+                    self.stop(attempt, reason)
 
     def _stop_reason(self, attempt: Attempt, now: float) -> str | None:
         job = attempt.job
@@ -236,9 +242,14 @@ class Work:
             return STOPPED
         return None
 
-    def _stop(self, attempt: Attempt) -> None:
-        job = attempt.job
-        log.warning("%r was stopped: %s", job, attempt.stop_reason, extra={"job_id": job.id})
+    def stop(self, attempt: Attempt, reason: str) -> None:
+        """Interrupt an attempt, unless it was stopped or has ended."""
+        if attempt.was_stopped or attempt not in self._attempts:
+            return
+        attempt.stop_reason = reason
+        if self._logs_stops:
+            job = attempt.job
+            log.warning("%r was stopped: %s", job, reason, extra={"job_id": job.id})
         if attempt in self._waiting:
             self._waiting[attempt].cancel()
         else:
@@ -258,16 +269,6 @@ class Work:
 @lru_cache  # so that each name is logged once
 def _warn_of_unknown_name(queue: str, name: str) -> None:
     log.warning('jobs named "%s" in %s wait for a worker that has their function', name, queue)
-
-
-def _outcome_of_stop(attempt: Attempt) -> Outcome:
-    if attempt.stop_reason == TIMEOUT:
-        return Failed(f"TimeoutError: no end after {format_duration(attempt.timeout_ms or 0)}")
-    if attempt.stop_reason == CANCELLED:
-        return Failed("InterruptedError: it was cancelled")
-    if attempt.stop_reason is None:
-        return Failed("the function has cancelled its own cancel scope")
-    return Postponed()  # The cluster ignores this for a lost job, but it frees the slot.
 
 
 async def work(

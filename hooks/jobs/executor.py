@@ -1,12 +1,12 @@
-"""Take the jobs of one queue on one node, and pass each to its handler.
+"""Work on one queue with the loop of all workers, and pass each job to its handler on this node.
 
-A pool has as many slots as the total concurrency of its handlers, up to a limit. It takes a job
-only when a slot is free, so waiting jobs can go to other nodes. As for any worker, the cluster
-decides on retries, backoff and dead letters.
+The queue gets as many slots as the total concurrency of its handlers, up to a limit. A job keeps
+its slot until its outcome is committed.
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import aclosing
+from contextlib import suppress
+from math import inf
 from typing import Final
 
 import trio
@@ -15,28 +15,30 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
-from tremula.client.api.jobs.consumer import Jobs
-from tremula.client.api.jobs.handle import Job
-from tremula.client.api.jobs.work.attempt import margin_s
-from tremula.errors import TremulaError
+from tremula.client.api.jobs.handle import UNSETTLED_ERROR, Job
+from tremula.client.api.jobs.work.attempt import LOST, Attempt
+from tremula.client.api.jobs.work.worker import Work
+from tremula.errors import Fenced, TremulaError
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
+from tremula.runtime.calls.outcomes import Failed
 
 RETRY_S: Final = 5.0
 """The retry interval for a queue that was removed, or that an older release does not know."""
 POLL_S: Final = 0.5
-"""How often a pool checks that its jobs should still run on this node."""
+"""How often the running jobs are compared with the node's state."""
 LEASE_MARGIN_S: Final = 0.1
-"""A job is stopped at the latest when its lease has this much time left.
+"""A job is stopped at the latest when its lease has about this much time left.
 
 The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
 """
 PREFETCHED_FROM: Final = 64
 """From this `concurrency`, Python's default, throughput matters more than keeping slots free."""
+_UNLIMITED: Final = Policy()
 
 
-class Pool:
-    """This node's worker for one queue."""
+class NodeExecutor:
+    """Implements `Executor`, and keeps a `Work` running for it."""
 
     def __init__(
         self,
@@ -47,20 +49,19 @@ class Pool:
         slots_max: int,
         limiters: Mapping[str, trio.CapacityLimiter],
     ) -> None:
-        """`limiters` limits each handler's attempts across this pool and any draining pools."""
+        """`limiters` limits each handler's attempts across this executor and draining ones."""
         self.queue = queue
         self.handlers = tuple(handlers)
-        self.in_flight: dict[Job, trio.CancelScope] = {}
+        self.in_flight: dict[Attempt, trio.CancelScope] = {}
         self.ended = trio.Event()
         self._port = port
         self._attempts = attempts
         self._slots = min(sum(handler.concurrency for handler in handlers), slots_max)
         self._limiters = {each.name: limiters[each.name] for each in handlers}
         self._routes = _routes_of(handlers, port)
-        self._claim_scope = trio.CancelScope()
+        self._work: Work | None = None
         self._retired = trio.Event()
-        self._changed = trio.Event()
-        self._pause = trio.CancelScope()  # of `_watch_leases`
+        self._pause = trio.CancelScope()  # of `_watch_state`
         self._cancellations = 0
 
     async def run(self) -> None:
@@ -69,7 +70,7 @@ class Pool:
         unwatch = self._port.watch_applied(self._on_applied)
         try:
             while not self._retired.is_set():
-                problem = await self._work()
+                problem = await self._run_work()
                 if problem not in (None, logged):
                     self._port.log.warning("no jobs for now", queue=self.queue, reason=problem)
                     logged = problem
@@ -86,71 +87,67 @@ class Pool:
     def retire(self) -> None:
         """Stop taking jobs."""
         self._retired.set()
-        self._claim_scope.cancel()
 
-    def stop(self) -> None:
-        """Stop the running jobs and return them to the queue."""
-        for scope in self.in_flight.values():
-            scope.cancel()
+    def stop_all(self) -> None:
+        """Stop the running jobs and return them to the queue. Call `retire` first."""
+        if self._work is not None:
+            self._work.drain_s = 0
 
-    async def _work(self) -> str | None:
-        """Work on the queue. Return the error that ended the work, or None if retired."""
-        problem = None
-        self._claim_scope = trio.CancelScope()
+    async def _run_work(self) -> str | None:
+        """Return the error that ended the work, or None if retired.
+
+        The cluster ends the grace period of a cancellation, and the hook service that of a drain.
+        """
         jobs = self._port.jobs(self.queue, self._slots)
         jobs.define({name: _policy_of(each) for name, each in self._routes.by_name.items()})
-        await jobs.__aenter__()
-        # Unlike `async with jobs`, this counts the attempts that a cancellation interrupts.
-        async with aclosing(jobs), trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch_leases)
-            with self._claim_scope:
-                problem = await self._claim_jobs(jobs, nursery)
-            await self._wait_until_fewer(1)
-            nursery.cancel_scope.cancel()
-        return problem
-
-    async def _claim_jobs(self, jobs: Jobs, nursery: trio.Nursery) -> str:
-        while True:
-            await self._wait_until_fewer(self._slots)
-            try:
-                job = await anext(jobs)
-            except TremulaError as error:
-                return error.message()
-            self.in_flight[job] = trio.CancelScope()
-            nursery.start_soon(self._run_job, job)
-
-    async def _run_job(self, job: Job) -> None:
-        handler = self._routes.find(job.name)
+        self._work = Work(jobs, self, grace_s=inf, drain_s=inf, logs_stops=False)
         try:
-            await self._attempts.run(job, handler, self._limiters, self.in_flight[job])
-        finally:
-            del self.in_flight[job]
-            self._changed.set()
+            await self._work.run(self._retired, [self._watch_state])
+        except TremulaError as error:
+            return error.message()
+        return None
 
-    async def _wait_until_fewer(self, jobs: int) -> None:
-        while len(self.in_flight) >= jobs:
-            self._changed = trio.Event()
-            await self._changed.wait()
-
-    async def _watch_leases(self) -> None:
-        """Send logs, signal cancelled jobs, and stop expiring ones before another node has them."""
+    async def _watch_state(self) -> None:
+        """Find the jobs that were cancelled or taken away. A worker has a subscription for this."""
+        assert self._work is not None, "it runs this task"
         while True:
-            now = trio.current_time()
-            next_stop = min(map(_stop_at, self.in_flight), default=now + POLL_S - LEASE_MARGIN_S)
             with trio.CancelScope() as self._pause:
-                await trio.sleep(min(max(next_stop - now, LEASE_MARGIN_S / 2), POLL_S))
+                await trio.sleep(POLL_S)
             self._cancellations = self._port.count_cancellations()
-            for job, scope in self.in_flight.items():
-                job.report_nowait(job.output.take_if_due(trio.current_time()))
+            for attempt in self.in_flight:
+                job = attempt.job
                 is_running, is_cancelling = tables.running_state(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()
-                if not is_running or _stop_at(job) <= trio.current_time():
-                    scope.cancel()
+                if not is_running:
+                    self._work.stop(attempt, LOST)
 
+    # --- Executor ---
 
-def _stop_at(job: Job) -> float:
-    return job.until - max(LEASE_MARGIN_S, margin_s(job))
+    def policy_of(self, job: Job) -> Policy:
+        """A handler's `concurrency` spans reloads, so the limiters enforce it."""
+        return _UNLIMITED
+
+    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+        attempt.margin_s = max(attempt.margin_s, LEASE_MARGIN_S)
+        attempt.begin(is_timed=False)  # the runners time a job as they do an event
+        self.in_flight[attempt] = trio.CancelScope()
+        nursery.start_soon(self._run_attempt, attempt)
+
+    def stop(self, attempt: Attempt) -> None:
+        if scope := self.in_flight.get(attempt):
+            scope.cancel()
+
+    async def _run_attempt(self, attempt: Attempt) -> None:
+        handler = self._routes.find(attempt.job.name)
+        try:
+            await self._attempts.run(attempt, handler, self._limiters, self.in_flight[attempt])
+        finally:
+            del self.in_flight[attempt]
+            if not attempt.is_reported:  # the work was aborted, so the attempt counts
+                with suppress(Fenced):
+                    attempt.job._send_outcome(Failed(UNSETTLED_ERROR))
+        attempt.end(None)
 
 
 def _routes_of(
