@@ -156,4 +156,4 @@ def test_removing_a_queue_stops_its_running_job(caplog: pytest.LogCaptureFixture
             await cluster.eventually(lambda: cluster.attempts("export")[1].ended_s, within_s=45)
 
     SimulatedCluster(0).run(scenario, hooks=[job_hooks])
-    assert not [each for each in caplog.records if each.name == "tremula.jobs"]
+    assert not caplog.records
