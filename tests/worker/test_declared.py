@@ -129,6 +129,27 @@ def test_a_declared_worker_guesses_nothing(folder: Path, address: str, client: C
     assert not (folder / "sitecustomize.py.imported").exists()
 
 
+def test_the_hooks_of_a_worker_shut_down_last(folder: Path, address: str, client: Client) -> None:
+    """The slower process of the jobs would overwrite their count."""
+    source = """
+from tremula import on_shutdown
+seen = []
+@hook("counted")
+def count(context): seen.append(1)
+@job("q")
+def idle(job): ...
+@on_shutdown
+def save():
+    time.sleep(0 if seen else 0.3)  # sleep: a slow callback
+    (HERE / "count").write_text(str(len(seen)))
+"""
+    with in_worker(address, folder, source) as worker:
+        worker.wait_for(HOOKS_READY)
+        client.hooks.wait("count", client.publish("counted", b""))
+        assert worker.stop() == 0
+    assert (folder / "count").read_text() == "1"
+
+
 def test_a_declaration_wins_in_an_undeclared_project(folder: Path) -> None:
     """The guess would miss the first state, and remove the isolation for the second."""
     source = """

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from hashlib import blake2b
 from math import inf
 from typing import Final
@@ -103,8 +104,10 @@ class _Supervisor:
                     await self._keep_loaded(working)
             await self._hooks.wait_drained()
             preloading().before_last_runners_exit()
-            self._closing.deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
-            await self._close([self._pool, *(each.pool for each in self._hooks.workers)])
+            # The hooks are last, so that a job's process cannot overwrite what they save.
+            hook_pools = [each.pool for each in self._hooks.workers]
+            await self._close([self._pool], is_last=not any(each.children for each in hook_pools))
+            await self._close(hook_pools, is_last=True)
         finally:
             for worker in list(self._hooks.workers):
                 await worker.template.aclose()
@@ -113,11 +116,12 @@ class _Supervisor:
         if self._error is not None:
             raise self._error
 
-    async def _close(self, pools: list[Pool]) -> None:
-        with self._closing:
+    async def _close(self, pools: Sequence[Pool], *, is_last: bool) -> None:
+        deadline = max(self._closing_by, trio.current_time() + EXIT_S_MIN)
+        with trio.move_on_at(deadline) as self._closing:
             async with trio.open_nursery() as nursery:
                 for pool in pools:
-                    nursery.start_soon(pool.close)
+                    nursery.start_soon(partial(pool.close, is_last=is_last))
         for pool in pools:
             pool.kill()
             await pool.close()
