@@ -6,7 +6,6 @@ jobs, and releases those that it does not start soon.
 
 from __future__ import annotations
 
-from contextlib import closing
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -259,8 +258,9 @@ class _JobIntake(CompetingIntake):
         """Subscribe to cancellations. Otherwise they are noticed only at a lease extension."""
         dispatcher, queue = self._requesting.dispatcher, self._worker.queue
         try:
-            events = Subscription(dispatcher, CANCELLING, "latest", CREDITS, queue=queue)
-            with closing(events):  # `async with` would wait for a start that a node never gets
+            async with Subscription(
+                dispatcher, CANCELLING, "latest", CREDITS, queue=queue
+            ) as events:
                 async for event in events:
                     self._cancel(int(event.key or 0))
                     await self._worker.learn_grace(int(event.key or 0))
