@@ -1,13 +1,13 @@
 """The interface that runs attempts for one handler type, and the tasks that they run in."""
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Protocol
 
 import trio
 
 from hooks.attempts.attempt import Attempt
-from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome
@@ -68,6 +68,10 @@ class Runner(Protocol):
         """Return where and on which loop a Python function runs, if that is known."""
         return None
 
+    def problem_of(self, handler: HandlerDefinition) -> str | None:
+        """Return why a handler's attempts wait instead of running, if they do."""
+        return None
+
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""
         return None
@@ -83,3 +87,11 @@ class Runner(Protocol):
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
         """Start an attempt after all earlier ones. Never calls `on_end` synchronously."""
         return tasks.start(self.execute, attempt, on_end)
+
+
+def problems_of(
+    handlers: Iterable[HandlerDefinition], runners: Mapping[HandlerType, Runner]
+) -> dict[str, str]:
+    """Return why the runners make handlers wait, by handler name."""
+    served = (each for each in handlers if each.type in runners)
+    return {each.name: text for each in served if (text := runners[each.type].problem_of(each))}

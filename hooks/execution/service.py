@@ -22,7 +22,7 @@ from typing import Final
 import trio
 
 from hooks.attempts.history import History
-from hooks.attempts.runner import Runner
+from hooks.attempts.runner import Runner, problems_of
 from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
@@ -437,9 +437,9 @@ class HookService:
                     self._lanes.may_join = True
                     self._lanes.mark_stale(resident)
                 registrar.recheck()
-            registrar.set_problems(
-                self._name_problems | self._runtime_problems | self.stalls() | self._lanes.problems
-            )
+            problems = self._name_problems | self._runtime_problems | self.stalls()
+            waiting = problems_of(self.handlers, self.runners)
+            registrar.set_problems(problems | waiting | self._lanes.problems)
         self._poll_groups()
         self._announce_change()
 

@@ -14,9 +14,11 @@ import trio
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.host_code import HostCode
 from hooks.handlers.output_capture import OutputForwarder
-from hooks.limits import HookLimits
+from hooks.limits import PROBLEM_BYTES_MAX, HookLimits
 from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
@@ -34,6 +36,7 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 from tremula.runtime.supervisor.template import Template
 from tremula.runtime.tasks.callback_result import CallbackResult
+from tremula.values.encoding import keep_tail
 
 _NAME: Final = "main"  # in the log
 
@@ -246,6 +249,19 @@ class Host(Runner, Observer):
     def plan_of(self, function_id: str | None) -> Plan | None:
         return self.code.plan_of(function_id)
 
+    def problem_of(self, handler: HandlerDefinition) -> str | None:
+        code = handler.settings
+        plan = self.plan_of(code.handler_id) if isinstance(code, PythonSettings) else None
+        if plan is None:
+            return None
+        pool = self.hooks if plan.placement == "none" else self._jobs
+        if pool is self._jobs and plan.is_declared and not pool.can_start:
+            return "its process does not start; see the node's log"
+        if not self.code.is_declared:  # then a failed callback fails the attempts
+            return None
+        errors = [text for child in pool.children for text in child.startup_errors.values()]
+        return keep_tail(f"it waits, because {errors[0]}", PROBLEM_BYTES_MAX) if errors else None
+
     def prepare(self) -> None:
         self._is_wanted.set()
 
@@ -298,7 +314,10 @@ class Host(Runner, Observer):
         plans = child.template.plan_by_route.values()
         may_move = any(not each.is_declared for each in plans if each.placement != "none")
         if may_move and child in self._jobs.children and others and (is_worse or not is_same_code):
-            self._log.warning("jobs share a process, because their code does not start twice")
+            self._log.warning(
+                "jobs share a process, because their code does not start twice",
+                advice='declare isolation="none"',
+            )
             if self._jobs.fallback is None:
                 self._jobs.use_one_process()
             return False

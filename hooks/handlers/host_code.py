@@ -41,6 +41,7 @@ class HostCode:
     functions: Sequence[RegisteredFunction] = ()
     problems: Sequence[LoadProblem] = ()  # code that failed to load; the rest still runs
     files: Sequence[str] = ()  # files whose changes may affect the loaded handlers
+    is_declared: bool = False  # whether its runtime is "declared"
     template: Template | None = None
 
     def plan_of(self, function_id: str | None) -> Plan | None:
@@ -95,7 +96,7 @@ class HostCode:
         template.start_s_max = self.limits.host_start_ms_max / 1000
         await template.load()
         template.keep_code()  # only a reload may change it
-        problems, files = template.details
+        problems, files, self.is_declared = template.details
         self.template = template
         self.files = list(files)
         self.functions = [RegisteredFunction(*each) for each in template.hooks.values()]

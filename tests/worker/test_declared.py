@@ -16,6 +16,7 @@ from tremula import Client, JobContext, job
 from tremula.jobs.definition import definition_of
 from tremula.testing import LocalCluster
 
+LONG = f"{TIMEOUT_S:.0f}s"
 HEADER = """
 import asyncio, atexit, functools, multiprocessing, os, subprocess, sys, time
 from pathlib import Path
@@ -48,7 +49,7 @@ def alone(job: JobContext, db, number: int):
 @job("q")
 async def on_loop(job):
     await asyncio.sleep(0) if asyncio.current_task() else fall_back()
-    return "asyncio"
+    return len(CACHE)
 @job("q", isolation="shared")
 def meet(job):
     CACHE[job.id] = 1
@@ -92,15 +93,15 @@ def in_worker(endpoint: str, folder: Path, source: str, **variables: str) -> Wor
 
 def results(client: Client, name: str, payload: object = None, count: int = 1) -> list:
     submitted = [client.submit("q", name, payload) for _ in range(count)]
-    return [each.wait(timeout=f"{TIMEOUT_S:.0f}s") for each in submitted]
+    return [each.wait(timeout=LONG) for each in submitted]
 
 
 def check_tempting(client: Client, *, preloads: bool) -> None:
     client.publish("asked", b"")
     until_sync(lambda: client.get("hooks"))
     assert results(client, "alone", {"number": 7}) == [["db", 7, 0, not preloads]]
-    assert results(client, "on_loop") == ["asyncio"]
     assert len(set(results(client, "meet", count=2))) == 1
+    assert results(client, "on_loop", count=4) == [0] * 4
     assert results(client, "flow", 7) == [["db", 7]]
     shown = client.hooks.info("on_trio")
     assert (shown["loop"], shown["loop_reason"]) == ("trio", "declared by the function")
@@ -192,21 +193,26 @@ def alone(job):
 
 
 def test_declared_functions_wait_for_a_failed_start_up(folder: Path) -> None:
-    """They use no attempt meanwhile."""
+    """They use no attempt meanwhile, and have a problem until it succeeds."""
     source = """
 @on_startup
 def connect(): (HERE / "database").stat()
-@hook("asked", max_attempts=1)
-def respond(context): return put("done", "")
+@hook("unused")
+def first(context): ...
+@job("q", max_attempts=1)
+def second(job): return job.attempt
 """
+    (folder / "database").touch()
     config = 'runtime = "declared"\n[limits.hooks]\nhost_restart_ms_max = 200'
     with on_node(folder, source, config) as cluster:
-        cluster.client.publish("asked", b"")
-        failures = cluster.log().count("start-up failed")
-        until_sync(lambda: cluster.log().count("start-up failed") > failures + 2)
-        assert cluster.client.get("done") is None
+        hooks = cluster.client.hooks
+        (folder / "database").unlink()
+        submitted = cluster.client.submit("q", "second")
+        assert "callback connect failed" in until_sync(lambda: hooks.info("second")["problem"])
+        assert hooks.info("first")["problem"] is None
         (folder / "database").touch()
-        until_sync(lambda: cluster.client.get("done"))
+        assert submitted.wait(timeout=LONG) == 1
+        until_sync(lambda: hooks.info("second")["problem"] is None)
 
 
 @pytest.mark.parametrize("runtime", ["declared", "guessed"])

@@ -196,7 +196,7 @@ def _failure(outcome: Outcome | None, rule: Rule, is_budget: bool, times: list[s
     if isinstance(outcome, Failed):
         return "it failed; see the node's log"
     if outcome is not None:
-        return "it raised Snooze, but a request cannot wait"
+        return "it raised Snooze or waits for @on_startup, but a request cannot wait"
     if not is_budget:
         return f"no answer within {rule.timeout_ms} ms"
     return f"no answer: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"

@@ -21,6 +21,7 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 
 PROCESS: Final = "process"
 SHARED: Final = "shared"
+_ASYNC: Final = "async"
 ISOLATED_MAX: Final = 8  # concurrent processes for jobs whose shared process has died
 RESTART_DELAY_MS: Final = 2_000  # for a job whose process did not start
 
@@ -74,9 +75,9 @@ class JobPool(Pool):
             return SHARED
         if call.placement != PROCESS:
             return call.placement
-        if is_async:
-            return PROCESS if limits.shared_max else SHARED
-        if len(self._general) < limits.alone_max:
+        if is_async and not limits.shared_max:
+            return SHARED if call.may_move else _ASYNC
+        if is_async or len(self._general) < limits.alone_max:
             return PROCESS
         alone = sum(not each.is_shared for each in self._general if each.calls)
         if alone < limits.alone_max:
@@ -99,7 +100,8 @@ class JobPool(Pool):
 
     def _find_least_busy(self) -> Child | None:
         """Return a process with async jobs, unless a further one may start."""
-        shared = [each for each in self._general if each.is_shared and each.takes_calls]
+        unnamed = [each for each in self._general if each not in self._named.values()]
+        shared = [each for each in unnamed if each.is_shared and each.takes_calls]
         if len(shared) < self._limits.shared_max:
             return None
         return min(shared, key=lambda each: len(each.calls))
