@@ -128,3 +128,23 @@ def test_every_start_is_in_the_record(client: Client, tmp_path: Path, name: str,
     assert neighbours.finish() == neighbours.logged(RESTARTED)
     assert {each.info()["attempt"] for each in neighbours.handles} == {1}
     failure_of(harmful)
+
+
+@pytest.mark.parametrize("where", ["supervised", "threads", "node"])
+def test_a_start_that_a_drain_ends_is_in_the_record(where: str, tmp_path: Path) -> None:
+    """A node drains in the same way for a reload."""
+    program = f"import tremula, {APP} as app; tremula.open_client().work('shared', [app.waits])"
+    command = [*SUPERVISED, APP, "--drain=0s"] if where == "supervised" else ["-c", program]
+    limits = (
+        "[limits.hooks]\ndrain_ms_max = 2000\nhandler_timeout_ms_max = 1000\nshell_grace_ms = 1"
+    )
+    settings = f'[hooks]\nmodules = ["{APP}"]\n{limits}' if where == "node" else ""
+    with running_node(tmp_path, settings) as address, open_client(address) as client:
+        job_id = client.submit("shared", "waits", {"folder": str(tmp_path)}).id
+        with ExitStack() as stack:
+            if where != "node":
+                stack.callback(stack.enter_context(WorkerProcess(address, tmp_path, *command)).stop)
+            until_sync((tmp_path / str(job_id)).exists)
+    with running_node(tmp_path) as address, open_client(address) as client:
+        info = client.job("shared", job_id).info()
+    assert (info["attempt"], info["log"].count(RESTARTED)) == (0, 1)

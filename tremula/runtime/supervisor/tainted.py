@@ -26,7 +26,7 @@ class _Taint:
 
 
 class TaintedProcesses:
-    """Those of one pool."""
+    """Track the tainted processes of one pool."""
 
     def __init__(self) -> None:
         self.children: dict[Child, _Taint] = {}  # the oldest first

@@ -22,7 +22,7 @@ from tremula.events.ancestry import event_id
 from tremula.events.event import Event
 from tremula.groups.cursor import Verdict
 from tremula.jobs.options import JSON, as_json
-from tremula.jobs.states import SUSPECT_HEADER
+from tremula.jobs.states import RESTART_NOTE, SUSPECT_HEADER
 from tremula.jobs.validation import JOB_OPTIONS
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
@@ -360,6 +360,7 @@ class Job(metaclass=LeasedJobType):
                     )
                 )
             else:
+                self.output.add(f"{RESTART_NOTE}: its worker stops\n")
                 self.settle_nowait(Postponed())
         return is_own
 

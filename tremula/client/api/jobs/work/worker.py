@@ -38,7 +38,7 @@ from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
 from tremula.jobs.definition import Dispatcher, Policy
-from tremula.jobs.states import STUCK_NOTE
+from tremula.jobs.states import RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
@@ -49,6 +49,7 @@ POLL_INTERVAL_S: Final = 0.05
 GRACE: Final = "5s"
 UNKNOWN_NAME_DELAY_MS: Final = 5_000
 BUSY_KEY_DELAY_MS: Final = 1_000
+_RESTART_CAUSES: Final = {STOPPED: "its worker stops or reloads", LOST: "its lease is ending"}
 STUCK_SLOTS_MAX: Final = 64
 """The limit on stuck threads that a worker replaces. Each may leak memory and connections."""
 
@@ -247,6 +248,8 @@ class Work:
         if attempt.was_stopped or attempt not in self._attempts:
             return
         attempt.stop_reason = reason
+        if attempt.has_begun and reason in _RESTART_CAUSES and not attempt.is_cancelled:
+            attempt.report(f"{RESTART_NOTE}: {_RESTART_CAUSES[reason]}\n", None)
         if self._logs_stops:
             job = attempt.job
             log.warning("%r was stopped: %s", job, reason, extra={"job_id": job.id})
