@@ -76,7 +76,7 @@ IO_MODULES = {
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "context deadlines logs tracebacks",
-    "tremula/runtime/tasks": "asyncio_thread callables callback_result causes"
+    "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
     " interruption signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.

@@ -8,16 +8,7 @@ from hooks.configuration.definition import HandlerDefinition
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.calls.outcomes import Outcome
-
-
-class CancelSignal(Protocol):
-    """A signal that can be checked or awaited, like `trio.Event`."""
-
-    async def wait(self) -> None:
-        """Wait until the signal is set."""
-
-    def is_set(self) -> bool:
-        """Return whether the signal is set."""
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 
 class JobOutput(Protocol):

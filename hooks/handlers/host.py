@@ -53,6 +53,7 @@ class _HostCall(Call):
     ) -> None:
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
+        self.cancel_signal = attempt.cancel_signal
         self.output_max = limits.output_shown_bytes_max
         self.has_ended = False  # its code no longer runs
         self._attempt = attempt
@@ -67,13 +68,6 @@ class _HostCall(Call):
             return inf
         self._safe_until = max(self._safe_until, self._attempt.safe_until())
         return self._safe_until
-
-    async def wait_cancelled(self) -> None:
-        cancelled = self._attempt.cancel_signal
-        if cancelled is None:
-            await trio.sleep_forever()
-        else:
-            await cancelled.wait()
 
     def report(self, text: str, percent: int | None) -> None:
         super().report(text, percent)

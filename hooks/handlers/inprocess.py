@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, CancelSignal, JobOutput, Series
+from hooks.attempts.attempt import Attempt, JobOutput, Series
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
@@ -38,6 +38,7 @@ from tremula.runtime.calls.series import SERIES_MS_MAX
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.routes import policy_of
 from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.traceparent import normalized
 
 INLINE_ADVICE: Final = (

@@ -95,7 +95,7 @@ def test_a_timeout_restarts_nothing_that_has_one_attempt(
     assert "timeout" in failure_of(harmful)["text"].lower()
 
 
-@pytest.mark.parametrize("grace", ["1s"])
+@pytest.mark.parametrize("grace", ["0s", "1s"])
 def test_nor_does_a_cancellation(client: Client, tmp_path: Path, grace: str) -> None:
     """The lease of the cancelled job ends before its code does."""
     neighbours = Neighbours(client, tmp_path, "waits_once")

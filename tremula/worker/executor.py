@@ -46,14 +46,12 @@ class _JobCall(Call):
         )
         super().__init__(request, on_end)
         self.job_id = job.id
+        self.cancel_signal = job.cancelling
         self._attempt = attempt
 
     def safe_until(self) -> float:
         """A supervisor that is running acts earlier."""
         return self._attempt.job.until - self._attempt.margin_s * 0.75
-
-    async def wait_cancelled(self) -> None:
-        await self._attempt.job.cancelling.wait()
 
     def on_begin(self) -> None:
         self._attempt.begin()

@@ -14,6 +14,7 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import until
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 APP = """
 import os, pathlib, time
@@ -28,6 +29,9 @@ def overruns(context):
         time.sleep(600)  # sleep: blocks outside Python
     finally:
         (folder / "cleaned").touch()
+@job("q")
+def obeys(job):
+    while job.progress(1): time.sleep(0.01)  # sleep: polls for the cancellation
 @job("q")
 def once(job):
     (folder / "begun").touch(exist_ok=False)
@@ -117,6 +121,31 @@ async def run_job(host: Host, name: str, revision: int = 1) -> Outcome:
     handler = definition(name=name, execution_mode="job", timeout_ms=600_000)
     delivery = Delivery(write_event(revision), name, False, is_job=True)
     return await host.execute(attempt(handler, deliveries=(delivery,), job_output=lambda *_: None))
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+async def test_a_cancellation_waits_for_no_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool
+) -> None:
+    """It reaches the job's process although the pool never checks that."""
+    monkeypatch.setattr("tremula.runtime.supervisor.pool.CHECK_INTERVAL_S", 3_600)
+    begun = trio.Event()
+    cancelled = CancelSignal()
+    job = attempt(
+        definition(name="obeys", execution_mode="job", timeout_ms=600_000),
+        deliveries=(Delivery(write_event(1), "obeys", False, is_job=True),),
+        job_output=lambda *_: begun.set(),
+        cancel_signal=cancelled,
+    )
+
+    async def cancel() -> None:
+        if has_begun:
+            await begun.wait()
+        cancelled.set()
+
+    async with running(files=write(tmp_path, app=APP)) as host, trio.open_nursery() as nursery:
+        nursery.start_soon(cancel)
+        assert await host.execute(job) == Succeeded()
 
 
 async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from tests.waiting import TIMEOUT_S, until
 from tremula.events.event import Event
 from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 LIMITS = HookLimits(shell_grace_ms=200)
 
@@ -268,7 +269,7 @@ async def test_every_descendant_gets_the_grace_period(
 
 async def test_a_cancelled_job_waits_for_its_daemon_and_then_kills_it(tmp_path: Path) -> None:
     """The daemon has lost its parent and ignores SIGTERM, while the script exits at once."""
-    note, cancelled = tmp_path / "pid", trio.Event()
+    note, cancelled = tmp_path / "pid", CancelSignal()
     script = f"(trap '' TERM; setsid sh -c 'echo $$ >{note}; exec sleep 60' &); sleep 60"
     job = attempt(definition(type="shell", shell=True, command=script), cancel_signal=cancelled)
     async with trio.open_nursery() as nursery:

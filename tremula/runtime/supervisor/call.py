@@ -7,12 +7,14 @@ from typing import Any
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import Request
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 
 class Call:
     """A source of attempts overrides the methods that concern it."""
 
     job_id: int | None = None
+    cancel_signal: CancelSignal | None = None  # of its job
     cancels_task = False  # whether a cancelled job's async function is cancelled at once
     placement = "process"  # of a job; see job_pool.py
     may_move = True  # whether it runs in another kind of process, instead of waiting for its own
@@ -51,10 +53,6 @@ class Call:
     def safe_until(self) -> float:
         """Return when the keeper kills its process, even if the supervisor is paused."""
         return inf
-
-    async def wait_cancelled(self) -> None:
-        """Wait until its job is cancelled."""
-        raise NotImplementedError("a source of jobs must report this")
 
     def on_begin(self) -> None:
         """It is sent to a process that is ready."""

@@ -14,6 +14,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -125,8 +126,6 @@ class Child:
         self._stops_sent = 0
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._stuck: set[int] = set()  # it is killed for these once the others have ended
-        self._nursery: trio.Nursery | None = None  # while the process runs
-        self._forwarding: dict[int, trio.CancelScope] = {}  # of cancellations, by call
         self._kill_at = trio.current_time() + template.start_s_max
         self._fault: str | None = None  # why it was killed, if a call is to blame
         self._reader = FrameReader(limits.frame_bytes_max or protocol.FRAME_BYTES_MAX)
@@ -237,7 +236,7 @@ class Child:
             self.keeper.stop()
 
     def check(self, now: float) -> None:
-        """Pass on leases and cancellations, and enforce the limits. Call this often."""
+        """Pass on leases, and enforce the limits. Call this often."""
         is_spared = any(self._is_awaited(each, now) for each in self.calls.values())
         # The lease of a cancelled job ends early, but no other worker will run it.
         leased = (each for each in self.calls.values() if not (is_spared and each.is_cancelled))
@@ -247,10 +246,6 @@ class Child:
                 call.is_overdue = True
                 grace_s = self._limits.grace_s
                 self.stop(call, min(grace_s, CLEANUP_S) if self.is_async(call) else grace_s)
-            elif call.job_id is not None and call.id not in self._forwarding and self._nursery:
-                # Only now, so that a quick job needs no task.
-                scope = self._forwarding[call.id] = trio.CancelScope()
-                self._nursery.start_soon(self._forward_cancellation, call, scope)
         limit = self._limits.kill_memory
         are_all_stuck = self._stuck and self._stuck >= self.calls.keys() and not self.was_dismissed
         late = [self.calls[each] for each, kill_at in self._stopping.items() if now >= kill_at]
@@ -269,10 +264,8 @@ class Child:
         has_ended = call.id in self._held or call.id in self._stuck
         return not has_ended and now < self._stopping.get(call.id, inf)
 
-    async def _forward_cancellation(self, call: Call, scope: trio.CancelScope) -> None:
-        with scope:
-            await call.wait_cancelled()
-        if not scope.cancel_called:
+    def _cancel(self, call_id: int) -> None:
+        if (call := self.calls.get(call_id)) is not None:
             call.is_cancelled = True
             self._board.cancelled = call.id
             self.send(protocol.CANCEL, call.id, call.cancels_task)
@@ -283,11 +276,7 @@ class Child:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read_runner)
                 nursery.start_soon(self._write_runner)
-                self._nursery = nursery
-                try:
-                    await self.keeper.wait_ended()
-                finally:
-                    self._nursery = None
+                await self.keeper.wait_ended()
                 nursery.cancel_scope.cancel()
             with suppress(BlockingIOError):
                 while self._receive():
@@ -330,6 +319,8 @@ class Child:
             request = request._replace(runs_once=False)
         start_by = min(until, self._start_by(call)) + self.keeper.to_monotonic
         self.send(protocol.RUN, call.id, request, not self.is_shared, start_by)
+        if call.cancel_signal is not None:
+            call.cancel_signal.on_set(partial(self._cancel, call.id))
 
     def _start_by(self, call: Call) -> float:
         return inf
@@ -414,8 +405,6 @@ class Child:
         del self.calls[call.id]
         self._stopping.pop(call.id, None)
         self._stuck.discard(call.id)
-        if call.id in self._forwarding:
-            self._forwarding.pop(call.id).cancel()
         if self._is_retired:
             self.retire()
         self._on_end(self, call, outcome, fate)

@@ -21,6 +21,7 @@ from tremula.client.api.requesting import Requesting
 from tremula.errors import Malformed
 from tremula.jobs.states import REVIVED_HEADER
 from tremula.lazy_imports import trio
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 if TYPE_CHECKING:
     from tremula.jobs.definition import Policy
@@ -103,7 +104,7 @@ class Jobs:
         return None if delivery is None else self._job_of(delivery)
 
     def _job_of(self, delivery: Delivery) -> Job:
-        cancelling = self._worker.in_flight[delivery] = trio.Event()
+        cancelling = self._worker.in_flight[delivery] = CancelSignal()
         job = Job(delivery, self._worker, cancelling, self)
         if REVIVED_HEADER in delivery.event.headers:
             warning = "this debounced job was dead, so its old payload may overwrite a newer one"

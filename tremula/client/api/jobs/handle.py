@@ -41,6 +41,7 @@ from tremula.runtime.calls.outcomes import (
 )
 from tremula.runtime.calls.results import without_result
 from tremula.runtime.calls.tracebacks import error_text as error_text
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import zoned_json
 from tremula.values.traceparent import normalized
@@ -94,7 +95,7 @@ class Job(metaclass=LeasedJobType):
     )  # fmt: skip
 
     def __init__(
-        self, delivery: Delivery, holder: JobHolder, cancelling: trio.Event, origin: object = None
+        self, delivery: Delivery, holder: JobHolder, cancelling: CancelSignal, origin: object = None
     ) -> None:
         """`origin` is kept alive as long as this job is referenced."""
         self.queue = holder.queue

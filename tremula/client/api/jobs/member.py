@@ -39,6 +39,7 @@ from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
 from tremula.runtime.calls.logs import warn_of_lost_output
+from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.read_sets import RETRIED
 
 if TYPE_CHECKING:
@@ -300,7 +301,7 @@ class QueueMember(Consumer):
     ) -> None:
         super().__init__(requesting, QUEUE_PREFIX + queue, member, auto_ack=False)
         self.queue = queue
-        self.in_flight: dict[Delivery, trio.Event] = {}  # set when a job is cancelled
+        self.in_flight: dict[Delivery, CancelSignal] = {}
         self.settled = trio.Event()  # set at the next settlement
         self.concurrency = concurrency
         self.isolates_suspects = isolates_suspects
@@ -402,7 +403,7 @@ class QueueMember(Consumer):
             return
         try:
             group = await self._requesting.request("group.describe", [self.group])
-            await self.report_progress(Job(delivery, self, trio.Event()), None, "")
+            await self.report_progress(Job(delivery, self, CancelSignal()), None, "")
         except Fenced:
             deadline = 0.0
         except TremulaError:
