@@ -32,6 +32,7 @@ class _JobCall(Call):
     ) -> None:
         job = attempt.job
         event = job.delivery.event
+        max_attempts = event.headers.get(MAX_ATTEMPTS_HEADER, str(attempt.policy.max_attempts))
         request = Request(
             route=route,
             handler=event.topic,
@@ -41,8 +42,7 @@ class _JobCall(Call):
             cluster=(job.cluster_id, ancestors_of(job.cluster_id)),
             timeout_ms=None,
             queue=job.queue,
-            runs_once=event.headers.get(MAX_ATTEMPTS_HEADER, str(attempt.policy.max_attempts))
-            == "1",
+            runs_once=max_attempts == "1",
         )
         super().__init__(request, on_end)
         self.job_id = job.id

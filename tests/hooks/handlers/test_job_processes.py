@@ -248,3 +248,35 @@ async def test_the_hooks_process_stops_last(tmp_path: Path, is_last: bool, hangs
         await host.shut_down(is_last=is_last)
         nursery.cancel_scope.cancel()
     assert (tmp_path / "count").read_text() == "5"
+
+
+BLOCKS_THE_LOOP = """
+import asyncio, pathlib, threading
+from tremula import job
+@job("q", loop="asyncio")
+async def once(job):
+    (pathlib.Path(__file__).parent / "begun").touch(exist_ok=False)
+    await asyncio.Event().wait()
+@job("q", loop="asyncio")
+async def blocks(job): threading.Event().wait()
+"""
+
+
+async def test_a_blocked_loop_delays_the_kill_only_for_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The job with one attempt can never finish, and must not start again."""
+    monkeypatch.setattr("tremula.runtime.supervisor.child.BLOCKED_LOOP_S_MAX", 0.2)
+    event = write_event(1)._replace(data=(b"", None, {"job-max_attempts": "1"}))
+
+    async def fail(name: str, timeout_ms: int, error: str) -> None:
+        handler = definition(name=name, execution_mode="job", timeout_ms=timeout_ms)
+        deliveries = (Delivery(event, name, False, is_job=True),)
+        job = attempt(handler, deliveries=deliveries, job_output=lambda *_: None)
+        assert error in (await host.execute(job)).error
+
+    files = write(tmp_path, app=BLOCKS_THE_LOOP)
+    async with running(files=files) as host, trio.open_nursery() as nursery:
+        nursery.start_soon(fail, "once", 600_000, "a neighbour blocked the event loop")
+        await until((tmp_path / "begun").exists)
+        await fail("blocks", 1_000, "timeout")

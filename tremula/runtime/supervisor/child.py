@@ -45,6 +45,8 @@ from tremula.values.units import format_size
 _CALL_IDS: Final = count(1)
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
+BLOCKED_LOOP_S_MAX: Final = 30.0
+"""How long a kill waits for jobs with one attempt while stopped code blocks their event loop."""
 TAINTED: Final = (
     "a sync function was interrupted, or stopped code runs on. Calls that still run there can"
     " commit its half of a transaction, unless it rolls back in `finally`"
@@ -127,6 +129,7 @@ class Child:
         self._held: dict[int, Outcome | None] = {}  # these end with the processes
         self._stuck: set[int] = set()  # it is killed for these once the others have ended
         self._kill_at = trio.current_time() + template.start_s_max
+        self._loop_free_at = inf  # the last check at which no stopped call held an event loop
         self._fault: str | None = None  # why it was killed, if a call is to blame
         self._reader = FrameReader(limits.frame_bytes_max or protocol.FRAME_BYTES_MAX)
         self._output = bytearray(template.greeting)
@@ -237,6 +240,8 @@ class Child:
 
     def check(self, now: float) -> None:
         """Pass on leases, and enforce the limits. Call this often."""
+        if self._board.on_loop not in self._stopping or not self.is_doomed:
+            self._loop_free_at = now
         is_spared = any(self._is_awaited(each, now) for each in self.calls.values())
         # The lease of a cancelled job ends early, but no other worker will run it.
         leased = (each for each in self.calls.values() if not (is_spared and each.is_cancelled))
@@ -259,10 +264,15 @@ class Child:
 
     def _is_awaited(self, call: Call, now: float) -> bool:
         """Return whether a kill must wait for a call."""
-        if not call.must_finish or call.is_cancelled:
+        if not call.must_finish or call.is_cancelled or self._is_starved(call, now):
             return False
         has_ended = call.id in self._held or call.id in self._stuck
         return not has_ended and now < self._stopping.get(call.id, inf)
+
+    def _is_starved(self, call: Call, now: float) -> bool:
+        """Return whether a job with one attempt must fail, because it cannot finish or restart."""
+        is_blocked = self.is_doomed and now > self._loop_free_at + BLOCKED_LOOP_S_MAX
+        return is_blocked and call.must_finish and self.is_async(call)
 
     def _cancel(self, call_id: int) -> None:
         if (call := self.calls.get(call_id)) is not None:
@@ -412,7 +422,7 @@ class Child:
     def _is_at_fault(self, call: Call) -> bool:
         if call.request.following and call.id not in self._held:
             return False  # a later attempt of its series may have been running
-        if self._stuck.issuperset(self.calls):
+        if self._stuck.issuperset(self.calls) or self._is_starved(call, trio.current_time()):
             return True
         is_alone = len(self.calls) == 1
         if not call.is_stopped:
@@ -431,6 +441,8 @@ class Child:
             return _timed_out(call, "killed at its timeout: it did not return")
         if call.id in self._stuck:
             return Postponed(output=call.output)
+        if self._is_starved(call, trio.current_time()):
+            return Failed("killed, because a neighbour blocked the event loop", output=call.output)
         process = "the job's process" if call.request.route[0] else "the handler host"
         reason = self._fault or process_tree.describe_status(self.keeper.status)
         return Failed(f"{process} died: {reason}", kind=FailureKind.CRASH, output=call.output)
