@@ -5,8 +5,13 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
+from tremula.runtime.calls.logs import log
 from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
+
+REWRITES_MAX: Final = 3
+"""A file that changes during this many loads in a row is taken for one that the import writes."""
 
 
 class SourceWatch:
@@ -15,27 +20,27 @@ class SourceWatch:
     def __init__(self) -> None:
         self._folders: set[Path] = set()
         self._times: dict[Path, int | None] = {}  # of modification; None if it is unknown
-        self._contents: dict[Path, bytes | None] = {}  # from before the current load
+        self._rewrites: dict[Path, int] = {}  # during how many loads in a row each has changed
+        self._is_loading = False
         self._load_began_ns = 0
 
     def has_changed(self) -> bool:
-        current = self._read_times()
-        self._ignore_rewrites(current)
-        return current != self._times
+        changed = self._changed(self._read_times())
+        return any(not (self._is_loading and self._is_generated(each)) for each in changed)
 
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Surround a load. Only the changes after its start count from now on."""
         self._load_began_ns = time.time_ns()
         current = self._read_times()
-        remove_bytecode(path for path, _ in current.items() - self._times.items())
+        remove_bytecode(self._changed(current))
         self._times = current
-        self._contents = {path: _read(path) for path in current}
+        self._is_loading = True
         try:
             yield
         finally:
-            self._ignore_rewrites(self._read_times())
-            self._contents = {}
+            self._is_loading = False
+            self._count_rewrites()
 
     def watch(self, files: Iterable[bytes]) -> None:
         """Watch the folders of the modules that the current load has imported."""
@@ -49,11 +54,20 @@ class SourceWatch:
             elif path in current:
                 self._times[path] = current[path]
 
-    def _ignore_rewrites(self, current: dict[Path, int | None]) -> None:
-        """An import that generates the same file each time must not cause endless reloads."""
-        for path, modified_ns in current.items() - self._times.items():
-            if path in self._contents and self._contents[path] == _read(path):
-                self._times[path] = modified_ns
+    def _count_rewrites(self) -> None:
+        """Keep an import that generates a file from causing endless reloads."""
+        current = self._read_times()
+        changed = self._changed(current) & current.keys()
+        for path in filter(self._is_generated, changed):
+            log.warning("%s changes during each load, so that causes no further one", path)
+            self._times[path] = current[path]
+        self._rewrites = {path: self._rewrites.get(path, 0) + 1 for path in changed}
+
+    def _is_generated(self, path: Path) -> bool:
+        return self._rewrites.get(path, 0) + 1 >= REWRITES_MAX
+
+    def _changed(self, current: dict[Path, int | None]) -> set[Path]:
+        return {path for path, _ in current.items() ^ self._times.items()}
 
     def _read_times(self) -> dict[Path, int | None]:
         times: dict[Path, int | None] = {}
@@ -62,12 +76,6 @@ class SourceWatch:
                 with suppress(OSError):  # an editor is replacing it
                     times[path] = path.stat().st_mtime_ns
         return times
-
-
-def _read(path: Path) -> bytes | None:
-    with suppress(OSError):
-        return path.read_bytes()
-    return None
 
 
 def _with_subpackages(folders: Iterable[Path]) -> set[Path]:
