@@ -22,8 +22,8 @@ Later formats add:
 - 13: a worker's hook, a hook on keys with a failing key, a key change among the dead letters,
   a reserved key, a result above 64 KiB, a debounced job behind its running version, a timer
   of that run, and a function's schedule
-- 14: a chain of events with a source and a raised hop limit, a compared digest, and a job that
-  takes no options from its definition
+- 14: a chain of events with a source and a raised hop limit, a compared digest, a job that
+  takes no options from its definition, and an event whose worker was lost
 """
 
 from __future__ import annotations
@@ -143,6 +143,7 @@ async def make(target: Path) -> None:
                 await make_key_failures(client)
                 await make_chain(client)
                 await make_older_job(client)
+                await make_lost_worker(cluster, client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -349,6 +350,25 @@ async def make_chain(client: Client) -> None:
         cause = Cause(str(client.cluster_id), first, newest, hops, "hook:trials")
         newest = await client._caused_by(cause).publish("steps.next", b"")
     await client.request("txn", [[["key/17", "value", "=", b"first"]], [], []])
+
+
+async def make_lost_worker(cluster: RealCluster, client: Client) -> None:
+    """Format 14: lose a worker during an event."""
+
+    async def vanish(*attempt: object) -> Outcome:
+        await own.request("ping")  # the node has then read all of its reports
+        worker.disconnect()
+        return DONE
+
+    async def has_left() -> bool:
+        return not (await client.hooks.info("in_worker"))["members"]
+
+    hook = {"name": "in_worker", "pattern": "teams.>", "runs_on": ["asyncio", "the default"]}
+    worker = HookWorker([hook], vanish)
+    await client.publish("teams.fatal", b"")
+    async with connect(cluster, INITIAL_TOKEN) as own:
+        await worker.run(own)
+    await until(has_left)
 
 
 async def make_older_job(client: Client) -> None:

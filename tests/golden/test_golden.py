@@ -49,7 +49,7 @@ CLUSTER_IDS = {
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
-    "format-14": "7dc51fa8bf36fdbd6be4151e74d301e8",
+    "format-14": "2ca5b6259b5f325f9f4378ba390aa630",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -120,6 +120,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_key_failures(machine)
     if machine.entry_version >= 14:
         check_chain_and_older_job(machine, events)
+        assert machine.connection.execute("SELECT losses FROM worker_losses").get == 1
     storage.close()
     raft_log.close()
     directory.close()
