@@ -177,17 +177,27 @@ def apart(job): return len(CACHE)
     assert (folder / "sitecustomize.py.imported").exists()
 
 
-def test_isolated_jobs_wait_for_a_process(folder: Path) -> None:
-    """Undeclared ones would share a process beyond the limit."""
+STARTS_ONCE = """
+@on_startup
+def lock(): (HERE / "lock").touch(exist_ok=False)
+@job("q")
+def undeclared(job): ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "config"), [("", "[limits.hooks]\njob_processes_max = 2"), (STARTS_ONCE, "")]
+)
+def test_isolated_jobs_wait_for_a_process(folder: Path, more: str, config: str) -> None:
+    """Undeclared ones would share the only one."""
     source = """
 import threading
-@job("q", concurrency=4)
+@job("q", concurrency=4, isolation="process")
 def alone(job):
     time.sleep(0.1)
     return [os.getpid(), threading.current_thread() is threading.main_thread()]
 """
-    config = 'runtime = "declared"\n[limits.hooks]\njob_processes_max = 2'
-    with on_node(folder, source, config) as cluster:
+    with on_node(folder, source + more, config) as cluster:
         found = results(cluster.client, "alone", count=4)
     assert found == [[found[0][0], True]] * 4
 

@@ -71,8 +71,10 @@ class JobPool(Pool):
 
     def _placement_within_limits(self, call: Call, is_async: bool) -> str | None:
         limits = self._limits
-        if limits.alone_max <= 0:
-            return SHARED
+        if limits.alone_max <= 0:  # there is only one process
+            if call.may_move or is_async or call.placement != PROCESS:
+                return SHARED
+            return None if any(each.calls for each in self._general) else PROCESS
         if call.placement != PROCESS:
             return call.placement
         if is_async and not limits.shared_max:
