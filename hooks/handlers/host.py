@@ -18,7 +18,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
 from hooks.handlers.host_code import HostCode
 from hooks.handlers.output_capture import OutputForwarder
-from hooks.limits import PROBLEM_BYTES_MAX, HookLimits
+from hooks.limits import HookLimits
 from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
@@ -36,7 +36,6 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 from tremula.runtime.supervisor.template import Template
 from tremula.runtime.tasks.callback_result import CallbackResult
-from tremula.values.encoding import keep_tail
 
 _NAME: Final = "main"  # in the log
 
@@ -253,8 +252,9 @@ class Host(Runner, Observer):
             return "its process does not start; see the node's log"
         if not self.code.is_declared:  # then a failed callback fails the attempts
             return None
-        errors = [text for child in pool.children for text in child.startup_errors.values()]
-        return keep_tail(f"it waits, because {errors[0]}", PROBLEM_BYTES_MAX) if errors else None
+        # The exception is left out, because reading a problem needs no access to data.
+        failed = [name for child in pool.children for name in child.startup_errors]
+        return f"it waits for @on_startup {failed[0]}; see the node's log" if failed else None
 
     def prepare(self) -> None:
         self._is_wanted.set()

@@ -108,7 +108,7 @@ def test_nor_does_a_cancellation(client: Client, tmp_path: Path, grace: str) -> 
 
 
 def test_nor_does_a_stuck_hook(client: Client, place: str, tmp_path: Path) -> None:
-    """Other hooks go on in a successor."""
+    """Other hooks continue in a successor."""
     if place != "with-hooks":
         pytest.skip("jobs have other processes")
     neighbours = Neighbours(client, tmp_path, "waits_once")

@@ -218,7 +218,9 @@ def second(job): return job.attempt
         hooks = cluster.client.hooks
         (folder / "database").unlink()
         submitted = cluster.client.submit("q", "second")
-        assert "callback connect failed" in until_sync(lambda: hooks.info("second")["problem"])
+        problem = until_sync(lambda: hooks.info("second")["problem"])
+        assert "@on_startup app:connect" in problem
+        assert "FileNotFoundError" not in problem
         assert hooks.info("first")["problem"] is None
         (folder / "database").touch()
         assert submitted.wait(timeout=LONG) == 1

@@ -209,7 +209,7 @@ class HookSession:
     # --- reports ---
 
     def report_begin(self) -> None:
-        """Report the first call at once, because it may kill this process. Hot path."""
+        """Report the first call immediately, because it may kill this process. Hot path."""
         if not self._has_begun:
             assert self.link is not None, "it is attached"
             self._has_begun = True

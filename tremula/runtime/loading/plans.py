@@ -29,7 +29,7 @@ PROCESSES: Final = {
 
 
 class Plan(NamedTuple):
-    """How one function runs."""
+    """The process and the event loop of one function, with the reasons."""
 
     name: str
     route: tuple[str | None, str | None] | None  # as in its `Handler`; a callback has none

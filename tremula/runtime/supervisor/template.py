@@ -153,7 +153,7 @@ class Template(trio.abc.AsyncResource):
 
     @property
     def warnings(self) -> list[str]:
-        """What the project should declare."""
+        """The warnings about missing declarations."""
         return [*self._warnings, *warnings_of(self.plans)]
 
     def has_handlers(self, described: Sequence[Any]) -> bool:
