@@ -7,7 +7,7 @@ node are configurable fields of `HookLimits`, which checks the relations between
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from tremula.jobs.backoff import HOOK_DELAY_MS_FIRST, HOOK_DELAY_MS_MAX
+from tremula.jobs import backoff
 from tremula.limits.events import (
     COMPLETIONS_MAX,
     EFFECT_OPERATIONS_MAX,
@@ -156,8 +156,8 @@ class HookLimits:
     attempts_in_flight_max: int = limit(
         128, "Concurrent attempts on this node. Slow webhooks count only against each other."
     )
-    backoff_first_ms: int = limit(HOOK_DELAY_MS_FIRST, "Delay before the first retry.")
-    backoff_ms_max: int = limit(HOOK_DELAY_MS_MAX, "Longest delay between retries.")
+    backoff_first_ms: int = limit(backoff.HOOK_DELAY_MS_FIRST, "Delay before the first retry.")
+    backoff_ms_max: int = limit(backoff.HOOK_DELAY_MS_MAX, "Longest delay between retries.")
     shell_grace_ms: int = limit(5_000, "Time between TERM and KILL. It delays a handover.")
     error_bytes_max: int = limit(2 * KIB, "Error text kept for dead letters and the log.")
 
