@@ -404,7 +404,7 @@ def defaults() -> dict[str, object]:
     """Return the default of every key, both common and type-specific."""
     classes = (HandlerDefinition, *(kind.settings for kind in HandlerType))
     found = {field.name: field.default for each in classes for field in fields(each)}
-    del found["settings"], found["defined_in"], found["has_namesake", "runs_on"]
+    del found["settings"], found["defined_in"], found["has_namesake"], found["runs_on"]
     del found["key_prefixes"], found["after_workers"], found["job_defaults"], found["job_schedules"]
     return found
 
