@@ -188,7 +188,7 @@ def values(cluster: FakeCluster, *keys: str) -> list[int | None]:
 def test_every_hook_of_the_manual_has_a_test() -> None:
     """A new one needs a test here, or where its page is run."""
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
-    here |= {"book_payment", "price", "recall", "advance"}
+    here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
@@ -365,6 +365,20 @@ def test_the_recipes_that_need_a_node(tmp_path: Path) -> None:
         (tmp_path / "wait.py").write_text(wait.replace("127.0.0.1:7470", endpoint))
         assert runpy.run_path(str(tmp_path / "wait.py"))["handled"].is_done
         assert client.hooks.explain(client.get("orders/7").mod_revision, handler="invoice")
+
+
+@pytest.mark.slow
+def test_a_job_sees_the_cache_that_a_hook_clears(tmp_path: Path) -> None:
+    """The recipe declares that they share a process."""
+    (source,) = (each for each in blocks("python") if "def forget_prices(" in each)
+    (tmp_path / "quotes.py").write_text(source.replace("prices/", f"{tmp_path}/"))
+    settings = '[hooks]\nruntime = "declared"\nmodules = ["quotes"]'
+    with running_node(tmp_path, settings) as endpoint, open_client(endpoint) as client:
+        until_sync(lambda: client.hooks.info("forget_prices")["members"])
+        for cents in (120, 130):
+            (tmp_path / "tea").write_text(str(cents))
+            client.wait_handled("forget_prices", client.publish("prices.changed", ""))
+            assert client.submit("quotes", "quote", {"article": "tea"}).wait(timeout="1m") == cents
 
 
 def test_the_veto_rules_reject_what_the_guide_says(tmp_path: Path) -> None:
