@@ -6,6 +6,17 @@ import pytest
 
 from tests.gateway.dashboard import Dashboard, DashboardWithTokens
 
+POLL_BEFORE_THE_RESPONSE = """
+import(performance.getEntries().find((each) => each.name.endsWith("/api.js")).name).then((api) => {
+  const send = window.fetch;
+  window.fetch = async (url, options) => {
+    const response = await send(url, options);
+    if (options.method === "POST") window.polled = api.get("/status");
+    return response;
+  };
+})
+"""
+
 
 @pytest.mark.slow
 def test_the_page_signs_in_with_the_first_token(dashboard: Dashboard) -> None:
@@ -15,8 +26,10 @@ def test_the_page_signs_in_with_the_first_token(dashboard: Dashboard) -> None:
     dashboard.open_screen("tokens", "No tokens yet")
     page.click("New token …")
     page.fill("Name", "me")
+    page.evaluate(POLL_BEFORE_THE_RESPONSE)
     page.click("Create")
     page.wait_for("It cannot be shown again")
+    assert page.evaluate("window.polled")["leader"]
     assert dashboard.api("GET", "/whoami").status == 401
     page.wait_for("token:me")
     secret = page.evaluate("document.querySelector('dialog .secret code').textContent")

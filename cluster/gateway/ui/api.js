@@ -1,6 +1,6 @@
 // The client of the public HTTP API, which is the dashboard's only access to the cluster.
 
-import { token } from "./token.js";
+import { setToken, token } from "./token.js";
 
 export const BASE = "/api/v1";
 const FORBIDDEN = 403;
@@ -16,6 +16,8 @@ const FORBIDDEN_CACHE_MS = 60_000; // how long a 403 response is cached
 export const connection = new EventTarget();
 let lostAt = null;
 const forbiddenCache = new Map(); // request and token -> [time, Problem]
+const inFlight = new Set();
+let tokenCreation = null; // other requests wait for this promise
 
 /** An error response. `outcome` says whether the request may have taken effect. */
 export class Problem extends Error {
@@ -43,7 +45,29 @@ export function path(strings, ...names) {
 }
 
 /** Send a request and return its JSON response, or with `isText` its text, or throw a Problem. */
-export async function request(method, url, { query, body, headers, signal, isText } = {}) {
+export async function request(method, url, options) {
+  while (tokenCreation) await Promise.allSettled([tokenCreation]);
+  const pending = send(method, url, options);
+  inFlight.add(pending);
+  return pending.finally(() => inFlight.delete(pending));
+}
+
+/**
+ * Create a token, and use it if it is the cluster's first. No anonymous request overlaps this
+ * one, because it would be refused, which signs the user out.
+ */
+export function createToken(body) {
+  const create = async () => {
+    await Promise.allSettled(token() ? [] : inFlight);
+    const issued = await send("POST", "/tokens", { body });
+    if (issued.is_first && issued.token) setToken(issued.token);
+    return issued;
+  };
+  tokenCreation = create().finally(() => (tokenCreation = null));
+  return tokenCreation;
+}
+
+async function send(method, url, { query, body, headers, signal, isText } = {}) {
   const entries = Object.entries(query ?? {}).filter(
     ([, value]) => value !== undefined && value !== "",
   );

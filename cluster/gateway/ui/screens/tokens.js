@@ -1,7 +1,7 @@
 // The tokens screen: tokens, certificates with their own grants, and roles.
 
 import { openActionDialog } from "../actions.js";
-import { getAll, getIfExists, request, get, path } from "../api.js";
+import { createToken, getAll, getIfExists, request, get, path } from "../api.js";
 import { h } from "../dom.js";
 import { card, detailCard, inline, spacer, stack, titleBar } from "../layout.js";
 import {
@@ -16,7 +16,6 @@ import {
 import { PagedList } from "../lists.js";
 import { roleDetail, roleList, setRole } from "../roles.js";
 import { ago, command, parseDuration, parseSize, formatTime, size, truncate } from "../text.js";
-import { setToken } from "../token.js";
 import { grantList, grantField, parseGrants, effectiveGrants } from "../grants.js";
 
 const POLL_MS = 4_000;
@@ -243,17 +242,14 @@ function create(isFirst, roles, onChange) {
         ...(values.isCertificate ? ["--for-certificate"] : []),
       ),
     run: async ({ name, roles: selected, grants, expires, quota, isCertificate }) => {
-      const issued = await request("POST", "/tokens", {
-        body: {
-          name,
-          roles: selected,
-          grants: parseGrants(grants),
-          lifetime_ms: parseDuration(expires),
-          is_certificate: isCertificate,
-          quota_bytes: parseSize(quota),
-        },
+      const issued = await createToken({
+        name,
+        roles: selected,
+        grants: parseGrants(grants),
+        lifetime_ms: parseDuration(expires),
+        is_certificate: isCertificate,
+        quota_bytes: parseSize(quota),
       });
-      if (issued.is_first && issued.token) setToken(issued.token); // a token is required from now on
       onChange();
       return issued.token
         ? secretResult(name, issued.token)
