@@ -15,7 +15,6 @@ from tremula.runtime.api.delivery import Delivery
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
-    from hooks.configuration.definition import HandlerDefinition
     from tremula.client.api.jobs.consumer import Jobs
 
 
@@ -86,9 +85,6 @@ class ClusterPort(Keys, Protocol):
     @property
     def has_deploys(self) -> bool:
         """Whether every node supports rollbacks, renames and changes of the partitions."""
-
-    def start_of(self, handler: "HandlerDefinition") -> str | int:
-        """Return where a registered handler's group starts if this node creates it now."""
 
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         """Return an event as a handler's filter may see it, or None if all of it is hidden."""

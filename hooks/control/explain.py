@@ -216,10 +216,7 @@ async def _group_row(
         in_flight,
         node=node,
         revision=delivery.revision,
-        # The handlers of a new cluster also get the events before their registration.
-        first_revision=(
-            0 if local_history.attempts else changes.first_revisions.get(handler.name, 0)
-        ),
+        first_revision=changes.first_revisions.get(handler.name, 0),
         local_history=local_history,
         coalesces=bool(definition.debounce_ms or definition.throttle_ms),
         changed=changes.last_change(handler.name, delivery),

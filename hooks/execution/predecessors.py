@@ -19,7 +19,6 @@ from hooks.configuration.terms import Scope
 from hooks.execution.partition import Item, State
 from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
-from hooks.ports import ClusterPort
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
 from tremula.groups.assignment import partition_of
@@ -29,9 +28,9 @@ from tremula.runtime.api.delivery import Delivery
 class Predecessors:
     """One node's view of the handlers that other handlers wait for."""
 
-    def __init__(self, port: ClusterPort, decide_filter: DecideFilter) -> None:
+    def __init__(self, node: str, decide_filter: DecideFilter) -> None:
         self._decide_filter = decide_filter
-        self._port = port
+        self._node = node
         self._definitions: dict[str, HandlerDefinition] = {}
         self._works: dict[str, HandlerWork] = {}
         self._registered: Container[str] = ()
@@ -88,7 +87,7 @@ class Predecessors:
         known = None if work is None else is_done(work, delivery)
         if known is not None:
             return known
-        group = definition.group_of(self._port.node)
+        group = definition.group_of(self._node)
         completed = groups.is_completed(connection, group, delivery.order_key, delivery.revision)
         return not self._will_get(definition, delivery.revision) if completed is None else completed
 
@@ -97,7 +96,7 @@ class Predecessors:
         lacks_code = definition.scope is Scope.NODE and definition.name not in self._works
         if lacks_code or not definition.gets_events:
             return False
-        start = self._port.start_of(definition)
+        start = definition.start
         return start <= revision if isinstance(start, int) else start == "earliest"
 
 

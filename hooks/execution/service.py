@@ -133,7 +133,7 @@ class HookService:
             port, self.member, limits, self.history,
             on_fenced=self._poll_soon, on_response=self._on_checkpointed,
         )  # fmt: skip
-        self._after_rules = Predecessors(port, self._decide_awaited)
+        self._after_rules = Predecessors(port.node, self._decide_awaited)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement

@@ -114,7 +114,7 @@ class MemberSession:
                 now=pattern,
             )
             version += 1
-        start = self._port.start_of(definition)
+        start = definition.start
         return await self._port.submit(
             "group.define", [group, pattern, definition.partitions, start, version]
         )

@@ -13,7 +13,6 @@ import apsw
 import trio
 
 from hooks.conditions.evaluator import Evaluator
-from hooks.configuration.definition import HandlerDefinition
 from hooks.ports import Unavailable
 from hooks.replicated import (
     attempt_log,
@@ -273,9 +272,6 @@ class FakePort:
     @property
     def has_deploys(self) -> bool:
         return self.cluster.version >= deploys.SINCE
-
-    def start_of(self, handler: HandlerDefinition) -> str | int:
-        return handler.start
 
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         return delivery

@@ -1,4 +1,4 @@
-"""New handlers get the events of their node's or cluster's start, and no earlier ones."""
+"""New handlers get the events of their node's start, and no earlier ones."""
 
 import pytest
 
@@ -22,10 +22,6 @@ async def started(context: HookContext) -> None: ...
 async def elected_here(context: HookContext) -> None: ...
 
 
-@hook(ELECTED, after=["elected_here"])
-async def elected(context: HookContext) -> None: ...
-
-
 def handled(cluster: Cluster, handler: str, node: str | None = None) -> set[int]:
     return {each.revision for each in cluster.attempts(handler) if node in (None, each.node)}
 
@@ -35,19 +31,18 @@ def logged(cluster: Cluster, topic: str) -> set[int]:
 
 
 @pytest.mark.parametrize(("seed", "nodes"), [(0, 1), (1, 3), (2, 3), (3, 3), (4, 5)])
-def test_the_first_handlers_get_the_start_of_the_cluster(seed: int, nodes: int) -> None:
-    """That is the first election and the start of every node, in either scope."""
+def test_the_first_handlers_get_the_start_of_their_nodes(seed: int, nodes: int) -> None:
+    """As in 0.6, they do not get the first election, which precedes their registration."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(5)
         assert len(logged(cluster, STARTED)) == nodes
-        for handler, topic in (("started", STARTED), ("elected", ELECTED)):
-            assert handled(cluster, handler) == logged(cluster, topic)
-            for node in cluster.names:
-                assert handled(cluster, f"{handler}_here", node) == logged(cluster, topic)
+        assert handled(cluster, "started") == logged(cluster, STARTED)
+        for event in cluster.events(STARTED):
+            assert event.revision in handled(cluster, "started_here", event.data[0])
+        assert min(logged(cluster, ELECTED)) not in handled(cluster, "elected_here")
 
-    hooks = [started, started_here, elected, elected_here]
-    SimulatedCluster(seed).run(scenario, hooks=hooks, nodes=nodes)
+    SimulatedCluster(seed).run(scenario, hooks=[started, started_here, elected_here], nodes=nodes)
 
 
 def test_a_handler_added_by_a_restart_gets_only_that_start() -> None:

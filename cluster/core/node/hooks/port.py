@@ -15,7 +15,6 @@ from cluster.core.config import NodeConfig
 from cluster.core.machine import kv
 from cluster.core.net.network import Network
 from cluster.core.node.hooks import client
-from cluster.core.node.hooks.founding import is_founding
 from cluster.core.node.hooks.reload import HookReload
 from cluster.core.node.local_client import LocalClient
 from cluster.core.node.replica import Replica
@@ -25,7 +24,6 @@ from cluster.core.system.findings import Finding, QuotingDetail
 from cluster.core.system.logs import NodeLog
 from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
-from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import HooksConfig
 from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
@@ -91,7 +89,6 @@ class HookPort:
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
-        self._is_founding: bool | None = None  # None until the first group needs it
         self.skipped_ms = 0  # by `Cluster.advance`, in simulated tests
         self.is_loaded = False
         self.is_upgraded = False
@@ -162,7 +159,6 @@ class HookPort:
         # A reload may replace the service meanwhile.
         while self.runtime.service is not None and not self.runtime.service.has_groups:
             await self.runtime.service.changed.wait()
-        self._is_founding = False
         reporting.release()
 
     @property
@@ -252,13 +248,6 @@ class HookPort:
 
     def may_read_key(self, key: str) -> bool:
         return True
-
-    def start_of(self, handler: HandlerDefinition) -> str | int:
-        if handler.start != "latest" or handler.is_stored or handler.keys is not None:
-            return handler.start
-        if self._is_founding is None:
-            self._is_founding = is_founding(self.connection, self.node)
-        return "earliest" if self._is_founding else "latest"
 
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
         return FilterView(self.connection, handler)(delivery)
