@@ -5,13 +5,13 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
 
 from tremula.runtime.calls.logs import log
-from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
-
-REWRITES_MAX: Final = 3
-"""A file that changes during this many loads in a row is taken for one that the import writes."""
+from tremula.runtime.supervisor.source_files import (
+    RewriteCounter,
+    has_changed_since,
+    remove_bytecode,
+)
 
 
 class SourceWatch:
@@ -20,13 +20,13 @@ class SourceWatch:
     def __init__(self) -> None:
         self._folders: set[Path] = set()
         self._times: dict[Path, int | None] = {}  # of modification; None if it is unknown
-        self._rewrites: dict[Path, int] = {}  # during how many loads in a row each has changed
+        self._rewrites = RewriteCounter()
         self._is_loading = False
         self._load_began_ns = 0
 
     def has_changed(self) -> bool:
         changed = self._changed(self._read_times())
-        return any(not (self._is_loading and self._is_generated(each)) for each in changed)
+        return any(not (self._is_loading and self._rewrites.is_generated(each)) for each in changed)
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -55,16 +55,12 @@ class SourceWatch:
                 self._times[path] = current[path]
 
     def _count_rewrites(self) -> None:
-        """Keep an import that generates a file from causing endless reloads."""
         current = self._read_times()
         changed = self._changed(current) & current.keys()
-        for path in filter(self._is_generated, changed):
+        for path in filter(self._rewrites.is_generated, changed):
             log.warning("%s changes during each load, so that causes no further one", path)
             self._times[path] = current[path]
-        self._rewrites = {path: self._rewrites.get(path, 0) + 1 for path in changed}
-
-    def _is_generated(self, path: Path) -> bool:
-        return self._rewrites.get(path, 0) + 1 >= REWRITES_MAX
+        self._rewrites.end_load(changed)
 
     def _changed(self, current: dict[Path, int | None]) -> set[Path]:
         return {path for path, _ in current.items() ^ self._times.items()}

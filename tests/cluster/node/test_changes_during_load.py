@@ -20,6 +20,7 @@ from tests.hooks.execution.test_runtime import LIMITS, running
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import ListLog
 from tests.waiting import until
+from tremula.runtime.supervisor.source_files import REWRITES_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -143,9 +144,11 @@ async def test_a_configuration_that_changes_before_the_hooks_load() -> None:
         await node.runs("table")
 
 
-async def test_an_import_may_generate_a_watched_file() -> None:
-    """It causes one reload, not one after each load."""
-    write("hooks.d/last.py", HOOK.format("last") + 'open("hooks.d/_generated.py", "w").close()')
+@pytest.mark.parametrize("content", ["1", "time.time()"])
+async def test_an_import_may_generate_a_watched_file(content: str) -> None:
+    """The reloads end, also if the file is different each time."""
+    generate = f'import pathlib, time\npathlib.Path("hooks.d/_made.py").write_text(str({content}))'
+    write("hooks.d/last.py", HOOK.format("last") + generate)
     async with started(configure(DIRECTORY)) as node:
         await node.settle()
-        assert node.reloads == [True]
+        assert node.reloads == [True] * (REWRITES_MAX - 1)

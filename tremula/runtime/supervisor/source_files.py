@@ -5,6 +5,25 @@ from collections.abc import Iterable
 from contextlib import suppress
 from importlib.util import cache_from_source
 from pathlib import Path
+from typing import Final
+
+REWRITES_MAX: Final = 3
+"""A file that changes during this many loads in a row is taken for one that the import writes."""
+
+
+class RewriteCounter:
+    """Keeps an import that generates a watched file from causing endless reloads."""
+
+    def __init__(self) -> None:
+        self._counts: dict[Path, int] = {}  # during how many loads in a row each has changed
+
+    def is_generated(self, path: Path) -> bool:
+        """Return whether a change of this file during the current load is ignored."""
+        return self._counts.get(path, 0) + 1 >= REWRITES_MAX
+
+    def end_load(self, changed: Iterable[Path]) -> None:
+        """Count the files that have changed during a load."""
+        self._counts = {path: self._counts.get(path, 0) + 1 for path in changed}
 
 
 def has_changed_since(path: Path, wall_ns: int) -> bool:

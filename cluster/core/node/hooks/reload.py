@@ -27,7 +27,11 @@ from hooks.execution import file_watch
 from hooks.execution.file_watch import Stamp
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.handlers.host import HostNotStarted
-from tremula.runtime.supervisor.source_files import has_changed_since, remove_bytecode
+from tremula.runtime.supervisor.source_files import (
+    RewriteCounter,
+    has_changed_since,
+    remove_bytecode,
+)
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
 """The sections of the configuration file that take effect only at the next start."""
@@ -67,7 +71,7 @@ class HookReload:
         self._runtime = runtime
         self._requested = trio.Event()
         self._known = _Files({}, {})
-        self._rewritten: Mapping[str, bytes | None] = {}  # files that changed during the last load
+        self._rewrites = RewriteCounter()
         self._started_ns = started_ms * 1_000_000
 
     def request_reload(self) -> None:
@@ -112,12 +116,13 @@ class HookReload:
         stamps = dict(await self._stat_files())
         contents = dict(await self._read(stamps))
         changed = await self._blocking(_changed_files, stamps, before, began_ns)
-        rewritten = {path: contents.get(path) for path in changed}
-        # An import that generates the same file each time must not cause endless reloads.
-        for path, _ in rewritten.items() - self._rewritten.items():
-            stamps[path] = _UNKNOWN
-            contents[path] = b""
-        self._rewritten = rewritten
+        for path in changed:
+            if self._rewrites.is_generated(Path(path)):
+                self._log.warning("ignoring a file that changes during each load", file=path)
+            else:
+                stamps[path] = _UNKNOWN
+                contents[path] = b""
+        self._rewrites.end_load(map(Path, changed))
         return _Files(stamps, contents)
 
     async def _wait(self) -> None:
