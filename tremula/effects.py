@@ -424,8 +424,9 @@ def _value(value: object) -> bytes:
         return bytes(value)
     if type(value) is int:  # as JSON, but several times as fast
         return b"%d" % value
-    data, _ = _content(value, None)
-    return data
+    from tremula.jobs.payloads import encode_value
+
+    return encode_value(value)
 
 
 def _size(value: object) -> int:

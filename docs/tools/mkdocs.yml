@@ -32,6 +32,7 @@ nav:
       - guides/operating-hooks.md
       - guides/hook-workers.md
       - guides/deploying-hooks.md
+      - guides/stored-state.md
       - guides/templates.md
       - guides/testing.md
       - guides/testing-hooks.md

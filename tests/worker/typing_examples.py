@@ -157,3 +157,12 @@ async def children_with_several_arguments(run: Run, blocking: BlockingRun, day: 
     assert_type(blocking.child("b", remind.using(key="option"), day, times=2), bytes)
     await run.child("c", remind, day, "twice")  # type: ignore
     blocking.child("d", remind, day)  # type: ignore
+
+
+async def typed_reads(blocking: Client, on_asyncio: AsyncioClient, on_trio: TrioClient) -> None:
+    assert_type(blocking.get("k", date), date | None)
+    assert_type(await on_asyncio.get("k", list[int], level="local"), list[int] | None)
+    assert_type(await on_trio.get("k", date), date | None)
+    blocking.get("k", int | str)
+    print(blocking.get("k").value)  # type: ignore[union-attr]
+    print(on_asyncio.get("k", date).year)  # type: ignore[attr-defined]

@@ -33,7 +33,7 @@ from tremula.client.api.records.collection import Collection
 from tremula.client.api.records.indexes import Codec, Index, Layout
 from tremula.client.api.records.tuples import Key, Subspace
 from tremula.client.api.requesting import TimeoutOptions
-from tremula.client.api.results import Event
+from tremula.client.api.results import Entry, Event
 from tremula.client.connection.drivers.asyncio import AsyncioDriver
 from tremula.client.connection.link import Link
 from tremula.client.facades.admin import (
@@ -278,6 +278,20 @@ class AsyncioClient(
     if TYPE_CHECKING:  # a wrapper would lose the overloads
 
         @overload
+        async def get(
+            self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> Entry | None: ...
+        @overload
+        async def get(
+            self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> T | None: ...
+        @overload
+        async def get(
+            self, key: str, type: object, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> Any: ...
+        async def get(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
         async def submit(
             self,
             /,
@@ -334,6 +348,7 @@ class AsyncioClient(
         async def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
 
     else:
+        get = async_method(Client.get)
         submit = _submit_method(Client.submit)
         start_workflow = _submit_method(Client.start_workflow)
         find_run = _submit_method(Client.find_run)

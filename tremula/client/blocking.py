@@ -30,7 +30,7 @@ from tremula.client.api.jobs.options import Functions, Working
 from tremula.client.api.leases.lease import Lease
 from tremula.client.api.leases.requests import LeaseOrId
 from tremula.client.api.requesting import TimeoutOptions
-from tremula.client.api.results import Event
+from tremula.client.api.results import Entry, Event
 from tremula.client.facades.admin import (
     ErasuresFacade,
     HooksFacade,
@@ -260,6 +260,20 @@ class BlockingClient(
     if TYPE_CHECKING:  # a wrapper would lose the overloads
 
         @overload
+        def get(
+            self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> Entry | None: ...
+        @overload
+        def get(
+            self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> T | None: ...
+        @overload
+        def get(
+            self, key: str, type: object, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        ) -> Any: ...
+        def get(self, *args: Any, **kwargs: Any) -> Any: ...
+
+        @overload
         def submit(
             self,
             /,
@@ -316,6 +330,7 @@ class BlockingClient(
         def find_run(self, *args: Any, **kwargs: Any) -> Any: ...
 
     else:
+        get = blocking(Client.get)
         submit = _submit_method(Client.submit)
         start_workflow = _submit_method(Client.start_workflow)
         find_run = _submit_method(Client.find_run)

@@ -41,9 +41,9 @@ def loads(text: str | bytes) -> Any:
     return _load(text, _plain_time)
 
 
-def loads_exact(text: str) -> Any:
+def loads_exact(text: str | bytes, parse_float: Callable[[str], object] | None = None) -> Any:
     """Parse JSON that will be written again."""
-    return _load(text, lambda plain, exact: ExactTime(exact))
+    return _load(text, lambda plain, exact: ExactTime(exact), parse_float)
 
 
 def as_read(data: Any) -> Any:
@@ -95,8 +95,12 @@ def _dump_name(name: object) -> str:
     return _dump_parts(name if isinstance(name, str) else _dump(name))
 
 
-def _load(text: str | bytes, as_time: Callable[[str, str], str]) -> Any:
-    exact = json.loads(text)
+def _load(
+    text: str | bytes,
+    as_time: Callable[[str, str], str],
+    parse_float: Callable[[str], object] | None = None,
+) -> Any:
+    exact = json.loads(text, parse_float=parse_float)
     body = text.encode(errors="surrogatepass") if isinstance(text, str) else text
     if _BRACKET_BYTES not in body:
         return exact

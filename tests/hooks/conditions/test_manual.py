@@ -189,6 +189,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     """A new one needs a test here, or where its page is run."""
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
+    here |= {"pay_interest", "migrate_accounts"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
@@ -213,6 +214,24 @@ def test_a_transfer_keeps_the_sum_and_takes_only_what_is_there(tmp_path: Path) -
         cluster.run_hooks(transfer)
         assert values(cluster, "balances/a", "balances/b") == [4, 6]
         assert repr(cluster.effects()).count("transfers.declined") == 2
+
+
+def test_a_migration_renames_a_field_of_every_key(tmp_path: Path) -> None:
+    """An event that comes before the pass sees the migrated value too."""
+    bank = program("docs/guides/stored-state.md", tmp_path, "class Account", "def migrate")
+    with FakeCluster() as cluster:
+        for name in "abc":
+            cluster.client.put(
+                f"accounts/{name}", {"balance": 5, "is_blocked": name == "a", "x": 1}
+            )
+        for name in "ab":
+            cluster.client.publish("interest.due", 1, key=name)
+        cluster.run_hooks(bank["pay_interest"])
+        cluster.run_hooks(bank["migrate_accounts"])
+        assert [cluster.client.get(f"accounts/{name}", dict) for name in "abc"] == [
+            {"balance": balance, "is_frozen": is_frozen, "x": 1}
+            for balance, is_frozen in [(5, True), (6, False), (5, False)]
+        ]
 
 
 def test_the_readme_mirrors_its_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from contextlib import asynccontextmanager
 from copy import copy
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from tremula.client.api import effects
 from tremula.client.api.admin.hooks import Handled, Hooks
@@ -78,6 +78,8 @@ if TYPE_CHECKING:  # most programs never need them
     from tremula.client.api.records.tuples import Key, Subspace
     from tremula.groups.barrier import Barrier
     from tremula.net.dialer import Dialer
+
+T = TypeVar("T")
 
 
 class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
@@ -264,15 +266,37 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         asked = args[1 if succeeded else 2]
         return Decided(succeeded, [_result(*each) for each in zip(asked, results, strict=True)])
 
+    @overload
     async def get(
-        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
-    ) -> Entry | None:
-        """Return a key's entry, or None.
+        self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+    ) -> Entry | None: ...
+    @overload
+    async def get(
+        self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
+    ) -> T | None: ...
+    @overload
+    async def get(
+        self, key: str, type: object, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+    ) -> Any: ...
+    async def get(
+        self,
+        key: str,
+        type: object = None,
+        *,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Entry | Any | None:
+        """Return a key's entry, or with `type` its value as that type. A missing key gives None.
 
+        Raises ValueError if the value does not fit the type.
         `level="local"` reads the connected node and may be stale.
         """
         row = await self.request("get", [key, level], **wait)
-        return None if row is None else entry_from_wire(row)
+        if row is None or type is None:
+            return None if row is None else entry_from_wire(row)
+        from tremula.runtime.api.value_types import decode_value  # slow to import
+
+        return decode_value(key, row[1], type)
 
     async def range(
         self,

@@ -316,7 +316,6 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     increment = SharedMethod(Client.increment)
     batch = SharedMethod(Client.batch)
     txn = SharedMethod(Client.txn)
-    get = SharedMethod(Client.get)
     range = SharedMethod(Client.range)
     every_key = SharedIterator(Client.every_key)
     count = SharedMethod(Client.count)

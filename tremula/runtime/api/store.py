@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from functools import lru_cache
 from typing import Any, Final, SupportsIndex
 
 from tremula import effects
 from tremula.effects import Effect
 from tremula.limits.keys import TRANSACTION_READS_MAX
-from tremula.runtime.api.value_types import ValueType
+from tremula.runtime.api.stored_values import StoredValues
 from tremula.values import read_sets
 from tremula.values.counters import incremented
 from tremula.values.units import Duration
@@ -24,7 +23,6 @@ class _Done:
 
 
 _DONE: Final = _Done()
-_value_type: Final = lru_cache(256)(ValueType)  # for classes; other annotations may be unhashable
 
 
 class Store:
@@ -45,6 +43,7 @@ class Store:
         self._began = time.monotonic()
         self._reads: dict[str, bytes | None] = {}
         self._writes: list[Effect] = []
+        self._values = StoredValues()
         self._has_known_read = False
         self._is_closed = False
 
@@ -61,7 +60,7 @@ class Store:
             return self._get_async(key, type, must_fetch)
         if must_fetch:
             self._record_read(key, _value_of(self._client().get(key)))
-        return _decode(key, self._current(key), type)
+        return self._values.decode(key, self._current(key), type)
 
     def put(
         self,
@@ -72,10 +71,11 @@ class Store:
         lease: SupportsIndex | str | None = None,
     ) -> Any:
         """Write a key. Bytes are stored unchanged, a string as UTF-8, and other values as JSON."""
-        return self._write(effects.put(key, value, ttl=ttl, lease=lease))
+        return self._write(effects.put(key, self._values.to_put(key, value), ttl=ttl, lease=lease))
 
     def delete(self, key: str) -> Any:
         """Delete a key, if it exists."""
+        self._values.forget(key)
         return self._write(effects.delete(key))
 
     def increment(self, key: str, amount: int = 1) -> Any:
@@ -90,7 +90,7 @@ class Store:
     async def _get_async(self, key: str, hint: Any, must_fetch: bool) -> Any:
         if must_fetch:
             self._record_read(key, _value_of(await self._client().get(key)))
-        return _decode(key, self._current(key), hint)
+        return self._values.decode(key, self._current(key), hint)
 
     def _is_overwritten(self, key: str) -> bool:
         return any(each.arguments[0] == key and each.name != "increment" for each in self._writes)
@@ -149,14 +149,3 @@ def reads_of(store: Store) -> list[read_sets.Read]:
 
 def _value_of(entry: Any) -> bytes | None:
     return None if entry is None else bytes(entry.value)
-
-
-def _decode(key: str, value: bytes | None, hint: Any) -> Any:
-    if value is None:
-        return None
-    value_type = _value_type(hint) if isinstance(hint, type) else ValueType(hint)
-    try:
-        return value_type.decode(value)
-    except (TypeError, ValueError) as error:
-        name = getattr(hint, "__name__", hint)
-        raise ValueError(f'the value of the key "{key}" does not fit {name}: {error}') from None

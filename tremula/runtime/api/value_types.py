@@ -1,12 +1,15 @@
 """Decode data that has no content type, such as the value of a key, by an annotation."""
 
 from contextlib import suppress
+from functools import lru_cache
 from types import NoneType
-from typing import Any
+from typing import Any, Final
 
 from tremula.events.publisher import decode_content
 from tremula.values.typed_json import hints
 from tremula.values.typed_json.decoding import decode_complete
+
+_BINARY: Final = (bytes, bytearray, memoryview)
 
 
 class ValueType:
@@ -14,20 +17,44 @@ class ValueType:
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint
-        kinds = {kind for kind, _ in hints.alternatives(hint)} - {NoneType}
-        self.is_bytes = kinds == {bytes}
-        self._is_text = kinds == {str}
+        kinds = [kind for kind, _ in hints.alternatives(hint) if kind is not NoneType]
+        self.is_bytes = set(kinds) == {bytes}
+        self._binary = next((kind for kind in kinds if issubclass(kind, _BINARY)), None)
+        self._is_text = all(issubclass(kind, str) for kind in kinds)
+        self._is_binary = kinds == [self._binary]
 
     def decode(self, body: bytes) -> Any:
         """Raises TypeError or ValueError, or whatever the validator of a model does. Hot path."""
-        if self.is_bytes:
-            return body
+        if self._binary is None:
+            return self._parse(body)
+        if not self._is_binary:
+            with suppress(TypeError, ValueError):
+                value = self._parse(body)
+                if not isinstance(value, _BINARY):  # only bytes inside JSON are base64
+                    return value
+        return self._binary(body)
+
+    def _parse(self, body: bytes) -> Any:
         if self._is_text:
-            return decode_complete(body.decode(), self.hint)
+            with suppress(TypeError, ValueError):  # an enum's member may also be written as JSON
+                return decode_complete(body.decode(), self.hint)
         try:
-            return decode_complete(decode_content(body, None), self.hint)
+            return decode_complete(decode_content(body, None), self.hint, body)
         except (TypeError, ValueError):
             if not body.lstrip().startswith((b"{", b"[")):
                 with suppress(TypeError, ValueError):
                     return decode_complete(body.decode(), self.hint)
             raise
+
+
+_of_class: Final = lru_cache(256)(ValueType)  # other annotations may be unhashable
+
+
+def decode_value(key: str, body: bytes, hint: Any) -> Any:
+    """Return the value of a key as a type. Raises ValueError if it does not fit. Hot path."""
+    value_type = _of_class(hint) if isinstance(hint, type) else ValueType(hint)
+    try:
+        return value_type.decode(body)
+    except (TypeError, ValueError) as error:
+        name = getattr(hint, "__name__", hint)
+        raise ValueError(f'the value of the key "{key}" does not fit {name}: {error}') from None

@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from tremula.values.typed_json import hints, models, times
+from tremula.values.typed_json import hints, models, numbers, times
 from tremula.values.typed_json.encoding import COLLECTIONS, encode
 from tremula.values.typed_json.records import is_model
 from tremula.values.zoned_json import PlainTime
@@ -26,7 +26,7 @@ _PARSERS: Final[dict[type, abc.Callable[[Any], Any]]] = {
     date: date.fromisoformat,
     time: partial(times.parse_moment, time),
     timedelta: times.parse_timedelta,
-    Decimal: lambda number: Decimal(str(number)),
+    Decimal: lambda number: Decimal(numbers.as_written(number)),
     UUID: lambda text: UUID(str(text)),
 }
 _CONCRETE: Final[dict[Any, type]] = {
@@ -71,12 +71,19 @@ def decode(data: Any, hint: Any) -> Any:
     raise TypeError(f"expected {hint}, got {type(data).__name__}{detail}")
 
 
-def decode_complete(data: Any, hint: Any) -> Any:
-    """Like `decode`, but a TypedDict needs its required keys. Stored jobs may lack them."""
+def decode_complete(data: Any, hint: Any, body: bytes | None = None) -> Any:
+    """Like `decode`, but a TypedDict needs its required keys. Stored jobs may lack them.
+
+    With `body`, the JSON from which the data was parsed, a Decimal gets all digits of a number.
+    """
+    if type(data) is hint or hint is Any:
+        return data
     token = _REQUIRES_KEYS.set(True)
+    document = numbers.DOCUMENT.set(None if body is None else numbers.Document(body, data))
     try:
         return decode(data, hint)
     finally:
+        numbers.DOCUMENT.reset(document)
         _REQUIRES_KEYS.reset(token)
 
 
@@ -104,8 +111,9 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         if kind is str:
             return data  # so that it keeps its zone if it is passed on
         data = str(data)
-    is_subclass = kind is not bool and issubclass(kind, type(data))
-    if is_subclass or (kind is float and type(data) is int):
+    if kind is float and type(data) is int:
+        return numbers.as_float(data)
+    if kind is not bool and issubclass(kind, type(data)):
         return kind(data)
     raise TypeError(f"expected {kind.__name__}, got {type(data).__name__}")
 

@@ -9,10 +9,11 @@ import json
 from collections import deque
 from collections.abc import Mapping
 from datetime import datetime, time
+from functools import lru_cache
 from math import inf
 from typing import Any, Final, NamedTuple, cast
 
-from tremula.values.typed_json import times
+from tremula.values.typed_json import numbers, times
 from tremula.values.zoned_json import PlainTime
 
 Schema = Mapping[str, Any]
@@ -58,6 +59,30 @@ def constructor_keywords(kind: Any, fields: dict[str, Any]) -> dict[str, Any]:
     return dict(_nest({paths.get(name, (name,)): item for name, item in fields.items()}))
 
 
+@lru_cache(256)
+def stored_names(kind: Any) -> dict[str, list[str]]:
+    """Return the names under which pydantic writes or reads each field, also a computed one."""
+    schema, config = _Translator().unwrap(getattr(kind, "__pydantic_core_schema__", {}), {})
+    names = {
+        field.name: [field.stored_as, *(str(path[0]) for path in field.read_from)]
+        for field in _fields(schema, config)
+    }
+    for computed in schema.get("computed_fields", ()):
+        name = computed["property_name"]
+        names[name] = [computed.get("alias", name), name]
+    return names
+
+
+def is_root(value: Any) -> bool:
+    """Whether a value is a RootModel, which is stored as its only field."""
+    return getattr(type(value), "__pydantic_root_model__", False)
+
+
+def origin(kind: type) -> type:
+    """Return a class without the arguments of a generic model."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
 class _Field(NamedTuple):
     name: str
     stored_as: str
@@ -88,7 +113,7 @@ class _Translator:
 
     def translate(self, data: Any, schema: Schema, config: Schema) -> Any:
         has_suffix = isinstance(data, str) and (type(data) is PlainTime or data.endswith("]"))
-        if not (has_suffix or isinstance(data, list | dict)):
+        if not (has_suffix or isinstance(data, list | dict | float)):
             return data
         schema, config = self.unwrap(schema, config)
         if "choices" in schema:
@@ -101,6 +126,9 @@ class _Translator:
             ]
         if isinstance(data, dict):
             return self._translate_object(data, schema, config)
+        if isinstance(data, float):
+            is_rounded = schema.get("type") == "decimal" and numbers.as_written(data) != str(data)
+            return numbers.as_written(data) if is_rounded else data
         if schema.get("type") in _MOMENTS:
             self.has_parsed_times = True
             return times.parse_moment(_MOMENTS[schema["type"]], data)
@@ -142,6 +170,8 @@ class _Translator:
             return self._distance(data[0], _item_schema(schema, 0), config) if data else 0
         if data is None or schema.get("type") in ("any", type(data).__name__):
             return 0
+        if isinstance(data, float) and schema.get("type") == "decimal":
+            return 0.25
         return 1 + len(data) if isinstance(data, list | dict) else 0.5
 
 
