@@ -98,6 +98,13 @@ async def _set(
     priority: Annotated[
         int | None, typer.Option("--priority", help="Evaluation order, lowest first. Default: 100.")
     ] = None,
+    covers_handlers: Annotated[
+        bool,
+        typer.Option(
+            "--covers-handlers",
+            help="Also check the writes of handlers and jobs that run on the nodes.",
+        ),
+    ] = False,
 ) -> None:
     """Create or replace a veto rule on every node. Omitted options return to their defaults."""
     async with cli.client() as client:
@@ -105,6 +112,7 @@ async def _set(
             name, require, schema=_schema(schema), ask=ask,
             keys=keys, topics=topics, queues=queues, operations=operations or None,
             reason=reason, mode=mode, on_failure=on_failure, priority=priority,
+            covers_handlers=covers_handlers,
         )  # fmt: skip
     cli.out.print_result(
         f"{'set' if changed else 'unchanged'}: {name}", {"name": name, "changed": changed}

@@ -138,6 +138,10 @@ _RULE_KEYS: Final[Mapping[str, tuple[Parser, str]]] = {
     "priority": (integer(0, PRIORITY_MAX), "The rule with the lowest number is evaluated first."),
     "timeout_ms": (integer(1, VETO_BUDGET_MS), "The time limit for one call of the rule's code."),
     "transform": (boolean, "Allow the rule's Python function to rewrite what is written."),
+    "covers_handlers": (
+        boolean,
+        "Also check the writes of handlers and jobs that run on the nodes.",
+    ),
     "version": (integer(1), "A file with a lower version does not replace the rule."),
 }
 _DEFAULTS: Final = {each.name: each.default for each in fields(Rule)} | {"operations": None}

@@ -40,6 +40,7 @@ LOCAL_TYPES: Final = (CONDITION, JSON_SCHEMA)
 """The rule types that a node evaluates itself, without calling other code."""
 PREFIX_BYTES_MAX: Final = 1_024  # the same as for a key
 PRIORITY_MAX: Final = 1_000
+COVERS_HANDLERS_SINCE: Final = 14  # entry version
 NO_REASON: Final = f"break-glass requires a reason of 1 to {NAME_BYTES_MAX} bytes"
 
 
@@ -88,6 +89,7 @@ class Rule:
     priority: int = 100  # lowest first, as with handlers
     timeout_ms: int = VETO_TIMEOUT_MS_DEFAULT  # for one evaluation
     transform: bool = False  # may rewrite the written data; runs before the other rules
+    covers_handlers: bool = False  # also applies to the handlers and jobs that run on nodes
     version: int = 1  # a node with an older version cannot restore it
 
     @property
@@ -221,6 +223,7 @@ _CHECKS: Final[dict[str, Callable[[Any], bool]]] = {
     "priority": lambda value: is_count(value) and value <= PRIORITY_MAX,
     "timeout_ms": lambda value: is_count(value, 1) and value <= VETO_BUDGET_MS,
     "transform": lambda value: value.__class__ is bool,
+    "covers_handlers": lambda value: value.__class__ is bool,
     "version": lambda value: is_count(value, 1),
 }
 assert _CHECKS.keys() == {each.name for each in fields(Rule)}

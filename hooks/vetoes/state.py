@@ -25,7 +25,14 @@ import apsw
 import msgpack
 
 from hooks.limits import VETO_BYTES_MAX, VETO_EVENT_INTERVAL_MS, VETO_REASON_BYTES_MAX, VETOES_MAX
-from hooks.vetoes.rule import DEFINING_FIELDS, LOCAL_TYPES, Mode, Rule, rule_of
+from hooks.vetoes.rule import (
+    COVERS_HANDLERS_SINCE,
+    DEFINING_FIELDS,
+    LOCAL_TYPES,
+    Mode,
+    Rule,
+    rule_of,
+)
 from pubsub.apply import Apply
 from tremula.events.event import VETO_CHANGED, VETO_REFUSED
 from tremula.events.topics import did_you_mean, validate_name
@@ -67,6 +74,7 @@ class ActiveRules(NamedTuple):
     version: int
     rules: tuple[Rule, ...]  # the enabled rules, in evaluation order
     operations: frozenset[str]  # the operations that at least one rule covers
+    for_handlers: ActiveRules | None = None  # the rules with `covers_handlers`, if there are any
 
 
 class Objection(NamedTuple):
@@ -97,8 +105,13 @@ def load(connection: apsw.Connection) -> ActiveRules | None:
         return None
     rows = connection.execute("SELECT rule FROM veto_rules WHERE enabled ORDER BY name")
     rules = sorted((_unpacked(packed) for (packed,) in rows), key=_evaluation_order)
+    covering = [rule for rule in rules if rule.covers_handlers]
+    return _active(version, rules, _active(version, covering, None) if covering else None)
+
+
+def _active(version: int, rules: list[Rule], for_handlers: ActiveRules | None) -> ActiveRules:
     operations = frozenset(each for rule in rules for each in rule.operations)
-    return ActiveRules(int(version), tuple(rules), operations)
+    return ActiveRules(version, tuple(rules), operations, for_handlers)
 
 
 def listing(connection: apsw.Connection) -> list[RuleStatus]:
@@ -139,7 +152,7 @@ def define(apply: Apply, table: Any) -> bool | Rejection:
 
     Rules with code are rejected, because code comes only from configuration files.
     """
-    rule = rule_of(table)
+    rule = _parse(apply, table)
     if isinstance(rule, str):
         return malformed(f"veto.define: {rule}")
     if rule.type not in DEFINING_FIELDS:
@@ -190,7 +203,7 @@ def declare(apply: Apply, node: Any, tables: Any) -> list[str] | Rejection:
         return malformed(f"veto.declare: expected a list of at most {VETOES_MAX} rules")
     rules: dict[str, Rule] = {}
     for table in tables:
-        rule = rule_of(table)
+        rule = _parse(apply, table)
         if isinstance(rule, str):
             return malformed(f"veto.declare: {rule}")
         if rule.name in rules:
@@ -275,6 +288,14 @@ def cut(reason: str) -> str:
     """Truncate a reason to its size limit."""
     encoded = reason.encode(errors="replace")
     return encoded[:VETO_REASON_BYTES_MAX].decode(errors="ignore")
+
+
+def _parse(apply: Apply, table: Any) -> Rule | str:
+    rule = rule_of(table)
+    is_too_new = apply.version < COVERS_HANDLERS_SINCE
+    if is_too_new and isinstance(rule, Rule) and "covers_handlers" in table:
+        return 'a veto rule has no "covers_handlers"'  # as the members of older releases respond
+    return rule
 
 
 def _packed(rule: Rule) -> bytes:

@@ -175,7 +175,7 @@ def internal_keys_are_refused(patch: pytest.MonkeyPatch) -> None:
 
 def handlers_are_refused(patch: pytest.MonkeyPatch) -> None:
     """Rules also apply to the clients of handlers."""
-    patch.setattr(gate.VetoGate, "submit_exempt", gate.VetoGate.submit)
+    patch.setattr(gate.VetoGate, "submit_for_handler", gate.VetoGate.submit)
 
 
 def a_rewritten_value_is_not_written(patch: pytest.MonkeyPatch) -> None:

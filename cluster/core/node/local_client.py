@@ -20,7 +20,14 @@ from cluster.core.machine.compared_values import with_digests
 from cluster.core.server.dispatch import Check, check_step
 from cluster.core.server.write_delays import WriteDelays
 from hooks.ports import Unavailable
-from tremula.errors import RIGHTS_CHANGED, OutcomeUnknown, Rejected, Timeout, TremulaError
+from tremula.errors import (
+    RIGHTS_CHANGED,
+    VETO_REEVALUATE_CODES,
+    OutcomeUnknown,
+    Rejected,
+    Timeout,
+    TremulaError,
+)
 from tremula.runtime.tasks.callback_result import Done, await_callback
 from tremula.values.rejection import Rejection
 
@@ -29,6 +36,7 @@ ATTEMPT_TIMEOUT_S: Final = 2.0
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.02, 0.5
 TIMEOUT_S: Final = 30.0  # an election takes about a second
 SESSIONS_MAX: Final = 16
+_CHECK_AGAIN: Final = (RIGHTS_CHANGED, VETO_REEVALUATE_CODES[0])
 
 
 class _Session:
@@ -80,7 +88,7 @@ class LocalClient:
         self.delays: WriteDelays | None = None  # set once the node has a state
         self.entry_version: Callable[[], int] = lambda: 0  # the same
         self.observe_write: Callable[[float], None] = lambda seconds: None  # of each attempt
-        self._start = start
+        self.start = start  # a write gate may replace it
         self._random = random
         self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
 
@@ -138,7 +146,7 @@ class LocalClient:
         """Make one attempt, and return its result, a Rejection or a TremulaError."""
         meta = [None, None, hops] if hops else None
         operation = operations.pack(0, 0, name, list(arguments), actor, meta)
-        return await _Attempts(self._start, self.observe_write).make(operation)
+        return await _Attempts(self.start, self.observe_write).make(operation)
 
     def _session_of(self, actor: str) -> _Session:
         session = self._sessions.pop(actor, None) or _Session()
@@ -167,7 +175,7 @@ class LocalClient:
         Return it, and whether it is certain that no earlier attempt was applied.
         """
         backoff_s, certain, operation = BACKOFF_MIN_S, True, b""
-        attempts = _Attempts(self._start, self.observe_write)
+        attempts = _Attempts(self.start, self.observe_write)
         while True:
             try:
                 operation = operation or pack(check() if check else None)
@@ -176,8 +184,8 @@ class LocalClient:
                     raise
                 raise Unavailable("the caller lost its rights during the request") from None
             result = await attempts.make(operation)
-            if isinstance(result, Rejection) and result.code == RIGHTS_CHANGED:
-                operation = b""  # its target has changed, so it is checked again
+            if isinstance(result, Rejection) and result.code in _CHECK_AGAIN:
+                operation = b""  # its target or the veto rules have changed
             elif not isinstance(result, TremulaError):
                 return result, certain
             certain = certain and not isinstance(result, OutcomeUnknown)

@@ -43,7 +43,7 @@ class Rights(NamedTuple):
     principal: str
     grants: Iterable[Grant] | None  # None: everything
     until_s: float = inf  # expiry, in Unix time
-    is_handler: bool = False  # a handler of this node, which veto rules never apply to
+    is_handler: bool = False  # a handler of this node, which veto rules exempt by default
     ticket_pattern: str | None = None  # the only stream that it may read, within its grants
 
 

@@ -43,8 +43,8 @@ class WriteGate:
         """Propose an operation, or refuse it."""
         raise NotImplementedError
 
-    def submit_exempt(self, operation: bytes, done: Done) -> None:
-        """Propose a handler's own operation, which is never refused."""
+    def submit_for_handler(self, operation: bytes, done: Done) -> None:
+        """Like `submit`, for a handler or a job that runs on this node."""
         raise NotImplementedError
 
     def redact(

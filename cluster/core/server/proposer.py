@@ -88,7 +88,7 @@ class Proposer:
     def submit_for(self, rights: Rights) -> Submit:
         """Return the function that submits the operations of a client with these rights."""
         if self._gate.is_on:
-            return self._gate.submit_exempt if rights.is_handler else self._gate.submit
+            return self._gate.submit_for_handler if rights.is_handler else self._gate.submit
         return partial(self._node.submit, is_own=True) if rights.is_handler else self._node.submit
 
     def propose(

@@ -124,6 +124,7 @@ class Rules:
 
     def __init__(self, active: ActiveRules) -> None:
         self.active = active
+        self.for_handlers = None if active.for_handlers is None else Rules(active.for_handlers)
         self._uncompiled = [rule for rule in reversed(active.rules) if rule.type in LOCAL_TYPES]
         self._conditions: list[_Condition] = []
         self._code = [(rule, Scope(rule)) for rule in active.rules if rule.type not in LOCAL_TYPES]

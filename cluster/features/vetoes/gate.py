@@ -109,6 +109,11 @@ class OwnRules:
     """
     evaluator = Evaluator()
 
+    @property
+    def covers_handlers(self) -> bool:
+        """Whether one of these rules does. Then the writes of handlers wait for them too."""
+        return False
+
     def note_rules_changed(self) -> None:
         """React to a change of the cluster's active rules."""
 
@@ -130,6 +135,12 @@ class _Request(NamedTuple):
     args: list[Any]
     actor: str | None
     meta: Any
+    is_handler: bool = False  # from a handler or a job on this node
+
+    @property
+    def is_own(self) -> bool:
+        """Whether a stopping node still commits it, as what its handlers and workers finished."""
+        return self.is_handler or is_for_handler(self.name, self.args)
 
 
 @dataclass(slots=True)
@@ -187,13 +198,18 @@ class VetoGate(WriteGate):
         """Evaluate the rules for an operation, and propose it or its rejection. Hot path."""
         self._evaluate(_Request(operation, *_unpack(operation)), done, 0, 0.0)
 
-    def submit_exempt(self, operation: bytes, done: Done) -> None:
-        """Propose a handler's own operation, which is exempt from veto rules."""
-        request = _Request(operation, *_unpack(operation))
+    def submit_for_handler(self, operation: bytes, done: Done) -> None:
+        """Like `submit`, with only the rules that cover the handlers on nodes."""
+        self._evaluate(
+            _Request(operation, *_unpack(operation))._replace(is_handler=True), done, 0, 0.0
+        )
+
+    @property
+    def covers_handlers(self) -> bool:
+        """Whether an active rule does, or one that this node is about to declare."""
         active = self._node.machine.states[RuleCache].active
-        if active is not None and may_apply(active, request.name, request.args):
-            operation = _wrapped(request, [None, [], [], request.name, request.args])
-        self._node.submit(operation, done, is_own=True)
+        is_pending = self.own.has_undeclared and self.own.covers_handlers
+        return is_pending or (active is not None and active.for_handlers is not None)
 
     def redact(
         self, name: str, args: list[Any], grants: Grants, done: Done, result: object
@@ -270,19 +286,30 @@ class VetoGate(WriteGate):
         if request.name == "lease.revoke" and node.machine.entry_version >= LEASE_KEYS_SINCE:
             digest = lease_digest(node.machine.connection, active, request.args[0])
             verdicts[0].seen[etcd_vetoes.ANY_NEW_KEY] = digest
-        return _PendingRequest(request, done, self._rules_of(active), verdicts, 0, spent_s)
+        rules = self._rules_of(active)
+        if request.is_handler:
+            assert rules.for_handlers is not None, "otherwise the request is exempt"
+            rules = rules.for_handlers
+        return _PendingRequest(request, done, rules, verdicts, 0, spent_s)
 
     def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
         """Run one round of evaluation. Hot path."""
         node, order = self._node, self._order
-        if self.own.has_undeclared:
+        if self.own.has_undeclared and (self.own.covers_handlers or not request.is_handler):
             done(_not_declared())
             return
         active, name, args = node.machine.states[RuleCache].active, request.name, request.args
-        if active is None or not (
-            may_apply(active, name, args) or (order.last and (name in OPERATIONS or name == EACH))
+        if active is None:
+            node.submit(request.operation, done, is_own=request.is_own)
+            return
+        covering = active.for_handlers if request.is_handler else active
+        if covering is None or not (
+            may_apply(covering, name, args) or (order.last and (name in OPERATIONS or name == EACH))
         ):
-            node.submit(request.operation, done, is_own=is_for_handler(name, args))
+            operation = request.operation
+            if request.is_handler and may_apply(active, name, args):
+                operation = _wrapped(request, [None, [], [], name, args])
+            node.submit(operation, done, is_own=request.is_own)
             return
         try:
             items = list(items_of(name, args, node.machine))
@@ -427,10 +454,8 @@ class VetoGate(WriteGate):
         if pending.request.name == EACH and pending.verdicts[0].refusal is not None:
             pending.done(SPLIT)
         else:
-            # A stopping node still commits what its workers have finished.
-            is_own = is_for_handler(pending.request.name, pending.request.args)
             done = partial(self._on_result, pending)
-            self._node.submit(_with_verdict(pending), done, is_own=is_own)
+            self._node.submit(_with_verdict(pending), done, is_own=pending.request.is_own)
 
     def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
         """Report an error. One request of a series must not make the others fail."""
@@ -445,6 +470,7 @@ class VetoGate(WriteGate):
             if pending.rounds < VETO_ROUNDS_MAX:
                 operation = pending.request.operation  # the original, before any rule rewrote it
                 request = _Request(operation, *_unpack(operation))
+                request = request._replace(is_handler=pending.request.is_handler)
                 self._evaluate(request, pending.done, pending.rounds + 1, pending.spent_s)
                 return
             result = _too_many_rounds()

@@ -13,6 +13,7 @@ from cluster.core.node.replica import Replica
 from cluster.core.server import Server
 from cluster.features.vetoes.gate import VetoGate
 from cluster.features.vetoes.node_rules import NodeVetoRules
+from cluster.features.vetoes.own_outcomes import submit_own
 from cluster.features.vetoes.permissions import RULES
 from hooks.conditions.evaluator import Evaluator, find_schema_problem
 from hooks.configuration.terms import Problem
@@ -55,6 +56,7 @@ def _install(node: Node) -> None:
     hooks, gate = node.hooks, node.components[VetoGate]
     rules = NodeVetoRules(node.replica, hooks.runtime, hooks.evaluator, node.client, gate, node.log)
     gate.own = node.components.add(rules)
+    node.client.start = partial(submit_own, node.replica, gate)
     hooks.reload.validators.append(partial(_schema_problems, hooks.evaluator))
     hooks.reload.on_reloaded.append(rules.recheck)
     node.tasks[Stage.HOOKS].append(partial(rules.run, node.server.replies))

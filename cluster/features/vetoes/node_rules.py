@@ -28,7 +28,7 @@ from hooks.conditions.evaluator import Evaluator
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
-from hooks.vetoes.rule import DEFINING_FIELDS, Rule, question_header
+from hooks.vetoes.rule import COVERS_HANDLERS_SINCE, DEFINING_FIELDS, Rule, question_header
 from tremula.errors import Malformed
 from tremula.runtime.api.delivery import JSON_TYPE
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
@@ -73,7 +73,7 @@ class NodeVetoRules(OwnRules):
                 lambda: self._replica.machine,
                 nursery,
                 self._log,
-                lambda topic: RequestReplyRunner(self._client, replies, topic),
+                lambda topic: RequestReplyRunner(self._client, replies, topic, self._version()),
             )
             self.has_undeclared = self._is_missing()
             nursery.start_soon(self._warn_about_new_rules)
@@ -128,6 +128,22 @@ class NodeVetoRules(OwnRules):
         if is_new and (problem := condition.problem(str(rule.require))):
             raise Malformed(f"require: {problem}")
 
+    def upgrade_problem(self, *, covers_handlers: bool) -> Rejection | None:
+        """Return why the cluster cannot have such a rule yet, or None."""
+        if covers_handlers and self._replica.machine.entry_version < COVERS_HANDLERS_SINCE:
+            detail = "covers_handlers needs 0.7: upgrade all nodes, then `cluster upgrade confirm`"
+            return Rejection("unknown_operation", detail)
+        return None
+
+    @property
+    def covers_handlers(self) -> bool:
+        """See `OwnRules`."""
+        return any(veto.rule.covers_handlers for veto in self._runtime.config.vetoes)
+
+    def _version(self) -> int:
+        active = self._replica.machine.states[RuleCache].active
+        return active.version if active else 0
+
     def _active(self) -> Sequence[Rule]:
         active = self._replica.machine.states[RuleCache].active
         return active.rules if active else ()
@@ -178,6 +194,7 @@ class NodeVetoRules(OwnRules):
             for name in verdict:
                 self._log.warning("another veto rule of this name is active", rule=name)
             return BACKOFF_S if self.has_undeclared else float("inf")
+        verdict = self.upgrade_problem(covers_handlers=self.covers_handlers) or verdict
         if verdict.code in ("unknown_operation", "unknown_member"):
             pause_s = UPGRADE_PAUSE_S
         else:
@@ -194,7 +211,10 @@ class RequestReplyRunner(Runner):
     An empty reply allows the change, and any other reply is the reason for refusing it.
     """
 
-    def __init__(self, client: LocalClient, replies: ReplyWaiters, topic: str) -> None:
+    def __init__(
+        self, client: LocalClient, replies: ReplyWaiters, topic: str, rules_version: int
+    ) -> None:
+        self._rules_version = rules_version
         self._client = client
         self._replies = replies
         self._topic = topic
@@ -206,7 +226,9 @@ class RequestReplyRunner(Runner):
         event = attempt.delivery.event
         headers = dict([question_header((event.is_system and event.key) or event.topic)])
         request = [self._topic, None, body, JSON_TYPE, headers, None, timeout_ms]
-        request_id = await self._client.submit(WITH_VERDICT, [None, [], [], "emit", request])
+        # If the rules change meanwhile, the write in question is evaluated again.
+        allowed = [self._rules_version, [], [], "emit", request]
+        request_id = await self._client.submit(WITH_VERDICT, allowed)
         if isinstance(request_id, Rejection):
             return Failed(str(request_id))
         principal = self._client.principal

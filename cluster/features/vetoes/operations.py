@@ -55,12 +55,15 @@ REFUSE: Final = "veto.refuse"
 
 UNEVALUATED, OUTDATED = VETO_REEVALUATE_CODES
 """Rejection codes: the rules were not evaluated, or their inputs have changed since."""
+_UNEVALUATED: Final = Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")
 
 LEASE_KEYS_SINCE: Final = 11
 """The entry version from which the verdict on a revocation names the lease's keys."""
 
 WITH_EFFECTS: Final = frozenset(name for name, row in REQUESTS.items() if row.nests == "effects")
 """Requests that complete events, each with its effects."""
+FROM_EXECUTORS: Final = WITH_EFFECTS | {"job.define"}
+"""Those that a node sends for its own handlers and jobs, and that a rule may cover."""
 OPERATIONS: Final = {
     name: frozenset(row.vetoed.split())
     for name, row in REQUESTS.items()
@@ -131,8 +134,15 @@ def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted |
     if name in REPAIRS:
         return name, args, partial(report_unchecked_repair, apply, active, name, args)
     needs_verdict = may_apply(active, name, args, apply.version)
-    if needs_verdict and not _is_from_handlers(apply, name, args):
-        return Rejection(UNEVALUATED, "the cluster's veto rules were not evaluated")
+    if not needs_verdict:
+        return name, args, None
+    return _if_exempt(active, name, args) if _is_from_handlers(apply, name, args) else _UNEVALUATED
+
+
+def _if_exempt(active: veto_state.ActiveRules, name: str, args: list[Any]) -> Admitted | Rejection:
+    """Admit an operation of a node's handler without a verdict, unless a rule may cover it."""
+    if active.for_handlers is not None and may_apply(active.for_handlers, name, args):
+        return _UNEVALUATED
     return name, args, None
 
 
@@ -167,8 +177,8 @@ def _with_verdict(
     version, seen, notes, name, inner = args
     if name.__class__ is not str or name == WITH_VERDICT or inner.__class__ is not list:
         return malformed("veto.judged: expected an operation")
-    if version is None:  # the hooks' own operations are exempt
-        return name, inner, None
+    if version is None:  # from the client of a handler
+        return _if_exempt(active, name, inner)
     if _is_outdated(active, version):
         return Rejection(OUTDATED, "the veto rules have changed")
     if seen.__class__ is not list or notes.__class__ is not list or len(notes) > VETO_NOTES_MAX:
@@ -234,9 +244,9 @@ def is_for_handler(name: str, args: list[Any]) -> bool:
 def _is_from_handlers(apply: ApplyContext, name: str, args: list[Any]) -> bool:
     """Return whether a node sends this for its own handlers, as opposed to a worker's.
 
-    Such requests are exempt, because otherwise a rule could block its own fix.
+    Such requests are exempt by default, so that a rule cannot block its own fix.
     """
-    if name not in WITH_EFFECTS and name != "job.define":
+    if name not in FROM_EXECUTORS:
         return False
     if (apply.actor or "").startswith(HOOKS_PRINCIPAL_PREFIX):
         return True

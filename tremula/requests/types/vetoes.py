@@ -30,6 +30,9 @@ class _RuleFields(TypedDict, total=False):
     priority: Annotated[Count, Doc("The lowest is evaluated first. Default: 100.")]
     timeout_ms: Count
     transform: Annotated[bool, Doc("Whether the rule's function may rewrite the data.")]
+    covers_handlers: Annotated[
+        bool, Doc("Also check the writes of handlers and jobs that run on the nodes.")
+    ]
     version: Annotated[Count, Doc("A lower version does not replace the rule. Default: 1.")]
 
 

@@ -112,6 +112,7 @@ function detail(view, rule, onChange) {
     definitionList([
       ["state", stateBadge(rule)],
       ["applies to", scopeOf(rule)],
+      ["handlers on nodes", rule.covers_handlers ? "covered" : "exempt"],
       ["type", rule.type],
       ["message", rule.reason],
       ["on error", rule.on_failure],
@@ -171,6 +172,7 @@ function ruleFields(rule) {
       },
       { name: "reason", label: "Message", hint: "The error that a rejected caller gets." },
       select("on_failure", "If the check cannot be evaluated", ["refuse", "allow"]),
+      { name: "covers_handlers", label: "Cover handlers on nodes", kind: "checkbox", value: false },
       { name: "priority", label: "Priority", hint: "The lowest is evaluated first.", value: 100 },
     ].map((field) => ({ ...field, isAdvanced: true })),
   ]
@@ -194,6 +196,7 @@ function setRule(view, existing, onChange, rule) {
         ...given(values).flatMap(([key, text]) => [`--${key.replace("_", "-")}`, text]),
         ...values.operations.flatMap((operation) => ["--operation", operation]),
         ...["--priority", values.priority],
+        ...(values.covers_handlers ? ["--covers-handlers"] : []),
       ),
     run: async (values) => {
       const name = rule?.name ?? values.name;
@@ -207,6 +210,7 @@ function setRule(view, existing, onChange, rule) {
           values.type === "schema" ? JSON.parse(values.check) : values.check,
         operations: values.operations.length ? values.operations : undefined,
         priority: Number(values.priority),
+        covers_handlers: values.covers_handlers || undefined,
         version: rule?.version,
         timeout_ms: values.type === "subscriber" ? rule?.timeout_ms : undefined,
       };

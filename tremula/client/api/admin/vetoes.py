@@ -39,6 +39,7 @@ class Vetoes:
         mode: str | None = None,
         on_failure: str | None = None,
         priority: int | None = None,
+        covers_handlers: bool = False,
         version: int | None = None,
         rule_timeout: Duration | None = None,
         rule_timeout_ms: int | None = None,
@@ -54,6 +55,7 @@ class Vetoes:
             "keys": keys, "topics": topics, "queues": queues, "operations": operations,
             "reason": reason, "mode": mode, "on_failure": on_failure, "priority": priority,
             "version": version, "timeout_ms": in_ms("rule_timeout", rule_timeout, rule_timeout_ms),
+            "covers_handlers": covers_handlers or None,  # older nodes do not know it
         }  # fmt: skip
         rule = {key: value for key, value in table.items() if value is not None}
         return bool(await self._requesting.request("veto.set", [rule], **wait))
