@@ -25,7 +25,7 @@ from pubsub.subscription import EventSource
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
 from tremula.events.event import Event
 from tremula.events.packed_events import PackedEvents
-from tremula.events.topics import Pattern
+from tremula.events.topics import Pattern, compiled
 from tremula.groups.assignment import ASSIGNED, LOST, RELEASING, partitions_of
 from tremula.limits.events import (
     BOOKMARK_REVISIONS,
@@ -268,7 +268,7 @@ class Consumption:
             return []
         self._version = (changes, version)
         if self.pattern is None or self.pattern.text != pattern:
-            self.pattern = Pattern(pattern)
+            self.pattern = compiled(pattern)
             self.matched_to = max(self.matched_to, self.next_revision - 1)
             self._topics.clear()
         return self._adopt(connection)

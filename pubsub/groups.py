@@ -35,7 +35,12 @@ from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_settings import Settings
 from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.retention_rules import compacted
-from tremula.events.topics import validate_name, validate_pattern, validate_topic
+from tremula.events.topics import (
+    validate_joined_patterns,
+    validate_name,
+    validate_pattern,
+    validate_topic,
+)
 from tremula.groups.assignment import Partition, partition_of
 from tremula.limits.events import (
     DEAD_LETTERS_WRITTEN_MAX,
@@ -109,6 +114,7 @@ def define(
     options: Any = None,
     *,
     may_sleep: bool = False,
+    may_join_patterns: bool = False,
 ) -> int | Rejection:
     """Create a group, or confirm or update its definition. Return its lowest floor.
 
@@ -118,7 +124,8 @@ def define(
     all earlier ones; nil keeps them. With `may_sleep`, the caller enrols the group (`sleeping`),
     and it does not count against `GROUPS_MAX`.
     """
-    problem = validate_name(group, "group") or validate_pattern(pattern)
+    validate = validate_joined_patterns if may_join_patterns else validate_pattern
+    problem = validate_name(group, "group") or validate(pattern)
     if problem:
         return malformed(problem)
     if not is_count(partitions, 1) or partitions > PARTITIONS_MAX or partitions & (partitions - 1):

@@ -3,6 +3,8 @@
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
+from tremula.events.topics import split_patterns
+
 V = TypeVar("V", bound=Hashable)
 
 
@@ -18,18 +20,20 @@ class PatternIndex(Generic[V]):
 
     def add(self, pattern: str, value: V) -> None:
         """Add a pair, unless it is present."""
-        if pattern not in self._values:
-            self._values[pattern] = {}
-            self._count_branches(pattern, 1)
-        self._values[pattern][value] = None
+        for each in split_patterns(pattern):
+            if each not in self._values:
+                self._values[each] = {}
+                self._count_branches(each, 1)
+            self._values[each][value] = None
 
     def discard(self, pattern: str, value: V) -> None:
         """Remove a pair, if it is present."""
-        if (values := self._values.get(pattern)) is not None:
-            values.pop(value, None)
-            if not values:
-                del self._values[pattern]
-                self._count_branches(pattern, -1)
+        for each in split_patterns(pattern):
+            if (values := self._values.get(each)) is not None:
+                values.pop(value, None)
+                if not values:
+                    del self._values[each]
+                    self._count_branches(each, -1)
 
     def matching(self, topic: str) -> list[V]:
         """Return the values of all patterns that match a topic."""

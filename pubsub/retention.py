@@ -30,7 +30,7 @@ from pubsub.retention_rules import (
 from pubsub.retention_rules import compacted as compacted
 from tremula.events.addressing import ADDRESSED
 from tremula.events.event import SYSTEM_RETENTION_CAPPED
-from tremula.events.topics import Pattern
+from tremula.events.topics import compiled
 from tremula.limits.events import (
     RETENTION_SLICE_BATCHES_MAX,
     RETENTION_SLICE_BYTES_MAX,
@@ -346,7 +346,7 @@ def _report_lost_events(
 
 def _has_lost_events(holder: ProtectedGroup, taken: Mapping[str, int]) -> bool:
     """Return whether a group had not read some of the removed events."""
-    matches = Pattern(holder.pattern).matches
+    matches = compiled(holder.pattern).matches
     return any(
         revision > holder.floor and (topic in ADDRESSED or matches(topic))
         for topic, revision in taken.items()

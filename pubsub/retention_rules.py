@@ -17,6 +17,7 @@ import apsw
 import msgpack
 
 from pubsub.apply import Apply
+from pubsub.group_state import former_patterns
 from pubsub.group_state.group_settings import protected_floors
 from pubsub.log import Compacted
 from pubsub.wall_clock import newest_wall_ms
@@ -191,6 +192,7 @@ def trimmed_to(connection: apsw.Connection) -> int:
 def protected_groups(connection: apsw.Connection) -> list[ProtectedGroup]:
     """Return the groups that retention waits for, slowest first."""
     found = protected_floors(connection, awake_only=True)
+    found += former_patterns.unread(connection, {name: floor for name, _, floor in found})
     return sorted(ProtectedGroup(floor, name, pattern) for name, pattern, floor in found)
 
 

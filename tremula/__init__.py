@@ -85,6 +85,7 @@ if TYPE_CHECKING:
     from tremula.runtime.api.context import HookContext
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
     from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
+    from tremula.runtime.api.hook_group import HookGroup
     from tremula.runtime.api.store import Store
     from tremula.runtime.calls.context import JobContext
     from tremula.runtime.calls.middleware import hook_middleware, job_middleware
@@ -129,6 +130,7 @@ __all__ = [
     "HeldLock",
     "HistoryChanged",
     "HookContext",
+    "HookGroup",
     "Index",
     "Job",
     "JobContext",
@@ -224,6 +226,7 @@ _NAMES_BY_MODULE = {
     ),
     "tremula.runtime.api.change": "Change",
     "tremula.runtime.api.context": "HookContext",
+    "tremula.runtime.api.hook_group": "HookGroup",
     "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
     "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",

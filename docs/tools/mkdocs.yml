@@ -31,6 +31,7 @@ nav:
       - guides/shaping.md
       - guides/operating-hooks.md
       - guides/hook-workers.md
+      - guides/hook-groups.md
       - guides/deploying-hooks.md
       - guides/stored-state.md
       - guides/templates.md

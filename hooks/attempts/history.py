@@ -37,6 +37,7 @@ class PastAttempt:
     outcome: str  # DONE, CANCELLED, NOT_YET, EFFECTS_REFUSED, CONFLICT, or a FailureKind
     error: str | None
     output: str  # the tail of a command's output
+    function: str | None = None  # which one of a group
 
     @property
     def revision(self) -> int:
@@ -46,6 +47,8 @@ class PastAttempt:
     def as_dict(self) -> dict[str, Any]:
         """Return the form used in API responses."""
         own = {name: getattr(self, name) for name in self.__slots__}
+        if self.function is None:
+            del own["function"]
         return {"revision": self.revision, "events": len(self.revisions), **own}
 
 
@@ -94,15 +97,22 @@ class History:
                 outcome=kind,
                 error=None if failed is None else keep_tail(failed.error, limits.error_bytes_max),
                 output="" if outcome is None else keep_tail(outcome.output, limits.error_bytes_max),
+                function=attempt.handler.function_of(attempt.delivery.topic),
             )
         )
 
     def record_success(
-        self, handler: str, revision: int, output: str, started_ms: int, duration_ms: int
+        self,
+        handler: str,
+        revision: int,
+        output: str,
+        started_ms: int,
+        duration_ms: int,
+        function: str | None = None,
     ) -> None:
         """Record that the first attempt for one event has succeeded. Hot path."""
         output = output and keep_tail(output, self._limits.error_bytes_max)
-        done = PastAttempt((revision,), 1, started_ms, duration_ms, DONE, None, output)
+        done = PastAttempt((revision,), 1, started_ms, duration_ms, DONE, None, output, function)
         self._past_of(handler).append(done)
 
     def _past_of(self, handler: str) -> deque[PastAttempt]:

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.handlers import parse_handler
@@ -276,6 +277,7 @@ def _drop_without_function(
     found: list[LoadProblem],
 ) -> list[Candidate]:
     identifiers = [function.handler_id for function in functions]
+    groups = [each.handler_id for each in functions if hook_groups.is_group(each.options)]
     kept: list[Candidate] = []
     for candidate in candidates:
         wanted = _function_of(candidate.handler)
@@ -284,6 +286,9 @@ def _drop_without_function(
             suggestion = closest(wanted, identifiers)
             missing = _candidate_problem(candidate, text, suggestion, "handler_id")
             found.append(replace(missing, may_be_elsewhere=True))
+        elif wanted in groups:
+            text = f'"{wanted}" is a HookGroup, which has its options in the code'
+            found.append(_candidate_problem(candidate, text, key="handler_id"))
         else:
             kept.append(candidate)
     return kept
@@ -296,7 +301,7 @@ def _unknown_options(function: RegisteredFunction) -> list[LoadProblem]:
             function, f"{key}: @hook has no such option", closest(key, DECORATOR_KEYS)
         )
         for key in function.options
-        if key not in DECORATOR_KEYS
+        if key not in (*DECORATOR_KEYS, hook_groups.FUNCTIONS)
     ]
 
 
@@ -305,7 +310,7 @@ def _parse_decorated(
 ) -> list[Candidate]:
     """Parse the handler that a decorator defines."""
     name = function.handler_id
-    if function.pattern is None and not function.options.keys() & {"pattern", "queue"}:
+    if function.pattern is None and not function.options.keys() & {"pattern", "queue", "functions"}:
         text = "has no pattern, and no [[hooks.handlers]] names it"
         found.append(replace(_decorator_problem(function, text), may_be_elsewhere=True))
         return []
@@ -317,7 +322,7 @@ def _parse_decorated(
         **function.options,
     }
     at = _path_of(function)
-    handler, problems = parse_handler(table, at, limits)
+    handler, problems = parse_handler(table, at, limits, is_group=hook_groups.is_group(table))
     for problem in problems:
         key = ".".join(str(part) for part in problem.path[len(at) :])
         found.append(_decorator_problem(function, f"{key}: {problem.message}", problem.suggestion))

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from hooks.configuration import handler_parsers, key_hooks, parsers, spellings, tables
+from hooks.configuration import handler_parsers, hook_groups, key_hooks, parsers, spellings, tables
 from hooks.configuration import job_settings as job_config
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
@@ -18,9 +18,10 @@ from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, S
 from hooks.configuration.type_settings import TypeSettings
 from hooks.configuration.webhook_settings import WebhookSettings
 from hooks.limits import RETRY_FOR_MS_MAX
-from tremula.events.topics import Pattern
+from tremula.events.topics import Pattern, compiled, split_patterns
 from tremula.groups.assignment import partition_of
 from tremula.jobs.backoff import HOOK_RETRIES
+from tremula.jobs.routes import Routes
 from tremula.jobs.states import PRIORITIES
 from tremula.limits.events import DECLARED_HOPS_MAX, EFFECT_HOPS_MAX, PARTITIONS_DEFAULT
 
@@ -77,10 +78,11 @@ class HandlerDefinition:
     version: int = setting(
         integer(1), 1, "While several policies are deployed, the highest version is active."
     )
-    renamed_from: str | None = setting(
+    renamed_from: str | tuple[str, ...] | None = setting(
         parsers.handler_name,
         None,
-        "The handler's previous name. That handler stops, and this one continues at its position.",
+        "The handler's previous name. That handler stops, and this one continues at its position."
+        " A `HookGroup` can have a list of the hooks that it replaces.",
     )
     keys: str | None = setting(
         key_hooks.prefix,
@@ -242,6 +244,7 @@ class HandlerDefinition:
     job_schedules: str = "[]"  # and its `Policy.schedules`
     defined_in: str | None = field(default=None, compare=False)  # its module or file
     has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
+    functions: Routes[str] | None = field(default=None, compare=False)  # the names in a group
     # Only for display: the event loop of a worker's hook, and the reason for it.
     runs_on: tuple[str | None, str] | None = field(default=None, compare=False)
 
@@ -285,6 +288,10 @@ class HandlerDefinition:
             self.submits_jobs and topic.startswith(job_config.JOB_TOPIC_PREFIX)
         )
 
+    def function_of(self, topic: str) -> str | None:
+        """Return the name of the function that gets a topic, if this is a group. Hot path."""
+        return None if self.functions is None else self.functions.find(topic)
+
     def covers_key(self, key: str | None) -> bool:
         """Return whether the handler may get the events of a key. Its filter sees no others."""
         return not self.key_prefixes or key is None or key.startswith(self.key_prefixes)
@@ -294,9 +301,9 @@ class HandlerDefinition:
         """The handler's input for display: its pattern, its keys, or its queue and job names."""
         if self.keys is not None:
             return f"keys {self.keys}*"
-        return (
-            self.pattern.text if self.gets_events else f"{self.queue}: {self.job and self.job.text}"
-        )
+        if self.gets_events:
+            return ", ".join(split_patterns(self.pattern.text))
+        return f"{self.queue}: {self.job and self.job.text}"
 
     def group_of(self, node: str) -> str:
         """Return the consumer group that holds this handler's cursor on `node`."""
@@ -318,6 +325,8 @@ class HandlerDefinition:
             policy |= {"defined_in": self.defined_in, "has_namesake": self.has_namesake}
         if self.runs_on is not None:
             policy["runs_on"] = list(self.runs_on)
+        if self.functions is not None:
+            policy[hook_groups.FUNCTIONS] = [[*each] for each in self.functions.by_name.items()]
         return policy
 
     def with_policy(self, policy: Mapping[str, Any]) -> "HandlerDefinition":
@@ -329,6 +338,8 @@ class HandlerDefinition:
         }
         if known.get("type") is self.registered_type:
             del known["type"]
+        if hook_groups.is_group(policy):
+            known["functions"] = Routes(policy[hook_groups.FUNCTIONS])
         return replace(self, **known)
 
     @classmethod
@@ -361,6 +372,12 @@ def group_name(handler: str, node: str | None = None) -> str:
     return f"{GROUP_PREFIX}{handler}" + ("" if node is None else f"{NODE_SEPARATOR}{node}")
 
 
+def former_names(renamed_from: object) -> list[str]:
+    """Return the handlers that a `renamed_from` names."""
+    names = renamed_from if isinstance(renamed_from, list | tuple) else [renamed_from]
+    return [name for name in names if isinstance(name, str)]
+
+
 def handler_of(group: str) -> str | None:
     """Return the name of the handler that owns a consumer group, or None."""
     if not group.startswith(GROUP_PREFIX):
@@ -372,7 +389,8 @@ _POLICY_KEYS: Final = dict.fromkeys(
     key for key in keys_of(HandlerDefinition) if key not in ("enabled", "required")
 )
 _BUILDERS: Final[Mapping[str, Callable[[Any], object]]] = {
-    "pattern": Pattern,
+    "pattern": compiled,
+    "renamed_from": lambda names: names if isinstance(names, str) else tuple(names),
     "type": HandlerType,
     "scope": Scope,
     "selector": lambda labels: tuple(sorted(dict(labels).items())),

@@ -3,36 +3,52 @@
 from collections.abc import Mapping
 from typing import Final
 
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import KEYS
 from hooks.configuration.relations import add_defaults, check_combinations
 from hooks.configuration.tables import TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from tremula.events.topics import Pattern
+from tremula.events.topics import Pattern, compiled, join_patterns
+from tremula.jobs.routes import Routes
 from tremula.runtime.api.hook_options import IN_WORKER
 
 # Some handlers derive their pattern from other keys, so it is checked after the defaults are added.
 _KEYS: Final = {**KEYS, "pattern": KEYS["pattern"]._replace(default=None)}
+_GROUP_KEYS: Final = {
+    hook_groups.FUNCTIONS: _KEYS["pattern"]._replace(parser=hook_groups.functions),
+    "renamed_from": _KEYS["renamed_from"]._replace(parser=hook_groups.renamed_from),
+}
 
 
 def parse_handler(
-    table: Mapping[str, object], path: Path = (), limits: HookLimits = DEFAULT_LIMITS
+    table: Mapping[str, object],
+    path: Path = (),
+    limits: HookLimits = DEFAULT_LIMITS,
+    *,
+    is_group: bool = False,
 ) -> tuple[HandlerDefinition | None, list[Problem]]:
     """Return the handler that a table defines, or None and all of its problems."""
     # Types may declare the same key differently, as `template` is.
     own = [kind.settings.declared_keys() for kind in HandlerType if kind == table.get("type")]
-    reader = TableReader(table, {**_KEYS, **own[0]} if own else _KEYS, path, limits)
+    keys = {**_KEYS, **own[0]} if own else _KEYS
+    reader = TableReader(table, keys | _GROUP_KEYS if is_group else keys, path, limits)
     values = reader.values
     add_defaults(values)
-    if not (table.keys() & {"pattern", "keys"} or "pattern" in values):
+    if is_group:
+        hook_groups.check(reader)
+    elif not (table.keys() & {"pattern", "keys"} or "pattern" in values):
         reader.problem("pattern", "is required")
     check_combinations(reader)
     if reader.problems:
         return None, reader.problems
     kind: HandlerType = values["type"]
     settings = {key: values.pop(key) for key in kind.settings.declared_keys() if key in values}
-    values |= {"pattern": Pattern(values["pattern"]), "settings": kind.settings(**settings)}
+    if is_group:
+        values["pattern"] = join_patterns(pattern for pattern, _ in values["functions"])
+        values["functions"] = Routes(values["functions"])
+    values |= {"pattern": compiled(values["pattern"]), "settings": kind.settings(**settings)}
     if "job" in values:
         values["job"] = Pattern(values["job"])
     if after := values.get("after"):

@@ -10,7 +10,7 @@ from typing import Any, Final
 from hooks.configuration import job_settings as job_config
 from hooks.configuration import key_hooks
 from hooks.configuration.backoff_settings import BackoffSettings, check_backoff
-from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.definition import HandlerDefinition, HandlerType, former_names
 from hooks.configuration.tables import TableReader, keys_of, other_names
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
@@ -61,7 +61,7 @@ def check_combinations(reader: TableReader) -> None:
         reader.problem("report_executions", f"has no effect for events below {HOOK_TOPIC_PREFIX}")
     if values.get("name") in values.get("after", ()):
         reader.problem("after", "a handler cannot wait for itself")
-    if "renamed_from" in values and values["renamed_from"] == values.get("name"):
+    if values.get("name") in former_names(values.get("renamed_from")):
         reader.problem("renamed_from", "expected the previous name, not the handler's own")
 
 

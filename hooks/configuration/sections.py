@@ -26,7 +26,7 @@ from hooks.configuration.vetoes import VETOES, DeclaredVeto
 from hooks.outgoing.address_guard import networks
 from tremula.events.catalogue import publish_problem
 from tremula.events.event import SYSTEM_TOPICS
-from tremula.events.topics import Pattern, is_reserved
+from tremula.events.topics import Pattern, compiled, is_reserved, split_patterns
 from tremula.runtime.project import SETTINGS, Isolation, Loop, Runtime
 
 SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
@@ -213,15 +213,16 @@ class HooksConfig:
 
     def routing_problem(self, handler: HandlerDefinition) -> str | None:
         """Return a message if `publish_topics` excludes every topic of a handler."""
-        pattern = handler.pattern
-        if not handler.gets_events or handler.copies_state or not is_reserved(pattern.text):
+        if not handler.gets_events or handler.copies_state:
             return None
-        if any(pattern.matches(topic) and self.routes(topic) for topic in SYSTEM_TOPICS.values()):
-            return None
-        return (
-            f'publish_topics excludes all topics of handler "{handler.name}" ({pattern.text}),'
-            " so it would never run"
-        )
+        for pattern in filter(is_reserved, split_patterns(handler.pattern.text)):
+            topics = filter(compiled(pattern).matches, SYSTEM_TOPICS.values())
+            if not any(map(self.routes, topics)):
+                return (
+                    f'publish_topics excludes all topics of handler "{handler.name}" ({pattern}),'
+                    " so it would never run"
+                )
+        return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ import trio
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.history import POSTPONED
 from hooks.attempts.runner import Runner
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.known_handlers import find_handler, publish_topics
 from hooks.control.stage import describe_decision
@@ -28,7 +29,7 @@ from pubsub import history
 from tremula.events.addressing import recipient
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.events.topics import Pattern, validate_pattern
+from tremula.events.topics import Pattern, validate_joined_patterns, validate_pattern
 from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
@@ -170,6 +171,8 @@ class Backtest:
         decision = await self._service.router.decide(self._definition, delivery, self._topics)
         self._counts[decision.kind] += 1
         named = {"revision": delivery.revision, "topic": delivery.topic, "key": delivery.event.key}
+        if function := self._definition.function_of(delivery.topic):
+            named["function"] = function
         if decision.kind is Verdict.MATCH and len(self._matches) < self._results_max:
             self._matches.append(named)
         if decision.kind is Verdict.ERROR and len(self._errors) < self._results_max:
@@ -235,7 +238,10 @@ def _definition(
         return Rejection(
             "malformed", f"policy: timeout_ms: expected 1 to {limits.handler_timeout_ms_max}"
         )
-    if (problem := validate_pattern(policy.get("pattern", base.pattern.text))) is not None:
+    # The functions are those of the code, and not under test.
+    policy = {key: value for key, value in policy.items() if key != hook_groups.FUNCTIONS}
+    validate = validate_joined_patterns if base.functions else validate_pattern
+    if (problem := validate(policy.get("pattern", base.pattern.text))) is not None:
         return Rejection("malformed", f"policy: {problem}")
     if not isinstance(policy.get("filter"), str | None):
         return Rejection("malformed", "policy: filter: expected a string or nil")

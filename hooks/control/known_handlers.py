@@ -18,7 +18,7 @@ from hooks.replicated.registrations import Registration
 from hooks.replicated.worker_hooks import WorkerHook
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
-from tremula.events.topics import Pattern, did_you_mean
+from tremula.events.topics import compiled, did_you_mean
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
 
@@ -155,7 +155,7 @@ def _active_definition(
     described = groups.describe(service.port.connection, own_groups[0]) if own_groups else None
     return HandlerDefinition(
         name=name,
-        pattern=Pattern(described["pattern"] if described else ">"),
+        pattern=compiled(described["pattern"] if described else ">"),
         type=HandlerType.IN_PROCESS,
         scope=Scope.NODE if own_groups and NODE_SEPARATOR in own_groups[0] else Scope.CLUSTER,
         partitions=len(described["partitions"]) if described else 1,

@@ -105,7 +105,16 @@ def handler_info(service: HookService, name: str, counted: Counted) -> dict[str,
         "letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],
         "node_metrics": _node_metrics(service, handler),
         **_execution(service, handler),
+        **_functions(handler),
     }
+
+
+def _functions(handler: KnownHandler) -> dict[str, Any]:
+    functions = handler.definition.functions
+    if functions is None:
+        return {}
+    pairs = functions.by_name.items()
+    return {"functions": [{"function": name, "pattern": pattern} for pattern, name in pairs]}
 
 
 def _execution(service: HookService, handler: KnownHandler) -> Mapping[str, str | None]:

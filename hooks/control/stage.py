@@ -144,8 +144,10 @@ def routing_row(
     node: str,
 ) -> Row:
     """Return the row for an event and a handler, based on routing alone."""
+    function = definition.function_of(delivery.topic)
     return {
         "handler": definition.name,
+        **({"function": function} if function else {}),
         "group": None,
         "decision": decision.kind.value,
         "clauses": [[clause, result] for clause, result in clauses],

@@ -137,6 +137,7 @@ class Attempts:
     ) -> None:
         """Start one attempt for each event, one after another. Hot path."""
         head, history, name = items[0], self._history, work.definition.name
+        functions = work.definition.functions
         self._drop_erased_values([item for item in items if item.revision <= history.erased_to])
 
         def record(item: Item, attempt: Attempt, outcome: Outcome | None, offset_ms: int) -> None:
@@ -147,7 +148,10 @@ class Attempts:
             took_ms = (outcome.took_us or 0) // 1000
             is_erased = item.revision <= history.erased_to and self._drop_erased_values([item])
             output = "" if is_erased else outcome.output
-            history.record_success(name, item.revision, output, wall_ms + offset_ms, took_ms)
+            function = functions.find(item.delivery.topic) if functions and item.delivery else None
+            history.record_success(
+                name, item.revision, output, wall_ms + offset_ms, took_ms, function
+            )
             work.metrics.record(outcome, took_ms)
             work.end((item,), outcome, now_ms, 0.0, took_ms)
 

@@ -22,7 +22,7 @@ from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
-from pubsub.group_state import inheritance, worker_losses
+from pubsub.group_state import former_patterns, inheritance, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
 from pubsub.history import is_paused
@@ -142,6 +142,10 @@ class Lanes:
             floor = min(each.floor for each in owned)
             lane.work.inherited = inheritance.inherited(connection, group, floor)
             lane.work.suspects = worker_losses.suspects(connection, group, floor)
+            former = former_patterns.load(connection, group, floor)
+            if former != lane.work.former:
+                lane.work.former = former
+                self._reader.add(lane.work)
         return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
 
     def recheck_yielding(self) -> None:

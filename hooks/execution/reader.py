@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import handler_of
 from hooks.execution.filters import Filters
 from hooks.execution.key_hooks import to_change
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
+from hooks.replicated import registrations
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.losses import expected_from
@@ -45,7 +47,7 @@ class EventReader:
         self._filters = filters
         self._port = port
         self._limits = limits
-        self._works: dict[str, tuple[HandlerWork, str]] = {}  # by name, with its indexed pattern
+        self._works: dict[str, tuple[HandlerWork, list[str]]] = {}  # by name, with its patterns
         self._index: PatternIndex[HandlerWork] = PatternIndex()
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
@@ -60,17 +62,20 @@ class EventReader:
         return bool(self._shared.followers) and self._shared.revision < self._port.revision
 
     def add(self, work: HandlerWork) -> None:
-        """Route events to a handler, by its current pattern."""
-        name, pattern = work.definition.name, work.definition.pattern.text
+        """Route events to a handler, by its current pattern and its former ones."""
+        name = work.definition.name
+        patterns = [work.definition.pattern.text, *(each.pattern for each in work.former)]
         self.remove(name)
-        self._works[name] = work, pattern
-        self._index.add(pattern, work)
+        self._works[name] = work, patterns
+        for pattern in patterns:
+            self._index.add(pattern, work)
 
     def remove(self, name: str) -> None:
         """Stop routing events to a handler."""
         if name in self._works:
-            work, pattern = self._works.pop(name)
-            self._index.discard(pattern, work)
+            work, patterns = self._works.pop(name)
+            for pattern in patterns:
+                self._index.discard(pattern, work)
         self._routes.clear()
 
     def set_publish_topics(self, publish_topics: Sequence[str]) -> None:
@@ -225,9 +230,21 @@ class EventReader:
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
-            else:
+            elif self._takes(addressee, str(recipient(notice)), delivery.topic):
                 addressee.offer(delivery)
         return len(others) + 1
+
+    def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
+        """Return False if a hook continues a `HookGroup`, and the topic is another function's."""
+        name = handler_of(group) or ""
+        if (
+            work.definition.name == name
+            or work.definition.functions
+            or work.definition.matches(topic)
+        ):
+            return True
+        source = registrations.load(self._port.connection, [name]).get(name)
+        return source is None or not hook_groups.is_group(source.policy)
 
     def _offer_change(self, work: HandlerWork, event: Event) -> None:
         """Offer an event to a hook on keys, which gets nothing but its current changes."""
@@ -281,7 +298,8 @@ class EventReader:
         route = self._routes.get((topic, triggered))
         if route is not None:
             return route
-        route = [work for work in self._index.matching(topic) if work.definition.matches(topic)]
+        indexed = dict.fromkeys(self._index.matching(topic))
+        route = [work for work in indexed if work.former or work.definition.matches(topic)]
         if not triggered and not is_published(topic, self._publish_topics):  # triggers bypass it
             route = [work for work in route if work.definition.copies_state]
         if len(self._routes) >= self._limits.topics_cached_max:

@@ -15,6 +15,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import registrations, settings
 from tremula.events.topics import Pattern
+from tremula.groups.worker_session import GROUPS_TOO_OLD
 from tremula.values.rejection import Rejection
 
 _POLICIES_PER_STEP: Final = 64  # about 10 ms
@@ -111,16 +112,26 @@ class Registrar:
         if self._rows is not None and self._rows != rows:
             return True
         registered = registrations.reported_by(self._port.connection, node)
-        if rows or self._rows is not None:
-            return self._rows is None or not set(registered).issuperset(self._policies)
+        if rows or self._policies or self._rows is not None:
+            expected = self._policies.keys() - self._withheld()
+            return self._rows is None or not expected.issubset(registered)
         return bool(self._topics or registered)
+
+    def _withheld(self) -> list[str]:
+        """Return the groups of hooks, unless the cluster is known to support them."""
+        groups = [name for name, (handler, _) in self._policies.items() if handler.functions]
+        return groups if groups and not registrations.has_groups(self._port.connection) else []
 
     def _list(self) -> list[list[Any]]:
         """Return a row for each handler of this node and for each item that failed to load."""
+        withheld = self._withheld()
         rows: list[list[Any]] = [
             [policy, handler.enabled, self.problems.get(handler.name)]
             for handler, policy in self._policies.values()
+            if handler.name not in withheld
         ]
+        if self.is_settled:  # before that, this node may not know the cluster's version
+            rows += [[name, True, GROUPS_TOO_OLD] for name in withheld]
         known = self._policies
         # Problems with items that are not handlers and loaded before, such as a failed reread.
         noted = {
@@ -143,6 +154,7 @@ class Registrar:
     async def _register(self) -> int:
         """Register once. Return the delay before a retry in milliseconds, or 0 on success."""
         rows = self._list()
+        withheld = self._withheld()
         result = await self._port.submit("hook.register", [self._port.node, rows])
         if isinstance(result, Rejection):
             if result.code == _UNKNOWN:
@@ -152,6 +164,8 @@ class Registrar:
             self.conflicts = {handler.name: result.detail for handler in self._handlers}
             self._on_change()
             return self._limits.rejected_pause_ms
+        if withheld != self._withheld():  # the write has made this node catch up
+            return await self._register()
         own = {handler.name for handler in self._handlers} - self._load_problems.keys()
         kept = {
             name: reason

@@ -25,7 +25,7 @@ from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
-from hooks.execution import retry, series, suspects
+from hooks.execution import former_events, retry, series, suspects
 from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
@@ -33,7 +33,7 @@ from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.execution.transactions import Transactions
 from hooks.limits import HookLimits
 from hooks.ports import Keys
-from pubsub.group_state import inheritance
+from pubsub.group_state import former_patterns, inheritance
 from pubsub.groups import Assignment
 from tremula.effects import Effect
 from tremula.groups.assignment import partition_of
@@ -72,6 +72,7 @@ class HandlerWork:
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
         self.inherited = inheritance.NOTHING  # what was completed before a transition
+        self.former: list[former_patterns.FormerPattern] = []
         self.suspects: dict[int, int] = {}  # see `worker_losses.suspects`
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
@@ -475,7 +476,12 @@ class HandlerWork:
         if self.definition.key_prefixes and not self.definition.covers_key(delivery.event.key):
             return True
         shaped, failure = self._starts.shaping, None
-        if self.definition.filter is not None:
+        if self.former or (self.definition.functions and delivery.fact):
+            has_function = self.definition.matches(delivery.topic)
+            if former_events.is_passed_over(self.former, delivery, has_function):
+                return True
+            failure = None if has_function else former_events.without_function(delivery.topic)
+        if self.definition.filter is not None and failure is None:
             if (decision := self._decide_filter(self.definition, delivery)) is None:
                 return False
             is_wanted, failure = self._classify(decision)

@@ -20,7 +20,7 @@ from tremula.runtime.loading.decisions import (
     bound_to_main_thread,
     decide_isolation,
 )
-from tremula.runtime.loading.program import Handler
+from tremula.runtime.loading.program import Handler, handlers_of_group
 from tremula.runtime.loading.sources import CodeSources, load_code
 from tremula.runtime.project import BY_FUNCTION, BY_PROJECT, Decision, is_declared
 from tremula.runtime.runner.loops import TRIO
@@ -96,17 +96,16 @@ class _NodeSite(Site):
         if bound := bound_to_main_thread(called):
             self._needs_trio_in_main_thread = True
             self.warnings = [f"{', '.join(map(name_of, bound))}: {_IN_MAIN_THREAD}"]
-        return [
-            Handler(
-                queue=None,
-                names=each.handler_id,
-                function=functions[each.handler_id],
-                policy=Policy(),
-                declaration=each.to_wire(),
-                isolation=isolation.get(each.handler_id),
-            )
-            for each in code.registry.found
-        ]
+        handlers = []
+        for each in code.registry.found:
+            name, declaration = each.handler_id, each.to_wire()
+            if name in code.registry.groups:
+                handlers += handlers_of_group(code.registry.groups[name], declaration)
+            else:
+                handlers.append(
+                    Handler(None, name, functions[name], Policy(), declaration, isolation.get(name))
+                )
+        return handlers
 
 
 def _on_node(job: object, isolation: Decision, processes_max: int) -> Decision:

@@ -37,6 +37,8 @@ from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.series import SERIES_MS_MAX
 from tremula.runtime.loading.registry import Function, Registry
 from tremula.runtime.loading.routes import policy_of
+from tremula.runtime.runner.dispatch import Dispatch
+from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.tasks.callables import is_async
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.traceparent import normalized
@@ -59,6 +61,9 @@ class InlineRunner(Runner):
     ) -> None:
         self._keys = keys
         self._functions = registry.functions
+        members = [each for group in registry.groups.values() for each in group]
+        self._dispatch = Dispatch((each.id, (each.group, each.pattern)) for each in members)
+        self._order = OrderWatch()
         self._built_in = registry.built_in
         self._log = log
         self._limits = limits
@@ -111,7 +116,8 @@ class InlineRunner(Runner):
             function = partial(own.run, settings=attempt.settings())
         else:
             handler_id = str(PythonSettings.of(attempt.handler.settings).handler_id)
-            function = self._functions.get(handler_id)
+            _, function_id = self._dispatch.route_of((None, handler_id), attempt.delivery.topic)
+            function = self._functions.get(str(function_id))
             if function is None:
                 return no_function(handler_id)
         queue = None if attempt.handler.type in BUILT_IN else attempt.handler.queue
@@ -136,6 +142,7 @@ class InlineRunner(Runner):
         outcome = await _in_own_context(_call(function, context, attempt))
         if isinstance(outcome, Failed) and isinstance(outcome.cause, KeyboardInterrupt):
             raise outcome.cause  # this is the user's own process
+        self._order.note(context, outcome)
         return within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
 
 

@@ -27,7 +27,7 @@ from pubsub.group_state import job_tables
 from tremula.client.api.jobs.work.attempt import Attempt as ClaimedJob
 from tremula.client.api.jobs.work.attempt import margin_s
 from tremula.errors import Rejected, TremulaError
-from tremula.events.topics import Pattern
+from tremula.events.topics import compiled
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.values.read_sets import RETRIED
@@ -147,7 +147,7 @@ class JobAttempts:
     def _refuse_topic(self, handler: HandlerDefinition, topic: str) -> Outcome:
         """Return the outcome of a job that another version of the handler has submitted."""
         active = registrations.load(self._port.connection, [handler.name]).get(handler.name)
-        if active is not None and Pattern(active.policy["pattern"]).matches(topic):
+        if active is not None and compiled(active.policy["pattern"]).matches(topic):
             return Postponed(self._limits.rejected_pause_ms)  # this node is about to go on standby
         error = f'the pattern is now "{handler.pattern.text}", which excludes this event'
         return Failed(f"{error}: restore the pattern and retry the job", final=True)

@@ -10,7 +10,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from hooks.configuration.definition import NODE_SEPARATOR, group_name
+from hooks.configuration import hook_groups
+from hooks.configuration.definition import NODE_SEPARATOR, former_names, group_name, handler_of
 from hooks.configuration.terms import ExecutionMode, Scope
 from hooks.replicated import handler_groups
 from pubsub import groups
@@ -18,6 +19,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
 from pubsub.group_state import group_settings, inheritance
 from pubsub.group_state.group_tables import Group, load_group, load_partitions, store_partitions
+from tremula.events.topics import patterns_overlap
 
 SINCE: Final = 13  # entry version
 SCHEMA: Final = """
@@ -89,7 +91,11 @@ def rename(apply: Apply, old: str, new: str) -> bool:
     if execute("SELECT 1 FROM hook_renames WHERE old = ? AND new = ?", (old, new)).get:
         return False
     execute("DELETE FROM hook_renames WHERE old = ?", (new,))
-    execute("UPDATE OR REPLACE hook_renames SET new = ? WHERE new = ?", (new, old))
+    siblings = _siblings(apply, _policy_of(apply, old), _policy_of(apply, new))
+    for name in _replaced_by(apply.connection, old):
+        if name not in siblings:
+            query = "UPDATE OR REPLACE hook_renames SET new = ? WHERE old = ? AND new = ?"
+            execute(query, (new, name, old))
     execute("INSERT INTO hook_renames VALUES(?, ?)", (old, new))
     execute(
         "UPDATE hooks SET (enabled, disabled_reason) ="
@@ -111,17 +117,56 @@ def review_renames(apply: Apply) -> None:
     for old, new in rows:
         if _is_withdrawn(connection, new):  # a rollback
             rename(apply, new, old)
-        elif _policy_of(apply, new).get("renamed_from") != old:  # they are two handlers now
+        elif old not in former_names(_policy_of(apply, new).get("renamed_from")):
+            # They are two handlers now.
             connection.execute("DELETE FROM hook_renames WHERE old = ? AND new = ?", (old, new))
             for group in _groups_of(connection, _policy_of(apply, old)):
                 inheritance.detach(apply, group)
                 group_control.protect(apply, group.name, True)
 
 
+def release_hooks(apply: Apply, old: Policy, new: Policy) -> None:
+    """Let hooks run again if a group is rolled back to before it had their functions."""
+    connection, group = apply.connection, old["name"]
+    if not hook_groups.is_group(old):
+        return
+    for name in former_names(old.get("renamed_from")):
+        is_replaced = name in _replaced_by(connection, group)
+        if not is_replaced and group not in _replaced_by(connection, name):
+            continue
+        hook = _policy_of(apply, name)
+        is_listed = name in former_names(new.get("renamed_from"))
+        if is_listed or patterns_overlap(hook["pattern"], new["pattern"]):
+            continue
+        if is_replaced:  # otherwise its worker was first, and has taken the position back
+            _pass_groups(apply, old, hook)
+        query = "DELETE FROM hook_renames WHERE (old, new) IN (VALUES (?1, ?2), (?2, ?1))"
+        connection.execute(query, (name, group))
+        for each in _groups_of(connection, old):
+            group_control.protect(apply, each.name, True)
+
+
 def forget(apply: Apply, name: str) -> None:
     """Delete what is recorded about a handler."""
     apply.connection.execute("DELETE FROM hook_renames WHERE ? IN (old, new)", (name,))
     end_former_jobs(apply, name)
+
+
+def _replaced_by(connection: apsw.Connection, name: str) -> list[str]:
+    rows = connection.execute("SELECT old FROM hook_renames WHERE new = ? ORDER BY old", (name,))
+    return [old for (old,) in rows]
+
+
+def _siblings(apply: Apply, group: Policy, heir: Policy) -> list[str]:
+    """Return the other hooks that a group has replaced, when one takes its position back.
+
+    Each of them returns by itself, so that one must not continue them.
+    """
+    if not hook_groups.is_group(group) or group["name"] == heir["name"]:
+        return []
+    if group["name"] in former_names(heir.get("renamed_from")):  # a rename, and no rollback
+        return []
+    return [name for name in _replaced_by(apply.connection, group["name"]) if name != heir["name"]]
 
 
 def _changes_groups(old: Policy, new: Policy) -> bool:
@@ -166,7 +211,13 @@ def _pass_groups(apply: Apply, old: Policy, new: Policy) -> None:
         heir = _prepare_heir(apply, name, new, sources) if sources else None
         if heir is not None:
             links += [(heir, *link) for each in sources for link in _links(connection, heir, each)]
+    siblings = _siblings(apply, old, new)
+    links = [link for link in links if handler_of(link[1].name) not in siblings]
     for group in former:
+        pending = inheritance.sources(connection, group, pending_only=True)
+        for each in inheritance.sources(connection, group, pending_only=False):
+            if handler_of(each.name) in siblings:
+                links.append((group, each, each in pending))
         connection.execute("DELETE FROM group_sources WHERE group_id = ?", (group.id,))
         group_control.protect(apply, group.name, False)
     for heir, source, is_pending in links:
@@ -193,7 +244,8 @@ def _prepare_heir(apply: Apply, name: str, policy: Policy, sources: list[Group])
     connection = apply.connection
     heir = load_group(connection, name)
     if heir is None:
-        groups.define(apply, name, policy["pattern"], policy["partitions"], "latest", 0)
+        definition = (policy["pattern"], policy["partitions"], "latest", 0)
+        groups.define(apply, name, *definition, may_join_patterns=True)
         heir = load_group(connection, name)
         if heir is None:
             return None

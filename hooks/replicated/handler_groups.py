@@ -12,6 +12,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
 from hooks.configuration.terms import Scope
 from hooks.replicated import key_feeds
@@ -125,10 +126,11 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
     """
     if refusal := _check_webhook_group(apply, group, *arguments[:2]):
         return refusal
-    floor = groups.define(apply, group, *arguments, may_sleep=may_sleep)
+    handler = handler_of(group) if isinstance(group, str) else None
+    may_join = handler is not None and apply.version >= hook_groups.SINCE
+    floor = groups.define(apply, group, *arguments, may_sleep=may_sleep, may_join_patterns=may_join)
     if isinstance(floor, Rejection):
         return floor
-    handler = handler_of(group)
     if handler is not None:
         if is_disabled(apply.connection, handler):
             group_control.hold(apply, group)

@@ -19,7 +19,8 @@ from typing import Any
 import apsw
 import msgpack
 
-from hooks.configuration.definition import group_name
+from hooks.configuration import hook_groups
+from hooks.configuration.definition import former_names, group_name
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import (
     deploys,
@@ -140,6 +141,8 @@ def remove_node(apply: Apply, node: str) -> None:
 
 def migrate(apply: Apply, old_version: int) -> None:
     """Carry out the deploys that older entries could not, in the first entry that can."""
+    if old_version < hook_groups.SINCE <= apply.version:
+        record_change(apply.connection)  # the nodes can now register their groups
     if old_version < deploys.SINCE <= apply.version:
         names = resident_names(apply.connection)
         _review(apply, "", names)
@@ -211,13 +214,14 @@ def _fall_back(apply: Apply, node: str, name: str) -> str | None:
     return successor.node
 
 
-def _take_over(apply: Apply, name: str, former_name: object) -> None:
-    """Give a handler the position that it had under another name, if there is one."""
-    former = find(apply.connection, former_name) if isinstance(former_name, str) else None
-    if former is None or former.name == name or former.is_webhook:
-        return
-    if deploys.rename(apply, former.name, name):
-        record_change(apply.connection)
+def _take_over(apply: Apply, name: str, renamed_from: object) -> None:
+    """Give a handler the positions that it had under other names, if there are any."""
+    for former_name in reversed(former_names(renamed_from)):  # it is enabled if the first one was
+        former = find(apply.connection, former_name)
+        if former is None or former.name == name or former.is_webhook:
+            continue
+        if deploys.rename(apply, former.name, name):
+            record_change(apply.connection)
 
 
 def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> None:
@@ -230,6 +234,7 @@ def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> Non
         " WHERE name = ?",
         (policy["version"], packed, policy["scope"], revision, row.name),
     )
+    deploys.release_hooks(apply, msgpack.unpackb(row.policy), policy)
     if _has_transitions(apply, row) and deploys.renamed_to(apply.connection, row.name) is None:
         deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
     elif apply.version < deploys.SINCE and not row.is_webhook:

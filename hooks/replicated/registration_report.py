@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from hooks.configuration import hook_groups
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
 from hooks.limits import HOOKS_MAX, POLICY_BYTES_MAX, POLICY_DEPTH_MAX, PROBLEM_BYTES_MAX
-from tremula.events.topics import validate_name, validate_pattern
+from tremula.events.topics import validate_joined_patterns, validate_name, validate_pattern
 from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
 from tremula.values.rejection import Rejection
 
@@ -71,7 +72,8 @@ def _parse_item(item: Any) -> ReportedHandler | Rejection:
 def _policy_problem(policy: Mapping[str, Any]) -> str | None:
     """Return what is wrong with the fields that the state machine uses, or None."""
     name, partitions = policy.get("name"), policy.get("partitions")
-    error = _name_problem(name) or validate_pattern(policy.get("pattern"))
+    validate = validate_joined_patterns if hook_groups.is_group(policy) else validate_pattern
+    error = _name_problem(name) or validate(policy.get("pattern"))
     if error:
         return error
     version = policy.get("version")
@@ -81,6 +83,9 @@ def _policy_problem(policy: Mapping[str, Any]) -> str | None:
         return f'handler "{name}": partitions: expected 1 to {PARTITIONS_MAX}'
     if not isinstance(policy.get("scope"), str) or not isinstance(policy.get("type"), str):
         return f'handler "{name}": scope and type must be strings'
+    functions = policy.get(hook_groups.FUNCTIONS, [])
+    if not isinstance(functions, list) or not all(map(hook_groups.is_function, functions)):
+        return f'handler "{name}": functions: expected a list of [pattern, name]'
     return None
 
 

@@ -10,11 +10,14 @@ from typing import Any
 import apsw
 import msgpack
 
-from hooks.configuration.definition import NODE_SEPARATOR, handler_of
+from hooks.configuration import hook_groups
+from hooks.configuration.definition import NODE_SEPARATOR, group_name, handler_of
 from hooks.replicated import deploys, handler_groups, registrations
 from pubsub.apply import Apply
-from pubsub.group_state import group_settings, inheritance
+from pubsub.group_state import former_patterns, group_settings, inheritance
 from pubsub.group_state.group_tables import Group, load_group
+from pubsub.group_state.heirs import heirs_of
+from tremula.events.topics import pattern_covers, split_patterns
 from tremula.jobs.states import RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
@@ -28,13 +31,18 @@ def define(
     row = load_group(connection, group) if apply.version >= deploys.SINCE else None
     policy = None if row is None else _declared_policy(connection, row)
     if row is not None and policy is not None:
-        if row.pattern == policy["pattern"] != pattern:  # from a member that lags behind a deploy
-            detail = f'handler "{policy["name"]}" has the pattern "{row.pattern}"'
+        merges = _merges_patterns(row, policy)
+        is_enforced = merges or row.pattern == policy["pattern"]
+        if is_enforced and pattern != policy["pattern"]:  # from a member that lags behind a deploy
+            detail = f'handler "{policy["name"]}" has the pattern "{policy["pattern"]}"'
             return Rejection("definition_conflict", detail)
         if partitions == policy["partitions"] and is_due(connection, row, partitions):
             if obstacle := find_obstacle(connection, row):
                 return obstacle
-            inheritance.rebuild(apply, row, policy["partitions"], _latecomers(connection, row))
+            if merges:
+                _merge(apply, row, policy)
+            else:
+                _inherit(apply, row, policy["partitions"])
             deploys.end_former_jobs(apply, policy["name"])
             registrations.record_change(connection)
     floor = handler_groups.define(apply, group, pattern, partitions, *arguments)
@@ -51,6 +59,7 @@ def is_due(connection: apsw.Connection, group: Group, partitions: int) -> bool:
         group.partitions != partitions
         or bool(inheritance.sources(connection, group, pending_only=True))
         or deploys.former_jobs(connection, handler_of(group.name) or "") is not None
+        or _changes_functions(connection, group)
     )
 
 
@@ -65,6 +74,81 @@ def find_obstacle(connection: apsw.Connection, group: Group) -> Rejection | None
         detail = f'waiting for its earlier jobs "{route.job}" in the queue "{route.queue}"'
         return Rejection("deploy_waiting", detail)
     return None
+
+
+def _merges_patterns(group: Group, policy: Mapping[str, Any]) -> bool:
+    """Return whether a handler is a group of hooks, or has been one so far."""
+    return hook_groups.is_group(policy) or len(split_patterns(group.pattern)) > 1
+
+
+def _changes_functions(connection: apsw.Connection, group: Group) -> bool:
+    policy = _declared_policy(connection, group)
+    return bool(policy and policy["pattern"] != group.pattern and _merges_patterns(group, policy))
+
+
+def _inherit(apply: Apply, group: Group, partitions: int) -> None:
+    """Let a group continue after all that it or one of its sources has completed."""
+    connection = apply.connection
+    positions = []
+    for each in (group, *_counted_sources(connection, group)):
+        positions.append(inheritance.position_of(connection, each))
+        for former in former_patterns.load(connection, each.name):
+            if pattern_covers(former.pattern, group.pattern):
+                positions.append(former.position)
+    inheritance.rebuild(apply, group, partitions, positions)
+
+
+def _merge(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
+    """Let a group continue each pattern after what it or one of its sources has completed of it."""
+    connection = apply.connection
+    sources = _counted_sources(connection, group)
+    if group.token or not sources:  # otherwise it was created for them, and has read nothing
+        sources.append(group)
+    patterns = set(split_patterns(policy["pattern"]))
+    added = patterns - {pattern for each in sources for pattern in split_patterns(each.pattern)}
+    sources += _hooks_of_functions(connection, policy, added)
+    handler = registrations.find(connection, policy["name"])
+    assert handler is not None, "it has a policy"
+    position = former_patterns.merge(
+        apply,
+        group,
+        sources,
+        # The old members may have passed over new events before they noticed the deploy.
+        floor_max=handler.revision if added else apply.revision,
+        omitted=_hand_back(apply, group) - patterns,
+    )
+    inheritance.rebuild(apply, group, policy["partitions"], [position])
+
+
+def _hooks_of_functions(
+    connection: apsw.Connection, policy: Mapping[str, Any], patterns: set[str]
+) -> list[Group]:
+    """Return the groups of the hooks that have the name and the pattern of a function."""
+    found = []
+    for pattern, name in policy.get(hook_groups.FUNCTIONS, ()):
+        group = load_group(connection, group_name(name)) if pattern in patterns else None
+        if group is not None and group.pattern == pattern and name != policy["name"]:
+            found.append(group)
+    return found
+
+
+def _hand_back(apply: Apply, group: Group) -> set[str]:
+    """Give a group's position to the hooks that have left it, and return their patterns."""
+    connection = apply.connection
+    patterns: set[str] = set()
+    for name in heirs_of(connection, group.name):
+        heir = load_group(connection, name)
+        assert heir is not None, "it was just found"
+        if group in inheritance.sources(connection, heir, pending_only=True):
+            _inherit(apply, heir, heir.partitions)
+        patterns.update(split_patterns(heir.pattern))
+    return patterns
+
+
+def _counted_sources(connection: apsw.Connection, heir: Group) -> list[Group]:
+    ignored = _latecomers(connection, heir)
+    pending = inheritance.sources(connection, heir, pending_only=True)
+    return [each for each in pending if each not in ignored]
 
 
 def _latecomers(connection: apsw.Connection, heir: Group) -> list[Group]:

@@ -22,7 +22,7 @@ from pubsub.group_state.group_tables import Group, unknown_group
 from pubsub.group_state.queue import Queue
 from tremula.events.addressing import KEY_CHANGES, redelivery_meta, redriven_data
 from tremula.events.event import GROUP_EVENT_REDRIVEN, Event
-from tremula.events.topics import Pattern
+from tremula.events.topics import compiled
 from tremula.groups.failures import Failure
 from tremula.limits.events import DEAD_LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
@@ -149,7 +149,7 @@ class _Changes:
     def _has_newer_change(self, key: str, event: Event) -> bool:
         """Check whether the key's last change is newer, is for the group, and has not failed."""
         written, deleted, _ = KEY_CHANGES
-        pattern, current = Pattern(self._group.pattern), self._apply.key_revision(key)
+        pattern, current = compiled(self._group.pattern), self._apply.key_revision(key)
         if current is None:
             return False
         failed_revision, failed_topic = self._newest_failed.get(key, (event.revision, event.topic))

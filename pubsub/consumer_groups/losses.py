@@ -19,7 +19,7 @@ from pubsub.group_state.group_tables import ASLEEP, LOWEST_FLOORS_SQL, load_part
 from pubsub.log import Batch
 from pubsub.retention_rules import compacted
 from tremula.events.addressing import ADDRESSED
-from tremula.events.topics import Pattern
+from tremula.events.topics import compiled
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
 
@@ -66,7 +66,7 @@ class _LaggingGroup:
     def __init__(self, connection: apsw.Connection, group_id: int, name: str, pattern: str) -> None:
         self.id = group_id
         self.name = name
-        self.matches = Pattern(pattern).matches
+        self.matches = compiled(pattern).matches
         self.lost = 0
         rows: Iterable[Any] = connection.execute(
             "SELECT coalesce(cursor, floor) FROM group_partitions"

@@ -19,7 +19,7 @@ from pubsub.group_state.group_settings import refuse_queue
 from pubsub.group_state.group_tables import unknown_group
 from tremula.events.addressing import ADDRESSED, redelivery_meta
 from tremula.events.event import GROUP_EVENT_REPLAYED, Event, compress_meta, expand_meta
-from tremula.events.topics import Pattern, did_you_mean, validate_pattern
+from tremula.events.topics import Pattern, compiled, did_you_mean, validate_pattern
 from tremula.limits.events import (
     READ_BYTES_MAX,
     REPLAY_KEY_BYTES_MAX,
@@ -167,7 +167,7 @@ def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
     if replay.rate_per_s is not None:
         credit = replay.credit_at(apply.elapsed_ms)
         allowed = min(allowed, credit // 1000)
-    own = Pattern(own_pattern)
+    own = compiled(own_pattern)
     if apply.version >= SUMMARIES_SINCE:
         wanted, next_revision = _select_events(apply, replay, own, allowed)
     else:

@@ -37,8 +37,20 @@ CREATE TABLE IF NOT EXISTS group_starts(
     group_id INTEGER PRIMARY KEY,    -- the group of one node
     floor INTEGER NOT NULL           -- it has passed over the events up to here
 ) STRICT;
+CREATE TABLE IF NOT EXISTS group_former_patterns(
+    group_id INTEGER NOT NULL,       -- see `former_patterns`
+    pattern TEXT NOT NULL,
+    until INTEGER NOT NULL,          -- the revision up to which it applies
+    position BLOB NOT NULL,          -- msgpack [floors, *waiting]
+    PRIMARY KEY(group_id, pattern)
+) STRICT, WITHOUT ROWID;
 """
-TABLES_BY_GROUP: Final = ("group_inheritances", "group_sources", "group_starts")
+TABLES_BY_GROUP: Final = (
+    "group_inheritances",
+    "group_sources",
+    "group_starts",
+    "group_former_patterns",
+)
 
 
 class Position(NamedTuple):
@@ -177,14 +189,13 @@ def latecomers(connection: apsw.Connection, groups: Sequence[Group]) -> list[Gro
     return [group for group in groups if starts[group] > reached]
 
 
-def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group]) -> None:
-    """Give a group new partitions, in which all is completed that it or a pending source has
-    completed, unless that is `ignored`. None of these groups may have members."""
-    connection = apply.connection
-    merged = [group, *sources(connection, group, pending_only=True)]
-    counted = [each for each in merged if each not in ignored]
-    positions = [stored_position(connection, each) for each in counted]
-    positions += [inherited(connection, each.name) for each in counted]
+def position_of(connection: apsw.Connection, group: Group) -> Position:
+    """Return what a group has completed or inherited."""
+    return union([stored_position(connection, group), inherited(connection, group.name)])
+
+
+def union(positions: Sequence[Position], partitions: int = 1) -> Position:
+    """Return the events that any position covers, with at least so many floors."""
     # All counts are powers of two, so each of the finest partitions is part of one coarser one.
     finest = max(partitions, *(len(each.floors) for each in positions))
     floors = [
@@ -192,13 +203,24 @@ def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group
         for number in range(finest)
     ]
     lowest = min(floors)
-    completions = sorted({done for each in positions for done in each.completions if done > lowest})
+    completions = {done for each in positions for done in each.completions if done > lowest}
     waiting = {
         revision: slot
         for position in positions
         for revision, slot in position.waiting.items()
         if not any(each.covers_slot(slot, revision) for each in positions)
     }
+    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+
+
+def rebuild(apply: Apply, group: Group, partitions: int, positions: Sequence[Position]) -> None:
+    """Give a group new partitions, in which all is completed that one of `positions` covers.
+
+    Neither it nor its pending sources may have members.
+    """
+    connection = apply.connection
+    merged = [group, *sources(connection, group, pending_only=True)]
+    _, floors, completions, waiting = union(positions, partitions)
     starts = [min(floors[number::partitions]) for number in range(partitions)]
     for revision, slot in waiting.items():
         starts[slot % partitions] = min(starts[slot % partitions], revision - 1)
@@ -207,7 +229,7 @@ def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group
         connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group.id,))
     rows = [Partition(number, None, token, None, floor) for number, floor in enumerate(starts)]
     tables.store_partitions(connection, group.id, rows)
-    _store(apply, group, floors, completions, waiting)
+    _store(apply, group, list(floors), sorted(completions), waiting)
     connection.execute(
         "UPDATE consumer_groups SET partitions = ?, token = ? WHERE id = ?",
         (partitions, token, group.id),
@@ -218,7 +240,7 @@ def rebuild(apply: Apply, group: Group, partitions: int, ignored: Sequence[Group
 
 def discard(apply: Apply, group: Group) -> None:
     """Forget what a group has inherited or is about to inherit, because it was moved."""
-    for table in ("group_inheritances", "group_starts"):
+    for table in ("group_inheritances", "group_starts", "group_former_patterns"):
         apply.connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group.id,))
     _end_pending(apply, group)
 

@@ -25,7 +25,12 @@ from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.events.topics import RESERVED_PREFIX, Pattern, patterns_overlap
+from tremula.events.topics import (
+    RESERVED_PREFIX,
+    compiled,
+    patterns_overlap,
+    split_patterns,
+)
 from tremula.limits.events import BACKLOG_COUNTED_MAX, BACKLOG_SCANNED_BYTES_MAX
 
 
@@ -132,7 +137,7 @@ def _find_indexed(
 ) -> _Matches:
     revisions: list[int] = []
     more, event_at = 0, EventLookup().event_at
-    matches = Pattern(pattern).matches
+    matches = compiled(pattern).matches
     for topic in topics:
         if topic not in ADDRESSED and not matches(topic):
             continue
@@ -161,9 +166,9 @@ def _find_scanned(
 ) -> _Matches:
     revisions: list[int] = []
     examined, size = 0, 0
-    matches = cache(Pattern(pattern).matches)
-    group_bytes = msgpack.packb(group)
-    topic_bytes = group_bytes if pattern in ADDRESSED else _stored_prefix(pattern)
+    matches = cache(compiled(pattern).matches)
+    patterns = [each for each in split_patterns(pattern) if each not in ADDRESSED]
+    needles = [msgpack.packb(group), *map(_stored_prefix, patterns)]
     for batch in log.batches(state, first):
         if batch.first_revision > last:
             break
@@ -171,7 +176,7 @@ def _find_scanned(
             rest = ancestry.count_revisions(history.load(state), batch.first_revision, last)
             return _Matches(revisions, rest, next(iter(revisions), batch.first_revision))
         size += len(batch.blob)
-        if topic_bytes not in batch.blob and group_bytes not in batch.blob:
+        if not any(each in batch.blob for each in needles):
             continue  # the index falls behind under load, and unrelated events must not count
         events = summaries.of_batch(state, batch.first_revision, len(batch.blob), batch.blob)
         examined += len(events)

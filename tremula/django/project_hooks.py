@@ -1,6 +1,7 @@
 """Find a project's hooks. Like signal receivers, they count once their module is imported."""
 
 import sys
+from itertools import chain
 from types import ModuleType
 from typing import Final
 
@@ -16,7 +17,7 @@ from tremula.runtime.loading.worker_hooks import find_hooks
 HOOK_CONCURRENCY: Final = 4  # by default, because each running hook may hold a database connection
 
 
-def imported_hooks() -> dict[str, Handler]:
+def imported_hooks() -> dict[str, list[Handler]]:
     """An app's `hooks` module is only reported: its callbacks may work only on the nodes."""
     for app in apps.get_app_configs():
         name = f"{app.name}.hooks"
@@ -30,7 +31,7 @@ def imported_hooks() -> dict[str, Handler]:
         and (module in MARKS_BY_MODULE or is_user_file(vars(module).get("__file__")))
     ]
     hooks = find_hooks(own)
-    for hook in hooks.values():
+    for hook in chain.from_iterable(hooks.values()):
         if isinstance(hook.declaration, dict) and hook.declaration.get("order_by") != "handler":
             hook.declaration.setdefault("concurrency", HOOK_CONCURRENCY)
     return hooks

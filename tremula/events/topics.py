@@ -2,6 +2,8 @@
 
 A topic is 1 to 16 segments joined by dots. As in NATS, `*` in a pattern matches exactly one
 segment, and `>`, which must come last, matches one or more.
+
+A group of hooks has several patterns. They are *joined* by spaces, which no pattern contains.
 """
 
 import re
@@ -12,6 +14,7 @@ from operator import eq
 from typing import Final
 
 from tremula.limits.events import (
+    GROUP_PATTERNS_MAX,
     NAME_BYTES_MAX,
     PATTERNS_COMPILED_MAX,
     SEGMENT_BYTES_MAX,
@@ -42,6 +45,21 @@ def validate_topic(text: object, label: str | None = "topic") -> str | None:
 def validate_pattern(text: object, label: str | None = "pattern") -> str | None:
     """Return why `text` is not a valid pattern, or None."""
     return _labelled(label, _segments_problem(text, wildcards=True))
+
+
+def validate_joined_patterns(text: object) -> str | None:
+    """Return why `text` is neither a valid pattern nor several joined ones, or None."""
+    patterns = split_patterns(text) if isinstance(text, str) else [""]
+    return next(filter(None, map(validate_pattern, patterns)), None)
+
+
+def join_patterns(patterns: Iterable[str]) -> str:
+    return " ".join(sorted(patterns))
+
+
+def split_patterns(text: str) -> list[str]:
+    """Undo `join_patterns`. If there are too many, the last one is invalid."""
+    return text.split(" ", GROUP_PATTERNS_MAX - 1)
 
 
 def validate_name(text: object, label: str | None) -> str | None:
@@ -90,8 +108,23 @@ class Pattern:
         return hash(self.text)
 
 
+class _JoinedPatterns(Pattern):
+    __slots__ = ()
+
+    def __init__(self, text: str) -> None:
+        patterns = list(map(Pattern, split_patterns(text)))
+        topics = {each.text for each in patterns if not validate_topic(each.text)}
+        others = [each.matches for each in patterns if each.text not in topics]
+        self.text = text
+        self.matches = lambda topic: topic in topics or any(matches(topic) for matches in others)
+
+
 def patterns_overlap(left: str, right: str) -> bool:
-    """Return whether some topic matches both patterns, which must be valid."""
+    """Return whether some topic matches both patterns, which must be valid and may be joined."""
+    return any(_overlap(a, b) for a in split_patterns(left) for b in split_patterns(right))
+
+
+def _overlap(left: str, right: str) -> bool:
     a, b = left.split("."), right.split(".")
     for position in range(max(len(a), len(b))):
         # A pattern that ends without ">" matches only topics of the same length.
@@ -106,7 +139,16 @@ def patterns_overlap(left: str, right: str) -> bool:
 
 
 def pattern_covers(wide: str, narrow: str) -> bool:
-    """Return whether every topic that matches `narrow` also matches `wide`. Both must be valid."""
+    """Return whether every topic that matches `narrow` also matches `wide`.
+
+    Both must be valid, and `narrow` may be joined.
+    """
+    if " " in narrow:
+        return all(_covers(wide, each) for each in split_patterns(narrow))
+    return _covers(wide, narrow)
+
+
+def _covers(wide: str, narrow: str) -> bool:
     a, b = wide.split("."), narrow.split(".")
     for position, segment in enumerate(a):
         if position >= len(b):
@@ -131,8 +173,8 @@ def specificity(pattern: str) -> tuple[tuple[int, str], ...]:
 
 @lru_cache(PATTERNS_COMPILED_MAX)
 def compiled(text: str) -> Pattern:
-    """Compile a valid pattern, with caching."""
-    return Pattern(text)
+    """Compile a valid pattern, or several joined ones, with caching."""
+    return _JoinedPatterns(text) if " " in text else Pattern(text)
 
 
 def closest(name: str, names: Iterable[str]) -> str | None:

@@ -22,6 +22,9 @@ DRAIN: Final = "drain"
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]
 
 
+GROUPS_TOO_OLD: Final = "a HookGroup needs release 0.7: finish the upgrade of all nodes"
+
+
 class Refusal(NamedTuple):
     """Why a node has not accepted one of a worker's hooks."""
 

@@ -98,6 +98,7 @@ SETTLE_ITEMS_MAX: Final = 1_000  # verdicts in one request: as many as one fetch
 LEASES_EXPIRED_EVENTS_MAX: Final = 500  # events released by one command
 FAILED_BYTES_MAX: Final = 4 * 1024 * 1024  # events that expire or are dead-lettered in one pass
 DEAD_LETTERS_WRITTEN_MAX: Final = 100  # dead letters deferred by a full list, written by one fetch
+GROUP_PATTERNS_MAX: Final = 64  # of one `HookGroup`; each pair is checked for overlap
 PATTERNS_COMPILED_MAX: Final = 1_024  # cached per node: more than GROUPS_MAX
 
 # Stored data. Overwriting, deleting or comparing a value reads it, at 1.3 ms per MiB. Effects also

@@ -266,6 +266,8 @@ class FakeHooks:
         if not functions or not all(hasattr(each, MARK) for each in functions):
             raise TypeError("expected functions with @hook, as in run_hooks(note_order)")
         declared = [each for function in functions for each in unstacked(function)]
+        if any(getattr(each, MARK).group for each in declared):
+            raise TypeError("the fake cluster cannot run a HookGroup: use a simulated cluster")
         hooks = [_Hook(each, getattr(each, MARK), self.progress) for each in declared]
         if len({hook.name for hook in hooks}) < len(hooks):
             raise TypeError("two hooks have the same name: give one another `name`")

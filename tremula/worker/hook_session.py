@@ -15,7 +15,7 @@ from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link
 from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
 from tremula.groups import worker_session
-from tremula.groups.worker_session import Refusal
+from tremula.groups.worker_session import GROUPS_TOO_OLD, Refusal
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
 from tremula.runtime.runner import protocol
@@ -164,7 +164,7 @@ class HookSession:
                     self.lease_until = max(self.lease_until, sent_at + lease_ms / 1000)
                 case [worker_session.ATTACHED, heartbeat_ms, refusals, *_]:
                     self._heartbeat_s = heartbeat_ms / 1000
-                    self._on_attach([Refusal(*each[: len(Refusal._fields)]) for each in refusals])
+                    self._on_attach(list(map(self._refusal_of, refusals)))
                     self.attached.set()
                 case [worker_session.READY, *_]:
                     self.ready.set()
@@ -175,6 +175,15 @@ class HookSession:
                 case [worker_session.GAVE_UP, name, revision, error, fate, *_]:
                     verdict = _FATES.get(fate, "has failed")
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
+
+    def _refusal_of(self, fields: Sequence[Any]) -> Refusal:
+        """A node of release 0.6 takes the functions of a group for a misspelled option."""
+        refusal = Refusal(*fields[: len(Refusal._fields)])
+        groups = [each["name"] for each in self._hooks if "functions" in each]
+        is_old = self.link is not None and not self.link.node_info.get("accepts_runs_on")
+        return (
+            refusal._replace(text=GROUPS_TOO_OLD) if is_old and refusal.name in groups else refusal
+        )
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`; the node keeps the positions."""

@@ -4,7 +4,7 @@
 export type Integer = number | bigint;
 
 /** A finished attempt of a handler. */
-export type Attempt = { revision: Integer; events: Integer; revisions: Array<Integer>; attempt: Integer; started_ms: Integer; duration_ms: Integer; outcome: string; error: string | null; output: string; node?: string };
+export type Attempt = { revision: Integer; events: Integer; revisions: Array<Integer>; attempt: Integer; started_ms: Integer; duration_ms: Integer; outcome: string; error: string | null; output: string; function?: string; node?: string };
 /** The backups of a node. */
 export type BackupStatus = { age_ms: Integer | null; interval_ms: Integer | null };
 /** The number and size of all selected keys or events, and their largest groups. */
@@ -67,6 +67,8 @@ export type Gone = { receipt: string; attempt: Integer; gone: boolean };
 export type Group = { name: string; pattern: string; version: Integer; mode: "competing" | "jobs" | "partitioned"; settings: GroupSettings; paused: boolean; held: boolean; token: Integer; completed: Integer; dead: Integer; dead_held: Integer; lost: Integer; lost_steady_ms: Integer | null; members: Array<GroupMember>; partitions: Array<Partition>; competing: CompetingState | null; lag: Integer };
 /** A consumer group at one revision. */
 export type GroupDetails = { name: string; pattern: string; version: Integer; mode: "competing" | "jobs" | "partitioned"; settings: GroupSettings; paused: boolean; held: boolean; token: Integer; completed: Integer; dead: Integer; dead_held: Integer; lost: Integer; lost_steady_ms: Integer | null; members: Array<GroupMember>; partitions: Array<Partition>; competing: CompetingState | null; lag: Integer; revision: Integer; tells_failures: boolean };
+/** A function of a `HookGroup`. */
+export type GroupFunction = { function: string; pattern: string };
 /** A member of a consumer group. */
 export type GroupMember = { member: string; ttl_ms: Integer; deadline_elapsed_ms: Integer };
 /** The active options that apply in a group's mode. */
@@ -76,14 +78,14 @@ export type Handler = { handler: string; pattern: string; queue: string | null; 
 /** A dead letter of a handler. It names its group if that is one of several, or a queue. */
 export type HandlerDeadLetter = { revision: Integer; partition: Integer; attempts: Integer; wall_ms: Integer; error: string; group?: string };
 /** A handler with its configuration, partitions and dead letters. */
-export type HandlerDetails = { handler: string; pattern: string; queue: string | null; type: string; scope: string; version: Integer; filter: string | null; state: "disabled" | "disabled, paused" | "enabled" | "paused" | "removed"; defined_here: boolean; enabled: boolean; disabled_reason: string | null; registered: boolean; removed: boolean; on_demand: boolean; members: Integer; node_names: Array<string>; partitions_here: Integer; lag: Integer; completed: Integer; dead_letters_ever: Integer; dead_letters_held: Integer; problem: string | null; stalled_ms?: Integer; renamed_to?: string; owner?: string; workers?: Array<string>; key_prefixes?: Array<string>; job_queue?: string; definition: { [name: string]: unknown }; local: { [name: string]: unknown } | null; nodes: Array<HandlerNode>; groups: Array<string>; partitions: Array<HandlerPartition>; member_names: Array<string>; key_progress?: Array<KeyProgress>; letters: Array<HandlerDeadLetter>; dead_letters: Array<HandlerDeadLetter>; node_metrics: { [name: string]: Array<[Integer | null, Integer]> | Integer } | null; process?: string; process_reason?: string; loop?: string | null; loop_reason?: string };
+export type HandlerDetails = { handler: string; pattern: string; queue: string | null; type: string; scope: string; version: Integer; filter: string | null; state: "disabled" | "disabled, paused" | "enabled" | "paused" | "removed"; defined_here: boolean; enabled: boolean; disabled_reason: string | null; registered: boolean; removed: boolean; on_demand: boolean; members: Integer; node_names: Array<string>; partitions_here: Integer; lag: Integer; completed: Integer; dead_letters_ever: Integer; dead_letters_held: Integer; problem: string | null; stalled_ms?: Integer; renamed_to?: string; owner?: string; workers?: Array<string>; key_prefixes?: Array<string>; job_queue?: string; definition: { [name: string]: unknown }; local: { [name: string]: unknown } | null; nodes: Array<HandlerNode>; groups: Array<string>; partitions: Array<HandlerPartition>; member_names: Array<string>; key_progress?: Array<KeyProgress>; functions?: Array<GroupFunction>; letters: Array<HandlerDeadLetter>; dead_letters: Array<HandlerDeadLetter>; node_metrics: { [name: string]: Array<[Integer | null, Integer]> | Integer } | null; process?: string; process_reason?: string; loop?: string | null; loop_reason?: string };
 export type HandlerHistory = { nodes_asked: Integer; nodes_answered: Integer; handler: string; attempts: Array<Attempt> };
 /** A node that has registered a handler. */
 export type HandlerNode = { node: string; same_policy: boolean; problem: string | null };
 /** A partition of a handler. It names its group if the handler has several. */
 export type HandlerPartition = { partition: Integer; owner: string | null; token: Integer; next_owner: string | null; floor: Integer; group?: string };
 /** Whether an event matches a handler, and how far it has been processed. */
-export type HandlerStage = { handler: string; group: string | null; decision: string; clauses: Array<[string, boolean | string | null]>; stage: string; because: string | null; attempts: Array<Attempt>; node: string; owner: string | null; partition?: Integer | null; attempt?: Integer | null; due_in_ms?: Integer | null; coalesced?: Integer; stood_for_by?: Integer | null; batch?: Integer | null };
+export type HandlerStage = { handler: string; function?: string; group: string | null; decision: string; clauses: Array<[string, boolean | string | null]>; stage: string; because: string | null; attempts: Array<Attempt>; node: string; owner: string | null; partition?: Integer | null; attempt?: Integer | null; due_in_ms?: Integer | null; coalesced?: Integer; stood_for_by?: Integer | null; batch?: Integer | null };
 export type Health = { nodes: Array<ReachableNode | UnreachableNode>; findings: Array<DescribedFinding>; gateway: GatewayHealth };
 /** The caller, and its grants including those of its roles. */
 export type Identity = { principal: string; grants: Array<string> };

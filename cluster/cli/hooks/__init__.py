@@ -49,7 +49,7 @@ METRICS_COLUMNS = (
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
     "defined_here",
-    "enabled", "registered", "removed", "groups", "key_progress",
+    "enabled", "registered", "removed", "groups", "key_progress", "functions",
 )  # fmt: skip
 
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
@@ -105,6 +105,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
             [*details.items(), *((n, v) for n, v in definition.items() if n not in details)]
         )
         for title, rows in (
+            ("functions", handler.get("functions")),
             ("nodes that have it", handler["nodes"]),
             ("its keys", handler.get("key_progress")),
             ("partitions", handler["partitions"]),

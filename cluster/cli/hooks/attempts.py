@@ -14,6 +14,18 @@ from tremula.errors import Rejected, TremulaError
 ATTEMPT_COLUMNS = ("started", "node", "revision", "events", "attempt", "outcome", "ms", "said")
 
 
+def function_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
+    """Return the further column of a table that has rows of a `HookGroup`."""
+    return ("function",) if any("function" in each for each in rows) else ()
+
+
+def attempt_table(attempts: list[dict[str, Any]]) -> tuple[tuple[str, ...], list[list[object]]]:
+    """Return the columns and the rows for attempts."""
+    further = function_column(attempts)
+    rows = [[*attempt_row(each), *cells_of(each, further)] for each in attempts]
+    return (*ATTEMPT_COLUMNS, *further), rows
+
+
 def attempt_row(attempt: dict[str, Any]) -> list[object]:
     """Format one attempt as a table row."""
     started = attempt.get("started_ms")

@@ -9,8 +9,8 @@ import typer
 from cluster.cli.event_store import parse_identifier
 from cluster.cli.events import cluster_id_of
 from cluster.cli.hooks.attempts import (
-    ATTEMPT_COLUMNS,
-    attempt_row,
+    attempt_table,
+    function_column,
     query_nodes,
     warn_of_missing_nodes,
 )
@@ -86,6 +86,7 @@ def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     cli.out.line("")
     several = len({row["handler"] for row in rows}) < len(rows)
     columns = ("handler", *(["group"] if several else []), "stage", "node", "attempt", "because")
+    columns += function_column(rows)
     # The reason is never truncated, because it is the point of the command.
     records = [{**row, "node": row.get("owner"), "because": _format_reason(row)} for row in rows]
     cli.out.table(columns, [cells_of(each, columns) for each in records])
@@ -102,7 +103,7 @@ def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
             )
     if whole and (attempts := [each for row in rows for each in row["attempts"]]):
         cli.out.line("\nrecent attempts")
-        cli.out.table(ATTEMPT_COLUMNS, map(attempt_row, attempts))
+        cli.out.table(*attempt_table(attempts))
 
 
 def _payload(topic: str, text: str | None) -> dict[str, Any]:

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.hooks.attempts import (
-    ATTEMPT_COLUMNS,
-    attempt_row,
+    attempt_table,
+    function_column,
     query_nodes,
     warn_of_missing_nodes,
 )
@@ -120,14 +120,14 @@ def _show_test_results(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
             ("skipped replays and redrives", total["replayed"]),
         ]
     )
-    columns = ("revision", "topic", "key")
+    columns: tuple[str, ...] = ("revision", "topic", "key")
     if total["errors"]:
         cli.out.line("\nevents whose condition cannot be evaluated")
         failed = (*columns, "error")
         cli.out.table(failed, [cells_of(each, failed, "error") for each in total["errors"]])
     if run:
         cli.out.line(f"\nattempts on {total['node']} (dry run, nothing was stored)")
-        ran = (*columns, "outcome", "duration_ms", "error")
+        ran = (*columns, "outcome", "duration_ms", "error", *function_column(total["runs"]))
         cli.out.table(ran, [cells_of(each, ran, "error") for each in total["runs"]])
         for each in total["runs"]:
             for effect, arguments in each["effects"]:
@@ -139,6 +139,7 @@ def _show_test_results(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
             )
     elif total["matches"]:
         cli.out.line("\nfirst matches")
+        columns += function_column(total["matches"])
         cli.out.table(columns, [cells_of(each, columns) for each in total["matches"]])
 
 
@@ -190,9 +191,8 @@ async def _history(
     del attempts[limit:]
     cli.out.show_table(
         {"handler": name, "attempts": attempts, "nodes_answered": len(reached)},
-        ATTEMPT_COLUMNS,
-        map(attempt_row, attempts),
-        first=("started", "revision", "outcome", "said"),
+        *attempt_table(attempts),
+        first=("started", "revision", *function_column(attempts), "outcome", "said"),
         wide=wide,
     )
     if not attempts:

@@ -19,7 +19,7 @@ from hooks.replicated.switches import FAILED_FOR_LONG
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
-from tremula.events.topics import pattern_covers, patterns_overlap
+from tremula.events.topics import pattern_covers, patterns_overlap, split_patterns
 
 Keys = tuple[str, str | None]
 """The scope and the end of a `Need`: one key, or a range."""
@@ -42,7 +42,7 @@ def needs_for_pattern(
     """
     needs = []
     if keys == ALL_KEYS or not pattern_covers(_KEY_EVENTS, pattern):
-        needs.append(Need("topics.read", pattern))
+        needs += [Need("topics.read", each) for each in split_patterns(pattern)]
     quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in all_quotes())
     if quotes or patterns_overlap(_KEY_EVENTS, pattern):
         needs.append(Need("keys.read", *keys))

@@ -32,7 +32,7 @@ from pubsub.log import last_revision
 from pubsub.lookup import EventLookup
 from tremula.events.addressing import recipient, resolve
 from tremula.events.catalogue import TRIGGERED
-from tremula.events.topics import compiled
+from tremula.events.topics import compiled, split_patterns
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
 from tremula.values.arguments import is_count
@@ -172,7 +172,7 @@ def needs_for_editing(name: str, revision: Any, connection: apsw.Connection) -> 
             for needs in feature_rules().job_edits.values():
                 yield from concealed(needs(connection, revision))
     elif (group := load_group(connection, name)) is not None:
-        yield Need("topics.publish", group.pattern)
+        yield from (Need("topics.publish", each) for each in split_patterns(group.pattern))
         if is_count(revision) and (
             dead_letter := dead_letter_copies.event_details(connection, group.id, revision)
         ):

@@ -42,7 +42,7 @@ from tremula.errors import NoLeader, Stopping, TremulaError
 from tremula.events.addressing import ADDRESSED, is_for_group, resolve
 from tremula.events.event import JOB_SUBMITTED as _JOB_SUBMITTED
 from tremula.events.event import SYSTEM_TOPICS, Event
-from tremula.events.topics import Pattern
+from tremula.events.topics import Pattern, compiled
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits.events import BOOKMARK_REVISIONS
 from tremula.requests import REQUESTS
@@ -332,7 +332,7 @@ class Fetches:
         if group_state is None:
             return 1 << 30  # An unknown or partitioned group: the operation rejects each fetch.
         if group.pattern is None or group.pattern.text != group_state.pattern:
-            group.pattern = Pattern(group_state.pattern)
+            group.pattern = compiled(group_state.pattern)
             group.matched_to = group.scanned_to = 0
         group.has_jobs = group_state.jobs is not None
         if group_state.paused or not group_state.may_lease:

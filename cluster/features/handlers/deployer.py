@@ -19,14 +19,15 @@ from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer, LoggedMeta
 from cluster.features.handlers import permissions
 from cluster.features.handlers.ownership import affected_names, claim_refusal
-from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration import hook_groups
+from hooks.configuration.definition import HandlerDefinition, former_names
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.session import lease_clock_ms
 from hooks.ports import Unavailable
 from hooks.replicated import deploys, policies, registrations, worker_hooks
 from hooks.workers.definitions import parse_declaration, predecessors_first
 from tremula.errors import Forbidden, NoLeader, Stopping, TremulaError, UnknownRequest
-from tremula.groups.worker_session import Reason, Refusal
+from tremula.groups.worker_session import GROUPS_TOO_OLD, Reason, Refusal
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.runtime.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
@@ -139,6 +140,8 @@ class Deployer:
                 handler = parse_declaration(declared, self._node.config.limits.hooks)
                 if isinstance(handler, str):
                     refusals.append(Refusal(name, "invalid", handler))
+                elif handler.functions and self._node.machine.entry_version < hook_groups.SINCE:
+                    refusals.append(Refusal(name, "invalid", GROUPS_TOO_OLD))
                 else:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
                     if handler.keys is not None:
@@ -174,8 +177,7 @@ class Deployer:
 
     def _needs(self, handler: HandlerDefinition) -> Needs:
         yield from permissions.needs_for_input(handler.pattern.text, handler.key_prefixes)
-        if handler.renamed_from is not None:
-            yield permissions.need_to_deploy(handler.renamed_from)
+        yield from map(permissions.need_to_deploy, former_names(handler.renamed_from))
         if successor := deploys.renamed_to(self._node.machine.connection, handler.name):
             yield from concealed([permissions.need_to_deploy(successor)])
         if self._grants is not None and first_missing(self._grants, [Need("observe")]):

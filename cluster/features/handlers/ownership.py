@@ -8,7 +8,7 @@ import apsw
 
 from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
-from hooks.configuration.definition import group_name
+from hooks.configuration.definition import former_names, group_name
 from hooks.limits import HOOKS_MAX, OWNER_HOOKS_MAX, WORKER_HOOKS_MAX
 from hooks.replicated import (
     deploys,
@@ -112,7 +112,7 @@ def refuse(apply: ApplyContext, code: Any, detail: Any) -> Rejection:
 
 def affected_names(connection: apsw.Connection, name: str, renamed_from: object) -> list[str]:
     """Return a handler's name, and those whose position its deploy may take over."""
-    others = (renamed_from, deploys.renamed_to(connection, name))
+    others = (*former_names(renamed_from), deploys.renamed_to(connection, name))
     return [name, *(each for each in others if isinstance(each, str))]
 
 

@@ -85,6 +85,13 @@ class KeyProgress(TypedDict):
     failing: Annotated[int, Doc("The keys that are being retried.")]
 
 
+class GroupFunction(TypedDict):
+    """A function of a `HookGroup`."""
+
+    function: str
+    pattern: str
+
+
 class HandlerDetails(_HandlerFields):
     """A handler with its configuration, partitions and dead letters."""
 
@@ -95,6 +102,7 @@ class HandlerDetails(_HandlerFields):
     partitions: list[HandlerPartition]
     member_names: list[str]
     key_progress: NotRequired[Annotated[list[KeyProgress], Doc("Only for a hook on keys.")]]
+    functions: NotRequired[list[GroupFunction]]
     letters: list[HandlerDeadLetter]
     dead_letters: Annotated[list[HandlerDeadLetter], Doc("The same as `letters`.")]
     node_metrics: Counters
@@ -188,6 +196,7 @@ class Attempt(TypedDict):
     outcome: str
     error: str | None
     output: Annotated[str, Doc("The end of a command's output.")]
+    function: NotRequired[Annotated[str, Doc("The function of a `HookGroup`.")]]
     node: NotRequired[Annotated[str, Doc("Present where attempts of several nodes are merged.")]]
 
 
@@ -227,6 +236,7 @@ class HandlerStage(TypedDict):
     """Whether an event matches a handler, and how far it has been processed."""
 
     handler: str
+    function: NotRequired[Annotated[str, Doc("The function of a `HookGroup`.")]]
     group: str | None
     decision: Annotated[
         str, Doc("`match`, or what prevents one: `pattern`, `not_published`, `filter` or `error`.")
@@ -282,6 +292,7 @@ class BacktestEvent(TypedDict):
     revision: int
     topic: str
     key: str | None
+    function: NotRequired[Annotated[str, Doc("The function of a `HookGroup`.")]]
     error: NotRequired[str | None]
     duration_ms: NotRequired[int]
     outcome: NotRequired[str]

@@ -80,11 +80,10 @@ def hook(
     """
     if callable(pattern):
         raise TypeError("@hook needs its parentheses: @hook() or @hook(PATTERN)")
-    known = HookKeywords.__annotations__
-    given = {key: value for key, value in options.items() if value is not None or key not in known}
+    given = given_options(options)
     if pattern is None and "keys" in given:
         pattern = KEY_CHANGED
-    declared = Mark(pattern, name, format_timedeltas(given))
+    declared = Mark(pattern, name, given)
 
     def mark(function: _F) -> _F:
         set_mark(function, declared)
@@ -92,6 +91,13 @@ def hook(
         return function
 
     return mark
+
+
+def given_options(options: Mapping[str, object]) -> dict[str, object]:
+    """Return a hook's options as a table would have them."""
+    known = HookKeywords.__annotations__
+    given = {key: value for key, value in options.items() if value is not None or key not in known}
+    return dict(format_timedeltas(given))
 
 
 class JobSettings(JobOptions, total=False):

@@ -44,7 +44,7 @@ class HookOptions(TypedDict, total=False):
     job_priority: Priority | None  # their priority
 
     version: int | None  # the version of the handler's policy
-    renamed_from: str | None  # its previous name, whose position it takes over
+    renamed_from: str | Sequence[str] | None  # its previous name; a group can have several
     partitions: int | None  # the number of parts into which its events are divided
     scope: Scope | None  # which nodes handle an event
     selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs

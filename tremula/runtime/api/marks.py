@@ -19,6 +19,7 @@ class Mark:
     options: dict[str, object]
     below: Callable[..., Any] | None = None  # the function as the next decorator has marked it
     number: int = field(default_factory=count().__next__, compare=False)  # in order of creation
+    group: Any = None  # the `HookGroup` of a function, whose name and options these are
 
 
 MARKS_BY_MODULE: Final = WeakKeyDictionary[ModuleType, dict[tuple[str, int, str], Mark]]()
@@ -35,6 +36,8 @@ def set_mark(function: Any, mark: Mark) -> None:
         mark = replace(mark, below=below)
     setattr(function, MARK, mark)
     module = sys.modules.get(function.__module__) if isinstance(function, FunctionType) else None
+    if mark.group is not None:  # the function may be an imported one
+        module = module and sys.modules.get(mark.group.__module__)
     if mark.pattern is not None and module is not None:
         place = (function.__qualname__, function.__code__.co_firstlineno, str(mark.pattern))
         MARKS_BY_MODULE.setdefault(module, {})[place] = mark
@@ -43,6 +46,17 @@ def set_mark(function: Any, mark: Mark) -> None:
 def with_attributes(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return an equivalent of a function or a bound method that can be marked separately."""
     copy = partial(function)
-    name = getattr(function, "__name__", type(function).__name__)
-    vars(copy).update(__name__=name, __module__=function.__module__)
+    vars(copy).update(__name__=function_name(function), __module__=function.__module__)
     return copy
+
+
+def function_name(function: object) -> str:
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+def address_of(function: object) -> tuple[str, str]:
+    """Return the name of a function's handler, and its own pattern. Raises TypeError."""
+    mark = getattr(function, MARK, None)
+    if not isinstance(mark, Mark) or not isinstance(mark.pattern, str) or mark.below is not None:
+        raise TypeError(f"{function_name(function)} must have exactly one @hook with a pattern")
+    return str(mark.name or function_name(function)), mark.pattern

@@ -6,6 +6,9 @@ from types import ModuleType
 from typing import Any
 
 from tremula.jobs.definition import is_job
+from tremula.runtime.api.hook_group import (
+    group_of,
+)
 from tremula.runtime.api.marks import MARK, MARKS_BY_MODULE, Mark
 
 Function = Callable[..., Any]
@@ -30,18 +33,27 @@ def declares_job(function: Function) -> bool:
 
 
 def marked(module: ModuleType) -> Iterator[tuple[str, Function]]:
-    """Yield the variable and the function of each declaration, in source order."""
+    """Yield the variable and the function of each declaration, in source order.
+
+    A group is one declaration, for which it or one of its functions stands.
+    """
+    groups = set()
     for name, value in vars(module).items():
         if is_marked(value) or is_job(value):
-            yield from ((name, function) for function in unstacked(value))
+            for function in unstacked(value):
+                group = group_of(function)
+                if group is None or group not in groups:
+                    groups.add(group)
+                    yield name, function
 
 
 def unreachable(module: ModuleType) -> dict[str, str]:
     """Return a message, by handler name, for each hook of a module that `marked` cannot find."""
     found = {getattr(function, MARK).number for _, function in marked(module)}
+    groups = {group_of(function) for _, function in marked(module)} - {None}
     problems: dict[str, str] = {}
     for (function, *_), mark in MARKS_BY_MODULE.get(module, {}).items():
-        if mark.number not in found:
+        if mark.number not in found and mark.group not in groups:
             problems[str(mark.name or function)] = (
                 f'@hook("{mark.pattern}") on {function} has no effect: put it on a top-level'
                 " function with a name of its own, above any other decorators"

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.decorators import CALLBACKS
-from tremula.runtime.api.marks import MARK
+from tremula.runtime.api.marks import MARK, function_name
 from tremula.runtime.loading.callbacks import name_of
 from tremula.runtime.loading.decisions import decide_loop
 from tremula.runtime.loading.program import Handler
@@ -69,6 +69,8 @@ def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
     for each in handlers:
         if each.isolation is not None or each.declaration is not None:  # otherwise it is built in
             name = each.names or f"the other jobs of {each.queue}"
+            if each.in_group is not None:
+                name = f"{each.in_group[0]}.{function_name(each.function)}"
             route = each.queue, each.names
             plans.append(_plan(name, route, each.function, each.isolation or OF_HOOKS))
     for when, callback in CALLBACKS:
@@ -76,6 +78,13 @@ def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
             everywhere = Decision("each", f"it has @on_{when}")
             plans.append(_plan(name_of(callback), None, callback, everywhere))
     return plans
+
+
+def plan_of_group(name: str, functions: Sequence[Plan]) -> Plan:
+    """Summarize the plans of a group's functions."""
+    loops = {(each.loop, each.loop_reason) for each in functions}
+    loop, reason = loops.pop() if len(loops) == 1 else (None, "it depends on the function")
+    return Plan(name, (None, name), OF_HOOKS.value, OF_HOOKS.reason, loop, reason)
 
 
 def describe_plans(plans: Iterable[Plan]) -> list[str]:

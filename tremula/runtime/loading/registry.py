@@ -8,7 +8,13 @@ from typing import Any, Protocol
 
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import validate_function
-from tremula.runtime.api.marks import MARK, Mark
+from tremula.runtime.api.hook_group import (
+    GroupFunction,
+    functions_of,
+    group_of,
+    options_of,
+)
+from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import marked
@@ -49,6 +55,13 @@ def _sendable(value: object) -> object:
     return value
 
 
+def _check(function: Function, where: str, options: Mapping[str, object]) -> None:
+    if problem := validate_function(function) or validate_hook(function, options.get("batch_max")):
+        raise ValueError(f"{where} {problem}")
+    if problem := missing_context(function):  # only the annotation may be wrong
+        log.warning("%s %s", where, problem)
+
+
 class BuiltIn(Protocol):
     """The implementation of a built-in handler type."""
 
@@ -61,6 +74,8 @@ class Registry:
 
     def __init__(self) -> None:
         self.functions: dict[str, Function] = {}
+        self.groups: dict[str, list[GroupFunction]] = {}  # `functions` has each by its own id
+        self._declared: dict[str, object] = {}  # the function or the group
         self.built_in: dict[str, BuiltIn] = {}  # by type; a handler host brings its own
         self._found: dict[str, RegisteredFunction] = {}
 
@@ -70,13 +85,16 @@ class Registry:
         return list(self._found.values())
 
     def add(self, function: Callable[..., Any], where: str = "") -> None:
-        """Register a marked function.
+        """Register a marked function, or its whole group.
 
         Raises ValueError if its name is taken or it cannot be called.
         """
-        mark: Mark = getattr(function, MARK)
-        handler_id = str(getattr(function, "__name__", type(function).__name__))
-        pattern, options = None, mark.options
+        group = group_of(function)
+        declared = group or function
+        mark: Mark = getattr(declared, MARK)
+        handler_id = function_name(declared)
+        pattern = None
+        options = options_of(group) if group else mark.options
         if isinstance(mark.name, str):
             handler_id = mark.name
         elif mark.name is not None:
@@ -85,24 +103,29 @@ class Registry:
             pattern = mark.pattern
         elif mark.pattern is not None:
             options = {**options, "pattern": mark.pattern}
-        if self.functions.get(handler_id) is function:
+        if self._declared.get(handler_id) is declared:
             return
         where = where or f"{function.__module__}:{handler_id}"
-        if handler_id in self.functions:
+        if handler_id in self._found:
             other = self._found[handler_id].where
             self.note_namesake(handler_id)
             rivals = f"two decorators of {where}" if where == other else f"{where} and {other}"
             raise ValueError(
                 f'{rivals} both register a handler "{handler_id}": give the new one another `name`'
             )
-        if problem := validate_function(function):
-            raise ValueError(f"{where} {problem}")
         policy = policy_of(function)
-        if problem := validate_hook(function, options.get("batch_max")):
-            raise ValueError(f"{where} {problem}")
-        if problem := missing_context(function):  # only the annotation may be wrong
-            log.warning("%s %s", where, problem)
-        self.functions[handler_id] = function
+        if group is None:
+            _check(function, where, options)
+            self.functions[handler_id] = function
+        else:
+            members = functions_of(group)
+            if not members:
+                raise ValueError(f"{where} is a group without functions")
+            for each in members:
+                _check(each.function, f"{where}: {each.name}", {})
+            self.groups[handler_id] = members
+            self.functions |= {each.id: each.function for each in members}
+        self._declared[handler_id] = declared
         self._found[handler_id] = RegisteredFunction(handler_id, where, pattern, options, policy)
         if (starter := inspect.getattr_static(function, "__tremula_starter__", None)) is not None:
             self.add(starter, where)  # the handler of events that submits this function's jobs

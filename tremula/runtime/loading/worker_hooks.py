@@ -6,17 +6,24 @@ from types import ModuleType
 
 from tremula.jobs.definition import Policy, is_job
 from tremula.runtime.api.decorators import validate_function
-from tremula.runtime.api.marks import MARK, Mark
+from tremula.runtime.api.hook_group import (
+    HookGroup,
+    functions_of,
+    group_of,
+    options_of,
+)
+from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
 from tremula.runtime.loading.declarations import Function, marked, unreachable
-from tremula.runtime.loading.program import Handler, WorkerError
+from tremula.runtime.loading.program import Handler, WorkerError, handlers_of_group
 from tremula.runtime.processes.frames import pack
 
 
-def find_hooks(modules: Iterable[ModuleType]) -> dict[str, Handler]:
-    """Return the hooks by name. The declaration of one that cannot run is the reason."""
-    hooks: dict[str, Handler] = {}
+def find_hooks(modules: Iterable[ModuleType]) -> dict[str, list[Handler]]:
+    """Return each hook's functions. The declaration of one that cannot run is the reason."""
+    hooks: dict[str, list[Handler]] = {}
+    declared: dict[str, object] = {}
     for module in modules:
         lost = unreachable(module)
         for problem in lost.values():
@@ -25,44 +32,61 @@ def find_hooks(modules: Iterable[ModuleType]) -> dict[str, Handler]:
             mark: Mark = getattr(function, MARK)
             if is_job(function) and mark.pattern is None:
                 continue
-            name = str(mark.name or getattr(function, "__name__", type(function).__name__))
+            name = str(mark.name or function_name(function))
+            group = group_of(function)
             if name not in hooks:
-                hooks[name] = Handler(None, name, function, Policy(), _declare(name, function))
-            if name in lost or hooks[name].function is not function:
+                hooks[name] = _of_group(name, group) if group else _of_function(name, function)
+                declared[name] = group or function
+            if name in lost or declared[name] is not (group or function):
                 problem = "several hooks have this name: give the new one another `name`"
-                hooks[name] = hooks[name]._replace(declaration=problem)
+                hooks[name] = [each._replace(declaration=problem) for each in hooks[name]]
     return hooks
 
 
 def select_hooks(
-    hooks: Mapping[str, Handler], patterns: Collection[str], *, selects_jobs: bool
+    hooks: Mapping[str, list[Handler]], patterns: Collection[str], *, selects_jobs: bool
 ) -> list[Handler]:
     """Apply `--hook`. Without it, a worker for selected jobs runs none. Raises WorkerError."""
     if not (patterns or selects_jobs):
-        return list(hooks.values())
+        return [each for hook in hooks.values() for each in hook]
     if hooks and not patterns:
         names = ", ".join(hooks)
         log.warning("this worker for selected jobs needs --hook to run the hooks %s", names)
-    selected: dict[str, Handler] = {}
+    selected: dict[str, list[Handler]] = {}
     for pattern in patterns:
         matching = {name: hook for name, hook in hooks.items() if fnmatchcase(name, pattern)}
         if not matching:
             raise WorkerError(f"--hook {pattern}: the hooks are {', '.join(hooks) or 'none'}")
         selected |= matching
-    return list(selected.values())
+    return [each for hook in selected.values() for each in hook]
 
 
-def _declare(name: str, function: Function) -> dict[str, object] | str:
+def _of_function(name: str, function: Function) -> list[Handler]:
     mark: Mark = getattr(function, MARK)
-    problem = validate_function(function) or validate_hook(function, mark.options.get("batch_max"))
-    if problem := problem or missing_context(function):
-        return f"it {problem}"
-    declaration = {
-        **mark.options,
-        "name": name,
-        "pattern": mark.pattern,
-        "defined_in": function.__module__,
-    }
+    declaration = _declare(name, function.__module__, {**mark.options, "pattern": mark.pattern})
+    if problem := _problem_of(function, mark.options.get("batch_max")):
+        declaration = f"it {problem}"
+    return [Handler(None, name, function, Policy(), declaration)]
+
+
+def _of_group(name: str, group: HookGroup) -> list[Handler]:
+    functions = functions_of(group)
+    if not functions:
+        log.error('"%s" is a group without functions', name)
+    declaration = _declare(name, group.__module__, options_of(group))
+    for each in functions:
+        if problem := _problem_of(each.function, None):
+            declaration = f"{each.name} {problem}"
+    return handlers_of_group(functions, declaration)
+
+
+def _problem_of(function: Function, batch_max: object) -> str | None:
+    problem = validate_function(function) or validate_hook(function, batch_max)
+    return problem or missing_context(function)
+
+
+def _declare(name: str, module: str, options: Mapping[str, object]) -> dict[str, object] | str:
+    declaration = {**options, "name": name, "defined_in": module}
     for option, value in declaration.items():
         try:
             pack(value)

@@ -22,6 +22,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.project import Loop
 from tremula.runtime.runner import loops, protocol
 from tremula.runtime.runner.channel import Channel
+from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.protocol import Request, RouteKey
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.callables import is_async
@@ -35,6 +36,7 @@ class Functions:
         self.handlers = handlers
         self._by_route = {(each.queue, each.names): each.function for each in handlers}
         self.async_routes = {route for route, each in self._by_route.items() if is_async(each)}
+        self.dispatch = Dispatch((each.names, each.in_group) for each in handlers)
         self._plans = plans
         self._loops: dict[RouteKey, Any] = {}
         self._site = site
@@ -49,15 +51,15 @@ class Functions:
         loop: Loop = self._loops[route]
         return loop
 
-    def find(self, request: Request) -> Function | Failed | Postponed:
+    def find(self, request: Request, route: RouteKey) -> Function | Failed | Postponed:
         """Hot path."""
         if "django.db" in sys.modules:  # even a function may be the first to import it
             _check_django_connections()
-        function = self._by_route.get(request.route)
+        function = self._by_route.get(route)
         if function is None:
-            return Failed(f'no function "{request.route[1]}" in the modules as they are now')
+            return Failed(f'no function "{route[1]}" in the modules as they are now')
         if request.settings is None:
-            return self._held.get(request.route, function)
+            return self._held.get(route, function)
         return partial(function, settings=request.settings)  # a built-in handler
 
     def start_up(self) -> None:

@@ -34,6 +34,7 @@ from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.cleanup import Cleanup
 from tremula.runtime.runner.functions import Functions
 from tremula.runtime.runner.leftovers import has_leftovers, track_asyncio_tasks
+from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.runner.protocol import Board, Request
 from tremula.runtime.runner.running import Running
 from tremula.runtime.runner.series import Series, SeriesWatch
@@ -65,6 +66,8 @@ class _Runner:
         self._board = board
         self._threads = Threads()
         self._watch = SeriesWatch()
+        hooks = {each.hook for each in handlers if each.declaration and not each.isolation}
+        self._order = OrderWatch() if len(hooks) > 1 else None
         self._running: dict[int, Running] = {}
         self._variables = Context()  # as the start-up callbacks have left them
         self._exit: Sequence[Any] = ()  # the fields of EXIT
@@ -146,7 +149,9 @@ class _Runner:
             series = Series(call_id, request, start_by, self._channel, self._site.outcome_bytes_max)
             self._watch.add(series)
         running = self._add(call_id, request, series)
-        function = self._functions.find(request)
+        if running.route != request.route:  # its series may pass from a loop to a thread
+            self._threads.is_used = True
+        function = self._functions.find(request, running.route)
         if not callable(function):
             self._end(running, function)
         elif time.monotonic() >= start_by:  # the supervisor was paused, and the lease may be over
@@ -156,25 +161,41 @@ class _Runner:
 
     def _add(self, call_id: int, request: Request, series: Series | None) -> Running:
         running = Running(call_id, request, self._site, self._channel, self._board, series)
+        dispatch = self._functions.dispatch
+        if dispatch.groups:
+            running.route = dispatch.route_of(request.route, running.context.topic)
         self._running[call_id] = running
         return running
 
     def _dispatch(self, running: Running, function: Function, *, is_alone: bool) -> None:
-        is_async = running.request.route in self._functions.async_routes
+        is_async = running.route in self._functions.async_routes
         if is_async or is_alone:
             self._call_all(running, function)
         else:
             self._threads.submit(partial(self._call_all, running, function))
 
-    def _call_all(self, running: Running | None, function: Function) -> None:
-        while running is not None:
-            running = self._variables.copy().run(self._call, running, function)
+    def _call_all(self, running: Running, function: Function | None) -> None:
+        while function is not None:
+            follower = self._variables.copy().run(self._call, running, function)
+            if follower is None:
+                return
+            if follower.route is not running.route:
+                function = self._find_or_end(follower)
+            running = follower
+
+    def _find_or_end(self, follower: Running) -> Function | None:
+        """Return the next function in the series of a group, if that can run. Hot path."""
+        function = self._functions.find(follower.request, follower.route)
+        if callable(function):
+            return function
+        self._end(follower, function)
+        return None
 
     def _call(self, running: Running, function: Function) -> Running | None:
         """Return the next attempt of its series, if this one ends in this thread. Hot path."""
         if self._board.is_tainted:
             return self._end(running, None)
-        route = running.request.route
+        route = running.route
         returned: Outcome | Awaitable[Outcome]
         with nullcontext() if running.span is None else running.span.as_current():
             if route in self._functions.async_routes:
@@ -199,7 +220,7 @@ class _Runner:
         variables: Context,
     ) -> None:
         """Await an attempt. On trio, the rest of its series needs no further tasks. Hot path."""
-        shares_task = loop == "trio" and running.request.route in self._functions.async_routes
+        shares_task = loop == "trio" and running.route in self._functions.async_routes
         while True:
             outcome = await running.await_on(loop, attempt, variables)
             if self._channel.is_in_fork:  # it has returned from the function
@@ -209,6 +230,15 @@ class _Runner:
             follower = self._end(running, outcome)
             if follower is None:
                 return None
+            if follower.route is not running.route:
+                other = self._find_or_end(follower)
+                if other is None:
+                    return None
+                function = other
+                is_async = follower.route in self._functions.async_routes
+                shares_task = (
+                    shares_task and is_async and self._functions.loop_of(follower.route) == loop
+                )
             if not shares_task:
                 return self._dispatch(follower, function, is_alone=False)
             running = follower
@@ -231,6 +261,8 @@ class _Runner:
     def _end(self, running: Running, outcome: Outcome | None) -> Running | None:
         """Report an outcome, and return the next attempt of its series, if any. Hot path."""
         request = running.request
+        if self._order is not None:
+            self._order.note(running.context, outcome)
         took_us = None
         if isinstance(outcome, Succeeded) and request.queue is None and request.settings is None:
             assert running.began is not None, "it has run"

@@ -61,6 +61,7 @@ class Running:
         """Hot path."""
         self.id = call_id
         self.request = request
+        self.route = request.route  # for a group, the runner replaces it with that of a function
         self.series = series
         self._channel = channel
         self._board = board

@@ -314,7 +314,11 @@ class Child:
     # --- calls ---
 
     def is_async(self, call: Call) -> bool:
-        return call.request.route in self.template.async_routes
+        route = call.request.route
+        if route in self.template.dispatch.groups:
+            topic = call.request.deliveries[-1][1]
+            route = self.template.dispatch.route_of(route, topic)
+        return route in self.template.async_routes
 
     def _begin(self, call: Call) -> None:
         """Hot path."""

@@ -16,10 +16,11 @@ import trio
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
 from tremula.runtime.interpreter import FILES_VARIABLE
-from tremula.runtime.loading.plans import Plan, warnings_of
+from tremula.runtime.loading.plans import Plan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.runner import protocol
+from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.protocol import RouteKey
 
 START_S_MAX: Final = 600.0
@@ -97,6 +98,7 @@ class Template(trio.abc.AsyncResource):
         self.routes: dict[str, Routes[Route]] = {}  # by queue
         self.hooks: dict[str, Any] = {}  # declarations by id
         self.async_routes: set[RouteKey] = set()
+        self.dispatch = Dispatch(())
         self.plans: list[Plan] = []
         self.plan_by_route: dict[RouteKey, Plan] = {}
         self.details: Any = None  # see `Site`
@@ -130,17 +132,18 @@ class Template(trio.abc.AsyncResource):
 
     def _accept(self, described: Sequence[Any], plans: Sequence[Any], *others: Any) -> None:
         self._described = described
+        self.dispatch = Dispatch((names, in_group) for _, names, *_, in_group in described)
         self.set_plans(plans)
         self._warnings, self.details, self.files, self.temporary_folders = others
         by_queue: dict[str, list[tuple[str | None, Route]]] = {}
-        for queue, names, is_async, policy, declaration in described:
+        for queue, names, is_async, policy, declaration, in_group in described:
             if is_async:
                 self.async_routes.add((queue, names))
             if queue is not None:
                 route = _route((queue, names), is_async, policy)
                 by_queue.setdefault(queue, []).append((names, route))
             elif declaration is not None:
-                self.hooks[names] = declaration
+                self.hooks[in_group[0] if in_group else names] = declaration
         try:
             self.routes = {queue: Routes(each) for queue, each in by_queue.items()}
         except ValueError as error:
@@ -150,6 +153,9 @@ class Template(trio.abc.AsyncResource):
         """Each runner reports them again, because its start-up callbacks may change a guess."""
         self.plans = [Plan(*each) for each in plans]
         self.plan_by_route = {each.route: each for each in self.plans if each.route}
+        for route, functions in self.dispatch.groups.items():
+            own = [each for each in self.plans if each.route in functions.by_name.values()]
+            self.plan_by_route[route] = plan_of_group(str(route[1]), own)
 
     @property
     def warnings(self) -> list[str]:

@@ -1,0 +1,118 @@
+"""Carry positions over to a group whose patterns differ from those that were read so far.
+
+The group restarts at the lowest of these positions, and keeps each of them with its pattern until
+it has caught up. So it repeats no event, and still finds those of a pattern that it has lost.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import apsw
+import msgpack
+
+from pubsub.apply import Apply
+from pubsub.group_state import inheritance
+from pubsub.group_state.group_tables import Group
+from pubsub.group_state.inheritance import Position
+from tremula.events.topics import compiled, split_patterns
+
+
+class FormerPattern(NamedTuple):
+    """A pattern that a group, or one that it continues, had up to a revision."""
+
+    pattern: str
+    until: int
+    position: Position
+
+    def includes(self, topic: str, revision: int) -> bool:
+        return revision <= self.until and compiled(self.pattern).matches(topic)
+
+
+def load(connection: apsw.Connection, group: str, after: int = 0) -> list[FormerPattern]:
+    """Return the former patterns of a group that may have events above a revision."""
+    rows = connection.execute(
+        "SELECT f.pattern, until, position FROM group_former_patterns AS f"
+        " JOIN consumer_groups ON id = group_id WHERE name = ? AND until > ? ORDER BY f.pattern",
+        (group, after),
+    )
+    found = []
+    for pattern, until, packed in rows:
+        floors, *waiting = msgpack.unpackb(packed)
+        position = Position(max(floors), floors, frozenset(), dict(waiting))
+        found.append(FormerPattern(pattern, until, position))
+    return found
+
+
+def unread(
+    connection: apsw.Connection, floors: Mapping[str, int]
+) -> Iterator[tuple[str, str, int]]:
+    """Yield a group, a pattern and a floor for events that these groups still need, although their
+    own patterns and floors do not show it."""
+    for name, pattern, until, current in connection.execute(
+        "SELECT name, f.pattern, until, g.pattern FROM group_former_patterns AS f"
+        " CROSS JOIN consumer_groups AS g ON id = group_id"
+    ):
+        if floors.get(name, until) < until and pattern not in split_patterns(current):
+            yield name, pattern, floors[name]
+    for name, pattern, floor in connection.execute(  # they have yet to be merged
+        "SELECT g.name, s.pattern, (SELECT min(floor) FROM group_partitions WHERE group_id = s.id)"
+        " FROM group_sources CROSS JOIN consumer_groups AS g ON g.id = group_id"
+        " CROSS JOIN consumer_groups AS s ON s.id = source_id"
+        " WHERE is_pending AND instr(g.pattern, ' ')"
+    ):
+        if name in floors:
+            yield name, pattern, floor
+
+
+def merge(
+    apply: Apply,
+    group: Group,
+    sources: Sequence[Group],
+    *,
+    floor_max: int,
+    omitted: Collection[str],
+) -> Position:
+    """Make the patterns of `sources` the group's former ones, and return where it must restart."""
+    by_pattern: dict[str, list[FormerPattern]] = {}
+    completions: set[int] = set()
+    for source in sources:
+        position = inheritance.position_of(apply.connection, source)
+        completions |= position.completions
+        for each in _patterns_of(apply, source, position._replace(completions=frozenset())):
+            if each.pattern not in omitted:
+                by_pattern.setdefault(each.pattern, []).append(each)
+    former = [_union(alike) for alike in by_pattern.values()]
+    floors = [floor_max] * max((len(each.position.floors) for each in former), default=1)
+    waiting: dict[int, int] = {}
+    for _, until, position in former:
+        waiting |= position.waiting
+        for number in range(len(floors)):
+            floor = position.floors[number % len(position.floors)]
+            if floor < until:
+                floors[number] = min(floors[number], floor)
+    lowest = min([*floors, *waiting])
+    _store(apply, group, [each for each in former if each.until >= lowest])
+    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+
+
+def _patterns_of(apply: Apply, group: Group, position: Position) -> Iterator[FormerPattern]:
+    for pattern in split_patterns(group.pattern):
+        yield FormerPattern(pattern, apply.revision, position)
+    for each in load(apply.connection, group.name):
+        yield each
+        floors = [min(floor, each.until) for floor in position.floors]
+        yield each._replace(position=position._replace(floors=floors))
+
+
+def _union(alike: Sequence[FormerPattern]) -> FormerPattern:
+    position = inheritance.union([each.position for each in alike])
+    return FormerPattern(alike[0].pattern, max(each.until for each in alike), position)
+
+
+def _store(apply: Apply, group: Group, former: Sequence[FormerPattern]) -> None:
+    execute = apply.connection.execute
+    execute("DELETE FROM group_former_patterns WHERE group_id = ?", (group.id,))
+    for pattern, until, position in former:
+        packed = msgpack.packb([position.floors, *sorted(position.waiting.items())])
+        values = (group.id, pattern, until, packed)
+        execute("INSERT INTO group_former_patterns VALUES(?, ?, ?, ?)", values)

@@ -1,0 +1,81 @@
+"""Warn of separate hooks that share stored keys, and so probably expect to share an order."""
+
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any, Final
+
+from tremula.effects import Effect
+from tremula.runtime.api import store
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.values import read_sets
+
+KEYS_MAX: Final = 4096  # the pairs of an event's key and a stored key that it remembers
+_WRITES: Final = ("put", "delete", "increment")
+
+_Uses = dict[tuple[str, bool], int]
+"""The revision of the last event, by handler and by whether that wrote or read."""
+
+
+class OrderWatch:
+    """Sees the attempts of one process, and warns once for each pair of hooks."""
+
+    def __init__(self) -> None:
+        self._uses = OrderedDict[tuple[str, str], _Uses]()
+        self._warned: set[frozenset[str]] = set()
+        self._lock = threading.Lock()
+
+    def note(self, context: HookContext, outcome: Outcome | None) -> None:
+        """Record what an attempt has read and written, unless it will run again. Hot path."""
+        effects = outcome.effects if isinstance(outcome, Succeeded) else ()
+        if not effects and context.usage.store is None:
+            return
+        if not (isinstance(outcome, Succeeded) or (isinstance(outcome, Failed) and outcome.final)):
+            return
+        delivery = context.delivery
+        if context.is_batch or delivery.is_job or delivery.replayed or delivery.is_change:
+            return
+        key = delivery.event.key
+        if key is None:
+            return
+        used = [(read[0], False) for read in _reads(context, effects)]
+        used += [
+            (each.arguments[0], True) for each in effects if each.name in _WRITES and each.arguments
+        ]
+        with self._lock:
+            for stored_key, is_write in used:
+                if isinstance(stored_key, str):
+                    self._record(context, (key, stored_key), delivery.revision, is_write)
+
+    def _record(
+        self, context: HookContext, keys: tuple[str, str], revision: int, is_write: bool
+    ) -> None:
+        uses = self._uses.get(keys)
+        if uses is None:
+            uses = self._uses[keys] = {}
+            if len(self._uses) > KEYS_MAX:
+                self._uses.popitem(last=False)
+        for (other, was_write), later in uses.items():
+            if later > revision and was_write != is_write and other != context.handler:
+                self._warn(context, other, later)
+        uses[context.handler, is_write] = revision
+
+    def _warn(self, context: HookContext, other: str, later: int) -> None:
+        """The message has no keys, which may have to be erased."""
+        pair = frozenset((context.handler, other))
+        if pair not in self._warned:
+            self._warned.add(pair)
+            context.log.warning(
+                f'the hooks "{other}" and "{context.handler}" read and wrote the same stored key'
+                f" out of order: event {later} ran before event {context.delivery.revision} of the"
+                " same key. Separate hooks are independent; a HookGroup keeps them in one order"
+            )
+
+
+def _reads(context: HookContext, effects: Sequence[Effect]) -> Any:
+    if context.usage.store is None:
+        return ()
+    if effects and effects[0].name == read_sets.CHECK:  # this saves hashing the values again
+        return effects[0].arguments[0]
+    return store.reads_of(context.usage.store)
