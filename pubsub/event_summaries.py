@@ -10,19 +10,17 @@ from typing import Final
 import apsw
 import msgpack
 
-from tremula.events.event import (
-    GROUP_EVENT_REDRIVEN,
-    GROUP_EVENT_REPLAYED,
-    GROUP_KEY_CHANGED,
-    topic_name,
-)
+from tremula.events.addressing import ADDRESSED
+from tremula.events.event import SYSTEM_TOPICS, topic_name
 from tremula.limits.events import EVENT_SUMMARIES_MAX
 
 EventSummary = tuple[str, str | None, str | None, int]
 """`(topic, key, the group that it is addressed to, stored bytes)`."""
 
 # The first item of their data names the addressed group (`addressing`).
-_ADDRESSED_TOPICS: Final = (GROUP_EVENT_REPLAYED, GROUP_EVENT_REDRIVEN, GROUP_KEY_CHANGED)
+_ADDRESSED_TOPICS: Final = frozenset(
+    code for code, name in SYSTEM_TOPICS.items() if name in ADDRESSED
+)
 
 # A batch this small is read with its row, which is cheaper than a separate query.
 _SMALL_BYTES: Final = 2_048

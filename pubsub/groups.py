@@ -16,6 +16,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import losses, membership, purging, replays, sleeping
 from pubsub.group_state import (
     backoff,
+    call_table,
     competing_tables,
     dead_letter_copies,
     deadlines,
@@ -29,6 +30,7 @@ from pubsub.group_state import (
     leasing_groups,
     rates,
     reservations,
+    timer_table,
     worker_losses,
 )
 from pubsub.group_state import group_tables as tables
@@ -74,6 +76,8 @@ SCHEMA: Final = (
     + worker_losses.SCHEMA
     + released_loops.SCHEMA
     + loops.SCHEMA
+    + call_table.SCHEMA
+    + timer_table.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,
@@ -90,6 +94,7 @@ _TABLES_BY_GROUP: Final = (
     *failed_changes.TABLES_BY_GROUP,
     *first_failures.TABLES_BY_GROUP,
     *worker_losses.TABLES_BY_GROUP,
+    *timer_table.TABLES_BY_GROUP,
 )
 
 
@@ -244,6 +249,9 @@ def delete_dead_letters(apply: Apply, group: Any, revisions: Any) -> int | Rejec
     deleted = [
         each for each in revisions if tables.delete_dead_letter(apply.connection, row.id, each)
     ]
+    for revision in deleted:
+        if fired := timer_table.unmark_dead(apply.connection, row.id, revision):
+            timer_table.delete_fired(apply.connection, fired)
     discarded = len(deleted)
     if group_settings.load(apply.connection, row.id).is_queue:
         job_tables.discard(apply.connection, row.id, deleted, apply.version)

@@ -38,7 +38,9 @@ IO_MODULES = {
     "cluster/features/erasure": "purge watching",
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",
-    "cluster/features/handlers": "deployer requests slow_nodes worker_port worker_session",
+    "cluster/features/handlers": (
+        "call_requests deployer requests slow_nodes worker_port worker_session"
+    ),
     "cluster/features/jobs": "findings node_plugin node_worker waiting",
     "cluster/features/locks": "waiting",
     "cluster/features/schedules": "file_sync",

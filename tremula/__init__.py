@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from tremula.client.facades.locks import BlockingHeldLock as HeldLock
     from tremula.effects import (
         Effect,
+        cancel_timer,
         compare,
         delete,
         increment,
@@ -78,13 +79,14 @@ if TYPE_CHECKING:
         VersionMismatch,
         Vetoed,
     )
+    from tremula.events.calls import CallExpired, CallFailed
     from tremula.jobs.periodic import Schedule
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
     from tremula.runtime.api.change import Change
     from tremula.runtime.api.context import HookContext
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
-    from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, Veto
+    from tremula.runtime.api.exceptions import Decline, GiveUp, Retry, Snooze, Stopped, Veto
     from tremula.runtime.api.hook_group import HookGroup
     from tremula.runtime.api.store import Store
     from tremula.runtime.calls.context import JobContext
@@ -112,6 +114,8 @@ __all__ = [
     "AsyncioJobHandle",
     "AsyncioLease",
     "BlockingRun",
+    "CallExpired",
+    "CallFailed",
     "CertificateError",
     "Change",
     "Client",
@@ -119,6 +123,7 @@ __all__ = [
     "Closed",
     "Compacted",
     "ConnectionLost",
+    "Decline",
     "DefiniteError",
     "DiskFull",
     "Effect",
@@ -185,6 +190,7 @@ __all__ = [
     "WithEffects",
     "Workflow",
     "__version__",
+    "cancel_timer",
     "client_context",
     "compare",
     "current_step",
@@ -222,14 +228,15 @@ _NAMES_BY_MODULE = {
     "tremula.client.api.records.indexes": "Index Record UniqueViolation",
     "tremula.client.api.records.tuples": "Subspace pack unpack",
     "tremula.effects": (
-        "Effect compare delete increment publish publish_later put respond submit txn"
+        "Effect cancel_timer compare delete increment publish publish_later put respond submit txn"
     ),
     "tremula.runtime.api.change": "Change",
     "tremula.runtime.api.context": "HookContext",
     "tremula.runtime.api.hook_group": "HookGroup",
     "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
-    "tremula.runtime.api.exceptions": "GiveUp Retry Snooze Stopped Veto",
+    "tremula.runtime.api.exceptions": "Decline GiveUp Retry Snooze Stopped Veto",
+    "tremula.events.calls": "CallExpired CallFailed",
     "tremula.jobs.periodic": "Schedule",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",

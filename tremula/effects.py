@@ -168,13 +168,26 @@ def publish_later(
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
     schema_version: str | None = None,
+    name: str | None = None,
 ) -> Effect:
-    """Publish to a user topic when a `delay` like "10m" has passed since the effect was applied."""
+    """Publish to a user topic when a `delay` like "10m" has passed since the effect was applied.
+
+    With a `name`, a hook sets a timer: the event goes only to the hook's own handler, and replaces
+    that handler's timer with the same key and name.
+    """
     arguments = _event(topic, payload, key, content_type, headers)
     wait_ms = _number("delay_ms", in_ms("delay", delay, delay_ms), 0)
     if wait_ms is None:
         raise TypeError("publish_later: expected a delay")
-    return Effect("publish_later", (*arguments, _options(None, None, schema_version), wait_ms))
+    arguments = (*arguments, _options(None, None, schema_version), wait_ms)
+    if name is None:
+        return Effect("publish_later", arguments)
+    return Effect("timer.set", (*arguments, _text("name", name)))
+
+
+def cancel_timer(name: str, *, key: str | None) -> Effect:
+    """Cancel a timer of the hook's own handler, if it exists, even if it has already fired."""
+    return Effect("timer.cancel", (None if key is None else _text("key", key), _text("name", name)))
 
 
 @overload

@@ -24,6 +24,7 @@ _GRANTS: Final = {
     "lock.read()": "keys.read:NAME/",
     "locks.read()": "keys.read:PREFIX",
     "respond()": "topics.respond for the topic of the request",
+    "timers()": "topics.read for the patterns of the handler",
     "subscribe()": "topics.read:PATTERN",
     "read()": "topics.read:PATTERN",
     "query()": "topics.read:PATTERN",

@@ -18,6 +18,7 @@ from cluster.core.api.validation import fields_of
 from cluster.gateway import (
     definitions,
     events,
+    hook_calls,
     jobs,
     keys,
     leases,
@@ -409,6 +410,13 @@ ROUTES: Final = (
           response_type=t.HandlerHistory, parameters=t.LimitQuery, errors="404"),
     Route("POST", "/handlers/{handler}/enable", "hook.enable",
           "-X POST $api/handlers/charge_card/enable", result="changed", errors="404 409 410"),
+    Route("POST", "/handlers/{handler}/call", hook_calls.call_hook,
+          '-d 30 "$api/handlers/charge_card/call?key=ann&timeout_ms=20000"',
+          description="Call a hook with the body, and return its result. A refusal is 409 with the "
+          "code `declined`.", request_name="hook.call", parameters=hook_calls.CallQuery,
+          body=bytes, response_type=hook_calls.Called, errors="404 409 422"),
+    Route("GET", "/handlers/{handler}/timers", "timers.list", "$api/handlers/charge_card/timers",
+          errors="404"),
     Route("POST", "/handlers/{handler}/disable", "hook.disable",
           '-d \'{"reason": "the bank is closed"}\' $api/handlers/charge_card/disable',
           result="changed", errors="404"),

@@ -51,6 +51,8 @@ nav:
       - guides/typescript.md
       - guides/command-line.md
       - guides/consumers.md
+      - guides/calls.md
+      - guides/timers.md
       - guides/request-reply.md
       - guides/veto.md
       - guides/forwarding.md
@@ -126,6 +128,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/conditions.md
+      - reference/calls-and-timers.md
       - reference/etcd.md
       - reference/processes.md
       - reference/guessed-runtime.md

@@ -10,6 +10,7 @@ from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.job_transitions import TRANSITIONS
 from docs.tools.tables import code_list, escape, table
 from tremula.errors import REGISTRY, TremulaError, field_names
+from tremula.events import calls
 from tremula.events.catalogue import CATALOGUE
 from tremula.jobs.states import NAMES
 
@@ -50,7 +51,7 @@ def render_errors(base: type[TremulaError]) -> str:
 def render_rejection_reasons() -> str:
     """List the reasons that the source uses. Each needs a description in the TOML file."""
     descriptions = tomllib.loads(_REASONS.read_text())
-    reasons = set(_rejection_reasons())
+    reasons = {*_rejection_reasons(), calls.INVALID_PAYLOAD, calls.FAILED, calls.EXPIRED}
     if differing := reasons ^ descriptions.keys():
         raise ValueError(f"add or remove these reasons in {_REASONS}: {sorted(differing)}")
     return table(("Reason", "Meaning"), [(f"`{r}`", descriptions[r]) for r in sorted(reasons)])

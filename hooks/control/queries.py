@@ -23,6 +23,7 @@ from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import event_jobs
 from tremula.events.topics import is_reserved
+from tremula.limits.events import DEAD_LETTERS_MAX
 from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from tremula.runtime.loading.plans import Plan
 from tremula.values.rejection import Rejection
@@ -289,6 +290,10 @@ def _problems(
     if lane is not None and lane.delay is not None:
         found[f"{service.port.node}: {lane.delay}"] = None
     found |= dict.fromkeys(key_progress.problems(service.port, handler))
+    for group in described if handler.definition.gets_events else ():
+        if group["dead_held"] + handler.definition.batch_max > DEAD_LETTERS_MAX:
+            limit = f"stopped at the limit of {DEAD_LETTERS_MAX:,} dead letters"
+            found[f"{limit}: redrive or purge them with `cluster dlq`"] = None
     local = handler.local
     if handler.registration is None and local is not None and described:
         pattern = described[0]["pattern"]

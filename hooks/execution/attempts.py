@@ -121,6 +121,8 @@ class Attempts:
         self._slots.add(slot, work, now_ms)
         on_end = partial(self._end, slot, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
+        if outcome is None and newest.is_obsolete:  # it was ready behind an event that is held
+            outcome = Succeeded()
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
             outcome = _outside_pattern(attempt)
         if outcome is None and attempt.handler.submits_jobs:
@@ -255,8 +257,8 @@ class Attempts:
             event = read_event(item.revision)
             if item.delivery is None or event is None:
                 continue
-            is_again = item.delivery.replayed
-            fresh = to_redelivery(event, read_event) if is_again else to_delivery(event)
+            is_addressed = item.delivery.replayed or item.guard is not None
+            fresh = to_redelivery(event, read_event) if is_addressed else to_delivery(event)
             may_quote = item.alone  # its failed batch had other events
             if fresh is not None and fresh.event.data != item.delivery.event.data:
                 item.delivery, is_any, may_quote = fresh, True, True

@@ -72,9 +72,14 @@ class Checkpoints:
         result, is_repeated = await self._submit(arguments)
         lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
         if isinstance(result, Rejection):
-            if result.code == "too_costly" or lane.is_over_quota:  # a part of it may fit
+            # Each event with effects needs space for a dead letter, in case they are rejected.
+            risky = sum(bool(item.effects) or item.error is not None for item in checkpoint.items)
+            must_split = result.code == "too_costly" or (
+                result.code == "dead_letters_full" and risky > 1
+            )
+            if must_split or lane.is_over_quota:  # a part of it may fit
                 progress.halve()
-            if result.code != "too_costly":
+            if not must_split:
                 await self._on_refusal(work, result)
             progress.on_refused()
         else:
@@ -124,12 +129,14 @@ class Checkpoints:
     ) -> None:
         handler = progress.work.definition.name
         retried = KEY_RETRIED if progress.work.definition.keys is not None else None
+        calls = {item.revision for item in checkpoint.items if item.is_call} if refused else ()
         for revision, reason in refused:
             self._port.log.warning(
                 "effects refused", handler=handler, revision=revision, reason=reason
             )
             self._history.record_refused(handler, revision, reason)
-            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, retried or DEAD)
+            fate = retried or (SKIPPED if revision in calls else DEAD)
+            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, fate)
         for item in checkpoint.items:
             if item.error is not None:
                 fate = retried or (SKIPPED if item.skipped else DEAD)

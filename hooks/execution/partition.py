@@ -19,10 +19,12 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
+from hooks.execution.guards import Guard
 from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, to_wire
+from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
@@ -71,6 +73,7 @@ class Item:
         "stop",
     )
 
+    guard: Guard | None = None  # of a call or a timer
     error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
     first_failure_ms: int | None = None  # with `retry_for`: when its first attempt failed
@@ -103,7 +106,9 @@ class Item:
     conditions: dict[str, int] | None = None  # the expected revisions that failed last
     repeated_after = 0  # the newest revision at that time
 
-    def __init__(self, delivery: Delivery, partition: "PartitionWork", key: str) -> None:
+    def __init__(
+        self, delivery: Delivery, partition: "PartitionWork", key: str, guard: Guard | None = None
+    ) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
         self.revision = delivery.revision
         self.key = key  # the ordering key
@@ -115,6 +120,9 @@ class Item:
         self.effects: tuple[Effect, ...] = ()
         self.effects_bytes = 0
         self.included = False  # part of the pending checkpoint
+        if guard is not None:
+            self.guard = guard
+            self.alone = True
 
     @property
     def is_first(self) -> bool:
@@ -129,7 +137,22 @@ class Item:
             and not self.started
             and self.attempt == 1
             and self.failure is None
+            and self.guard is None
         )
+
+    @property
+    def is_call(self) -> bool:
+        return self.guard is not None and self.guard.is_call
+
+    @property
+    def deadline_ms(self) -> int:
+        """The time after which another attempt would be useless."""
+        return INTEGER_MAX if self.guard is None else self.guard.deadline_ms
+
+    @property
+    def is_obsolete(self) -> bool:
+        """Whether it is a call that has ended, or a timer that was replaced or cancelled."""
+        return self.guard is not None and not self.guard.is_current()
 
     def finish(self) -> None:
         self.state = State.FINISHED

@@ -65,8 +65,8 @@ class Predecessors:
     ) -> bool:
         """Return whether a handler's event must wait for another handler."""
         delivery = item.delivery
-        if delivery is None or delivery.replayed or definition.name in self._circular:
-            return False  # a replayed event goes to this group only
+        if delivery is None or delivery.replayed or item.guard or definition.name in self._circular:
+            return False  # a replay, a call or a timer goes to this group only
         return any(
             (name in definition.after_workers and name not in self._registered)
             or not self._is_done(connection, name, delivery)

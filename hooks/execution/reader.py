@@ -12,6 +12,7 @@ from typing import Final
 from hooks.configuration import hook_groups
 from hooks.configuration.definition import handler_of
 from hooks.execution.filters import Filters
+from hooks.execution.guards import Guard
 from hooks.execution.key_hooks import to_change
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
@@ -213,7 +214,7 @@ class EventReader:
         return len(route)
 
     def _route_redelivery(self, notice: Event) -> int:
-        """Offer a redelivered event to the handler whose group `notice` names.
+        """Offer a redelivery, a call or a timer to the handler whose group `notice` names.
 
         Other handlers receive `notice` itself as an ordinary event.
         """
@@ -231,7 +232,7 @@ class EventReader:
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
             elif self._takes(addressee, str(recipient(notice)), delivery.topic):
-                addressee.offer(delivery)
+                addressee.offer(delivery, Guard.of(self._port, notice))
         return len(others) + 1
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:

@@ -78,5 +78,6 @@ def record_failure(item: Item, definition: HandlerDefinition, error: str) -> Non
     """Prepare an event whose last attempt has failed for its checkpoint."""
     item.error = error
     item.skipped = definition.on_failure is OnFailure.SKIP or definition.keys is not None
+    item.skipped |= item.is_call  # its caller gets the error
     if definition.keys is not None:
         key_hooks.hand_over(item)

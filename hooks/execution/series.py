@@ -79,4 +79,6 @@ def _is_plain(with_traces: bool, item: Item) -> bool:
     traceparent = item.delivery.event.traceparent
     if traceparent is not None and not (with_traces and spans.is_passed_on(traceparent)):
         return False
+    if item.guard is not None and item.is_obsolete:
+        return False
     return item.attempt == 1 and item.failure is None and not (item.coalesced or item.is_suspect)

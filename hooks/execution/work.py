@@ -25,7 +25,7 @@ from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
-from hooks.execution import former_events, retry, series, suspects
+from hooks.execution import former_events, guards, retry, series, suspects
 from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
@@ -200,7 +200,7 @@ class HandlerWork:
         self._in_pass = bool(reading) and has_capacity
         return self._in_pass
 
-    def offer(self, delivery: Delivery) -> None:
+    def offer(self, delivery: Delivery, guard: guards.Guard | None = None) -> None:
         """Offer an event that matches the handler's pattern, in log order. Hot path."""
         if (revision := delivery.revision) > self.matched_to:
             self.matched_to = revision
@@ -225,7 +225,7 @@ class HandlerWork:
         elif (
             self.buffer.events_left <= 0
             or self.buffer.bytes_left <= 0
-            or not self._accept(delivery, partition, "" if self._by_handler else key)
+            or not self._accept(delivery, partition, "" if self._by_handler else key, guard)
         ):
             self._stopped_at = revision
             self._in_pass = False
@@ -278,6 +278,10 @@ class HandlerWork:
             or (self.transactions.losers and not self.transactions.may_start(self.running))
         ):
             return ()
+        ready = self._starts.ready
+        while ready and (ready[0].state is not State.READY or ready[0].is_obsolete):
+            if (item := ready.popleft()).state is State.READY:
+                self._finish([item], now_ms)
         items = self._starts.take(now_ms, blocked)
         if items:
             self.running += 1
@@ -340,7 +344,10 @@ class HandlerWork:
         if not isinstance(outcome, Failed):
             if outcome.took_us is not None:
                 self.pace.record(outcome.took_us)
-            effects = outcome.effects and self.transactions.prepare(outcome, took_ms)
+            effects = outcome.effects and (
+                guards.check_timers(self.definition, outcome.effects)
+                or self.transactions.prepare(outcome, took_ms)
+            )
             if not isinstance(effects, Failed):
                 self._succeed(items, effects, now_ms, took_ms)
                 return
@@ -350,15 +357,15 @@ class HandlerWork:
         is_exhausted = not is_probe and retry.gives_up(
             newest, outcome, self.definition, retries, self.retry_times, now_ms
         )
-        blocks = retry.blocks(self.definition) and not outcome.never_blocks
+        blocks = retry.blocks(self.definition) and not (outcome.never_blocks or newest.is_call)
         if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
             planned_ms = retries.backoff.random_delay_ms(newest.attempt, random)
             if outcome.retry_in_ms is not None:
                 planned_ms = outcome.retry_in_ms
-            self._starts.retry(
-                items, now_ms + max(planned_ms, outcome.retry_after_ms or 0), is_probe
-            )
-            return
+            due_ms = now_ms + max(planned_ms, outcome.retry_after_ms or 0)
+            if due_ms < newest.deadline_ms:
+                self._starts.retry(items, due_ms, is_probe)
+                return
         if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
             return
         retry.record_failure(newest, self.definition, outcome.error)
@@ -368,6 +375,8 @@ class HandlerWork:
         self, items: Sequence[Item], effects: tuple[Effect, ...], now_ms: int, took_ms: int
     ) -> None:
         newest = items[-1]
+        if newest.guard is not None:
+            effects = newest.guard.protect(effects)
         if effects:
             if self.transactions.repeats_success(items, effects, now_ms):
                 return
@@ -471,31 +480,36 @@ class HandlerWork:
         else:
             self._finish([item], now_ms)
 
-    def _accept(self, delivery: Delivery, partition: PartitionWork, key: str) -> bool:
+    def _accept(
+        self, delivery: Delivery, partition: PartitionWork, key: str, guard: guards.Guard | None
+    ) -> bool:
         """Accept or skip an event. Returns False if its filter has no decision yet."""
         if self.definition.key_prefixes and not self.definition.covers_key(delivery.event.key):
             return True
         shaped, failure = self._starts.shaping, None
-        if self.former or (self.definition.functions and delivery.fact):
+        if guard is not None:
+            failure = guard.check_policy(self.definition, delivery.topic)
+        elif self.former or (self.definition.functions and delivery.fact):
             has_function = self.definition.matches(delivery.topic)
             if former_events.is_passed_over(self.former, delivery, has_function):
                 return True
             failure = None if has_function else former_events.without_function(delivery.topic)
-        if self.definition.filter is not None and failure is None:
+        if self.definition.filter is not None and failure is None and (not guard or guard.is_call):
             if (decision := self._decide_filter(self.definition, delivery)) is None:
                 return False
             is_wanted, failure = self._classify(decision)
-            if not is_wanted:
+            if not is_wanted and guard is None:
                 return True
+            failure = failure if is_wanted else guards.FILTERED
         if delivery.redrives and failure is None:
             failure = self.key_changes.check_redrive(delivery, partition)
         losses = self.suspects.get(delivery.revision) if self.suspects else None
         if shaped is not None and shaped.coalesces and failure is None and losses is None:
             queue = partition.queues.get(key)
-            if queue and queue[-1].is_unstarted:
+            if queue and queue[-1].is_unstarted and guard is None:
                 self._coalesce(queue[-1], delivery)
                 return True
-        item = Item(delivery, partition, key)
+        item = Item(delivery, partition, key, guard)
         self.buffer.events_left -= 1
         self.buffer.bytes_left -= item.size_bytes
         if losses is not None:
@@ -558,7 +572,7 @@ class HandlerWork:
         if items[-1].state is not State.GONE:
             for item in items:
                 item.partition.snooze(item.key)
-            self._starts.wait(items, due_ms)
+            self._starts.wait(items, min(due_ms, items[0].deadline_ms))
 
     def _finish(self, items: Sequence[Item], now_ms: int) -> None:
         newest = items[-1]

@@ -17,7 +17,7 @@ from hooks.replicated import handler_groups
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
-from pubsub.group_state import group_settings, inheritance
+from pubsub.group_state import group_settings, inheritance, timer_table
 from pubsub.group_state.group_tables import Group, load_group, load_partitions, store_partitions
 from tremula.events.topics import patterns_overlap
 
@@ -102,6 +102,7 @@ def rename(apply: Apply, old: str, new: str) -> bool:
         " (SELECT enabled, disabled_reason FROM hooks WHERE name = ?) WHERE name = ?",
         (old, new),
     )
+    timer_table.transfer(apply.connection, group_name(old), group_name(new))
     begin_transition(apply, _policy_of(apply, old), _policy_of(apply, new))
     return True
 

@@ -10,11 +10,13 @@ and never raise on bad input.
 
 from typing import Any, Final
 
+from hooks.configuration.definition import group_name
 from hooks.limits import REASON_BYTES_MAX
 from hooks.replicated import abandoned, deploys, handler_groups, worker_hooks
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
+from pubsub.group_state import timer_table
 from tremula.events.event import HOOK_DISABLED, HOOK_ENABLED
 from tremula.values.rejection import Rejection
 
@@ -87,7 +89,7 @@ def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
 
 
 def forget(apply: Apply, handler: Any) -> bool | Rejection:
-    """Permanently delete a removed handler with its groups, positions and dead letters."""
+    """Permanently delete a removed handler with its groups, positions, timers and dead letters."""
     if _find(apply, handler) is None:
         return _unknown(handler)
     connection = apply.connection
@@ -108,6 +110,7 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))
     deploys.forget(apply, handler)
+    timer_table.transfer(connection, group_name(handler), None)
     record_change(connection)
     return True
 

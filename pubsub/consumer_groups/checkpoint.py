@@ -12,10 +12,12 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups.conflicts import Conflicts
+from pubsub.consumer_groups.guarded_failures import settle_failure
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state import inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
+from tremula.events.calls import OBSOLETE
 from tremula.groups import failures
 from tremula.groups.assignment import Partition
 from tremula.groups.failures import REPORTED_SINCE
@@ -160,16 +162,7 @@ def record(
     refused = _apply_effects(apply, units, stored, conflicts)
     for number, revisions in conflicts.undone.items():
         progress[number] = progress[number].without(revisions)
-    letters = [
-        (item.partition, letter)
-        for item in progress.values()
-        for letter in item.dead_letters
-        if not stored[item.partition].is_completed(letter.revision)
-    ]
-    for partition, revision, code, detail in refused:
-        letters.append(
-            (partition, DeadLetter(revision, 1, f"{EFFECTS_REFUSED_PREFIX}{code}: {detail}"))
-        )
+    letters, skipped = _settle_failures(apply, row, progress, stored, refused)
     held = tables.store_dead_letters(apply, row.id, letters)
     token = _store_progress(apply.connection, row, progress, stored)
     if token != row.token:
@@ -184,12 +177,6 @@ def record(
         " dead_held = dead_held + ? WHERE id = ?",
         (token, max(0, completed), len(letters), held, row.id),
     )
-    skipped = [
-        letter
-        for item in progress.values()
-        for letter in item.skipped
-        if not stored[item.partition].is_completed(letter.revision)
-    ]
     refused_revisions = dict.fromkeys(revision for _, revision, _, _ in refused)
     executed = [
         each
@@ -199,6 +186,34 @@ def record(
         and not stored[item.partition].is_completed(each.revision)
     ]
     return Outcome(refused + conflicts.rows, [letter for _, letter in letters], skipped, executed)
+
+
+def _settle_failures(
+    apply: Apply,
+    row: Group,
+    progress: dict[int, _Progress],
+    stored: dict[int, _StoredPartition],
+    refused: list[list[Any]],
+) -> tuple[list[tuple[int, DeadLetter]], list[DeadLetter]]:
+    """Return the new dead letters with their partitions, and the other events that have failed."""
+    failed = [
+        (item.partition, letter, is_skipped)
+        for item in progress.values()
+        for listed, is_skipped in ((item.dead_letters, False), (item.skipped, True))
+        for letter in listed
+        if not stored[item.partition].is_completed(letter.revision)
+    ]
+    for partition, revision, code, detail in refused:
+        letter = DeadLetter(revision, 1, f"{EFFECTS_REFUSED_PREFIX}{code}: {detail}")
+        failed.append((partition, letter, False))
+    letters: list[tuple[int, DeadLetter]] = []
+    skipped: list[DeadLetter] = []
+    for partition, letter, is_skipped in failed:
+        if settle_failure(apply, row, letter, is_skipped=is_skipped):
+            letters.append((partition, letter))
+        else:
+            skipped.append(letter)
+    return letters, skipped
 
 
 def _refusal(
@@ -268,7 +283,9 @@ def _apply_effects(
             metas=metas,
             source=apply.source,
         )
-        if isinstance(result, Rejection) and not conflicts.cut(unit.revision, result):
+        if not isinstance(result, Rejection) or result.code == OBSOLETE.code:
+            continue
+        if not conflicts.cut(unit.revision, result):
             refused += [
                 [unit.partition, revision, result.code, result.detail]
                 for revision in unit.revisions

@@ -14,7 +14,13 @@ import apsw
 
 from pubsub import chains
 from pubsub.apply import Apply
-from pubsub.group_state import dead_letter_copies, failed_changes, job_tables, leasing_groups
+from pubsub.group_state import (
+    dead_letter_copies,
+    failed_changes,
+    job_tables,
+    leasing_groups,
+    timer_table,
+)
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.dead_letter_copies import SCHEMA, EventCopy
 from pubsub.group_state.failed_changes import FailedChange
@@ -109,7 +115,9 @@ def redrive(
             continue
         if apply.version >= chains.SINCE:
             original = original._replace(hops=0)  # a redrive starts a new chain
-        data = redriven_data(row.name, original, copy.redrives + 1)
+        data: tuple[Any, ...] = redriven_data(row.name, original, copy.redrives + 1)
+        if timer_table.unmark_dead(apply.connection, row.id, revision):
+            data = (*data, True)
         meta = redelivery_meta(apply.meta, original)
         redriven_as = apply.emit(GROUP_EVENT_REDRIVEN, original.key, data, meta)
         redriven.append([revision, redriven_as])

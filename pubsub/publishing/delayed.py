@@ -13,7 +13,9 @@ import msgpack
 
 from pubsub import chains
 from pubsub.apply import Apply
+from pubsub.group_state import timer_table
 from pubsub.wall_clock import OFFSET, correction_at
+from tremula.events.event import GROUP_TIMER_FIRED
 from tremula.limits.events import (
     DELAYED_BYTES_MAX,
     DELAYED_EVENTS_MAX,
@@ -124,8 +126,9 @@ def cancel(apply: Apply, delayed_id: Any) -> bool | Rejection:
     if not is_count(delayed_id):
         return malformed("delayed.cancel: the id must be a non-negative integer")
     size = size_of(apply.connection, delayed_id)
+    is_timer = timer_table.delete(apply.connection, delayed_id)  # which may have fired
     if size is None:
-        return False
+        return is_timer
     _delete(apply.connection, [(delayed_id,)], size)
     return True
 
@@ -147,13 +150,16 @@ def publish(apply: Apply, up_to_steady_ms: Any, events_max: Any) -> int | Reject
     )
     out: list[tuple[int]] = []
     total = 0
-    for event_id, topic, key, size, event in rows:
+    for event_id, topic, key, size, event, timer_name in rows:
         if out and total + size > DELAYED_PUBLISHED_BYTES_MAX:
             break
         total += size
         out.append((event_id,))
         data, meta = msgpack.unpackb(event, use_list=False, strict_map_key=False)
-        apply.published[topic] = apply.emit(topic, key, data, meta)
+        if timer_name is None:
+            apply.published[topic] = apply.emit(topic, key, data, meta)
+        elif group := timer_table.fire(apply.connection, event_id, apply.revision + 1):
+            apply.emit(GROUP_TIMER_FIRED, key, (group, topic, data, timer_name), meta)
     rows.close()
     if not out:
         return 0
@@ -190,7 +196,7 @@ def _delete(connection: apsw.Connection, ids: list[tuple[int]], size: int) -> No
 
 # Each branch reads only its first rows from an index, however many events are due.
 _DUE: Final = """
-SELECT id, topic, key, size_bytes, event FROM (
+SELECT id, topic, key, size_bytes, event, (SELECT name FROM timers WHERE id = d.id) FROM (
     SELECT * FROM (
         SELECT due_ms AS due, id FROM delayed_events WHERE due_ms <= :steady_ms
         ORDER BY due_ms, id LIMIT :events_max)
@@ -198,5 +204,5 @@ SELECT id, topic, key, size_bytes, event FROM (
         SELECT at_ms - :offset_ms, id FROM delayed_times WHERE at_ms <= :steady_ms + :offset_ms
         ORDER BY at_ms, id LIMIT :events_max)
     ORDER BY 1, 2 LIMIT :events_max
-) CROSS JOIN delayed_events USING(id) ORDER BY due, id
+) CROSS JOIN delayed_events AS d USING(id) ORDER BY due, id
 """

@@ -42,6 +42,7 @@ BOOKKEEPING = (
 WAITS = {
     "job.wait": 2,
     "reply.wait": 1,
+    "call.wait": 1,
     "hooks.wait": 2,
     "group.fetch": 4,
     "workflow.watch": 4,

@@ -48,6 +48,8 @@ def test_codes_never_change() -> None:
         40: "hooks.group.event_replayed",
         41: "hooks.group.event_redriven",
         42: "hooks.group.key_changed",
+        43: "hooks.group.called",
+        44: "hooks.group.timer_fired",
         50: "hooks.job.submitted",
         51: "hooks.job.completed",
         52: "hooks.job.dead",

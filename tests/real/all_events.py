@@ -81,6 +81,13 @@ keys = "fed/"
 type = "shell"
 command = ["true"]
 """
+CALLED: Final = """
+[[hooks.handlers]]
+name = "called"
+pattern = "scenario.call"
+type = "in_process"
+handler_id = "set_timer"
+"""
 REPORTS: Final = """
 [[hooks.handlers]]
 name = "reports"
@@ -159,6 +166,7 @@ def settings(folder: Path, node: str, version: int, hold_ms: int | None, more: s
         SETTINGS.format(module="tests.real.recording_handler")
         + FAILS
         + ON_KEYS
+        + CALLED
         + REPORTS
         + UNREACHABLE
         + more
@@ -277,6 +285,8 @@ class EventScenario:
         await self._vetoes()
         await self.client.put("fed/1", b"")
         await self.until("hooks.group.key_changed")
+        await self.client.call("called", True)
+        await self.until("hooks.group.timer_fired")
         await self._locks()
         await self._webhooks()
         await self._jobs()

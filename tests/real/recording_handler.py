@@ -8,6 +8,7 @@ for single events and `recording_command.py` for batches.
 
 import os
 
+from tremula import Effect, publish_later
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
@@ -22,3 +23,9 @@ def note(context: HookContext) -> None:
         line = f"{delivery.revision} {delivery.topic} {mark} {os.environ['NODE']}\n"
         os.write(file, line.encode())
     os.close(file)
+
+
+@hook()
+def set_timer(context: HookContext) -> Effect | None:
+    """Set a timer that sets no other."""
+    return publish_later(context.topic, False, delay="0s", name="n") if context.content() else None

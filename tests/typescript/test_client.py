@@ -22,6 +22,7 @@ from tremula.version import VERSION
 PACKAGE = ROOT / "clients" / "typescript"
 ESBUILD = "esbuild@0.28.2"  # not a dependency of the package, which users build themselves
 SIGNAL_EXIT = ("signal-exit@4.1.0", "signal-exit-3@npm:signal-exit@3.0.7")
+HOOKS = '[hooks]\nmodules = ["tests.typescript.loading"]\n'
 FEW_KEYS = "[limits.client]\nidempotency_bytes_max = 40000\n"
 # The option --revision-margin would need ten restores to get there.
 RESTORE_BEYOND_2_53 = """
@@ -71,7 +72,7 @@ async def check_features(project: Path, folder: Path) -> None:
     make_ca(certificates := folder / "certificates")
     make_certificate(certificates, "web")
     tls = f"--tls-certificate={certificates}/web.crt", f"--tls-key={certificates}/web.key"
-    async with RealCluster(folder, "a") as cluster:
+    async with RealCluster(folder, "a", settings=HOOKS) as cluster:
         node = cluster.nodes["a"]
         async with cluster.client() as client:
             token = (await client.request("token.create", ["root", None, ["admin"]]))["token"]

@@ -14,6 +14,7 @@ from tremula import (
     Run,
     TrioClient,
     WithEffects,
+    hook,
     job,
     outbox,
     put,
@@ -166,3 +167,32 @@ async def typed_reads(blocking: Client, on_asyncio: AsyncioClient, on_trio: Trio
     blocking.get("k", int | str)
     print(blocking.get("k").value)  # type: ignore[union-attr]
     print(on_asyncio.get("k", date).year)  # type: ignore[attr-defined]
+
+
+@hook("t")
+def withdraw(context: HookContext, cents: int) -> int:
+    return cents
+
+
+@hook("t")
+async def reserve(context: HookContext, day: date) -> WithEffects[list[str]]:
+    return WithEffects([], [])
+
+
+@hook("t")
+async def balance(context: HookContext) -> int | None:
+    return None
+
+
+@hook("t")
+def touch(context: HookContext) -> Effect:
+    return put("k", 1)
+
+
+async def calls(client: Client, on_asyncio: AsyncioClient, on_trio: TrioClient) -> None:
+    assert_type(client.call(withdraw, 5, key="a", timeout="1s"), int)
+    assert_type(await on_asyncio.call(reserve, date.min), list[str])
+    assert_type(await on_trio.call(balance), int | None)
+    assert_type(client.call(touch), None)
+    assert_type(client.call("withdraw", 5), Any)
+    client.call(withdraw, "five")  # type: ignore[misc]

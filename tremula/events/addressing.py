@@ -1,17 +1,21 @@
-"""Events that are addressed to one group: replays and redrives.
+"""Events that are addressed to one group: replays, redrives, calls and timers.
 
 Delivering an event again is recorded as a separate event, so that the log never says that an order
 was created twice. That event names a group, and only this group treats it as the original
 (`resolve`). All other readers see an ordinary system event, and other groups ignore it. The group's
 position advances by the new event, but it handles the original.
+
+A call or a timer has no original. It carries an ordinary event, which has the same revision.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from tremula.events.event import (
+    GROUP_CALLED,
     GROUP_EVENT_REDRIVEN,
     GROUP_EVENT_REPLAYED,
+    GROUP_TIMER_FIRED,
     KV_DELETE_COMMITTED,
     KV_TTL_EXPIRED,
     KV_WRITE_COMMITTED,
@@ -26,7 +30,11 @@ from tremula.events.topics import Pattern
 
 REPLAYED: Final = SYSTEM_TOPICS[GROUP_EVENT_REPLAYED]
 REDRIVEN: Final = SYSTEM_TOPICS[GROUP_EVENT_REDRIVEN]
-ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN, KEY_CHANGED))  # the last stands for itself
+CALLED: Final = SYSTEM_TOPICS[GROUP_CALLED]
+TIMER_FIRED: Final = SYSTEM_TOPICS[GROUP_TIMER_FIRED]
+CARRIERS: Final = (CALLED, TIMER_FIRED)
+_WITH_ORIGINAL: Final = (REPLAYED, REDRIVEN, KEY_CHANGED)  # the last stands for itself
+ADDRESSED: Final = frozenset((*_WITH_ORIGINAL, *CARRIERS))
 KEY_CHANGES: Final = tuple(
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
 )
@@ -55,7 +63,14 @@ def is_for_group(event: Event, group: str, pattern: Pattern) -> bool:
 
 def original_revision(event: Event) -> int | None:
     """Return the revision of the original of a replay or a redrive, or None for other events."""
-    return int(event.data[1]) if event.topic in ADDRESSED else None
+    return int(event.data[1]) if event.topic in _WITH_ORIGINAL else None
+
+
+def fired_revision(event: Event) -> int | None:
+    """Return the revision at which a timer has fired, if the event delivers or redrives one."""
+    if event.topic == REDRIVEN and any(event.data[7:8]):
+        return original_revision(event)
+    return event.revision if event.topic == TIMER_FIRED else None
 
 
 def resolve(event: Event, read: Callable[[int], Event | None]) -> ResolvedEvent | None:
@@ -66,6 +81,9 @@ def resolve(event: Event, read: Callable[[int], Event | None]) -> ResolvedEvent 
     if event.topic == REPLAYED:
         original = read(int(event.data[1]))
         return None if original is None else ResolvedEvent(original, True, 0)
+    if event.topic in CARRIERS:
+        carried = event._replace(topic=event.data[1], data=tuple(event.data[2]))
+        return ResolvedEvent(carried, False, 0)
     if event.topic != REDRIVEN:
         return ResolvedEvent(event, False, 0)
     _, revision, topic, data, redrives, wall_ms, meta = event.data[:7]

@@ -326,6 +326,26 @@ _TYPES: Final = (
         },
     ),
     EventType(
+        "hooks.group.called",
+        "A client has called a hook.",
+        {
+            "group": Field("string", "The hook's consumer group."),
+            "topic": Field("string", "The topic under which the hook gets it."),
+            "data": Field("array", "The payload, its content type and its headers."),
+            "timeout_ms": Field("integer", "How long the call waits for its result."),
+        },
+    ),
+    EventType(
+        "hooks.group.timer_fired",
+        "A timer of a hook is due.",
+        {
+            "group": Field("string", "The hook's consumer group."),
+            "topic": Field("string", "The topic under which the hook gets it."),
+            "data": Field("array", "The payload, its content type and its headers."),
+            "name": Field("string", "The name of the timer."),
+        },
+    ),
+    EventType(
         "hooks.group.key_changed",
         "For a hook on keys: a key exists, or was written, deleted or has expired.",
         {

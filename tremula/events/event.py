@@ -43,6 +43,8 @@ HOOK_EXECUTED: Final = 36
 GROUP_EVENT_REPLAYED: Final = 40
 GROUP_EVENT_REDRIVEN: Final = 41
 GROUP_KEY_CHANGED: Final = 42
+GROUP_CALLED: Final = 43
+GROUP_TIMER_FIRED: Final = 44
 JOB_SUBMITTED: Final = 50
 JOB_COMPLETED: Final = 51
 JOB_DEAD: Final = 52
@@ -117,10 +119,14 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     # [group, revision of the replayed event]
     GROUP_EVENT_REPLAYED: "hooks.group.event_replayed",
     # [group, revision, topic, data, redrives, wall_ms, meta | nil]: a copy of the event, possibly
-    # edited, because the log may no longer have the original
+    # edited, because the log may no longer have the original. True follows if it is a timer.
     GROUP_EVENT_REDRIVEN: "hooks.group.event_redriven",
     # [group, revision, reason, value | nil, old revision, old value | nil, failures]
     GROUP_KEY_CHANGED: "hooks.group.key_changed",
+    # [group, topic, data, timeout_ms]
+    GROUP_CALLED: "hooks.group.called",
+    # [group, topic, data, name]
+    GROUP_TIMER_FIRED: "hooks.group.timer_fired",
     # [queue, id, name]: the id is this event's revision
     JOB_SUBMITTED: "hooks.job.submitted",
     # [queue, id, name, attempt], also for the next two

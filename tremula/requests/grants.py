@@ -13,6 +13,7 @@ SCOPES: Final[dict[str, Scope | None]] = {
     "topics.read": "pattern",
     "topics.publish": "pattern",
     "topics.respond": "pattern",
+    "topics.call": "pattern",
     "groups.read": "names",
     "groups.use": "names",
     "jobs.submit": "names",
@@ -54,6 +55,7 @@ BUILT_IN_ROLES: Final[Mapping[str, tuple[str, ...]]] = {
     "developer": (
         *_READS, "keys.write:", "topics.publish:>", "topics.respond:>", "groups.use:*",
         "jobs.submit:*", "jobs.work:*", "jobs.manage:*", "schedules.write:*", "leases.manage",
+        "topics.call:>",
     ),
 }  # fmt: skip
 """The roles that every cluster has. They cannot be changed."""

@@ -9,6 +9,7 @@ export type Attempt = { revision: Integer; events: Integer; revisions: Array<Int
 export type BackupStatus = { age_ms: Integer | null; interval_ms: Integer | null };
 /** The number and size of all selected keys or events, and their largest groups. */
 export type Breakdown = { count: Integer; bytes: Integer; largest: Array<UsageGroup> };
+export type Called = { result: unknown; result_encoding?: "base64" | "utf-8" };
 /** A certificate that a node has loaded. */
 export type Certificate = { name: string; serial: string; key_id: string; expires_ms: Integer };
 /** The role of certificates that have no entry of their own. */
@@ -210,6 +211,8 @@ export type TestDelivery = { url?: string; id?: string; bytes?: Integer; events?
 /** A stream ticket. */
 export type Ticket = { ticket: string; expires_ms: Integer; revision: Integer };
 export type TimelineEntry = { number: Integer; name: string; kind: "children" | "restart" | "sleep" | "step" | "wait"; state: "cancelled" | "completed" | "failed" | "ready" | "timed_out" | "waiting"; attempts: Integer; started_ms: Integer; ended_ms: Integer | null; due_ms: Integer | null; result: string | null; error: string | null; error_type: string | null; is_interrupted: boolean; failures: Array<StepFailure>; sources: Array<Source>; source: Integer | null; event: Event | null; revision: Integer | null; children: ChildCounts | null; fingerprint: Integer | null; is_in_branch: boolean; position: Integer | null; interrupted_after_ms: Integer | null; warning: string | null };
+/** A timer of a hook. */
+export type Timer = { id: Integer; key: string | null; name: string; topic: string; due_ms: Integer; revision: Integer | null };
 /** When a schedule fires. Exactly one of `when`, `cron`, `every_ms` and `at_ms` is required. */
 export type Timing = { when?: string | null; cron?: string | null; every_ms?: Integer | null; at_ms?: Integer | null; from_ms?: Integer | null; zone?: string | null; jitter_ms?: Integer | null; excluded?: Array<string> | null };
 /** A token, or a certificate with grants of its own. It never includes the secret. */
@@ -281,9 +284,11 @@ export interface Routes {
   "POST /groups/{group}/settle": { input: { path: { group: string }; body: { member: string; answers: Array<Settlement> } }; output: Settled };
   "GET /handlers": { input: { query?: { omit_quiet?: boolean; after?: string; limit?: Integer; search?: string } }; output: Array<Handler> };
   "GET /handlers/{handler}": { input: { path: { handler: string } }; output: HandlerDetails };
+  "POST /handlers/{handler}/call": { input: { path: { handler: string }; query?: { topic?: string; key?: string; timeout_ms?: Integer }; body?: Uint8Array }; output: Called };
   "POST /handlers/{handler}/disable": { input: { path: { handler: string }; body?: { reason?: string | null } }; output: { changed: boolean } };
   "POST /handlers/{handler}/enable": { input: { path: { handler: string }; body?: { start?: "earliest" | "latest" | Integer | ["earliest" | "time", Integer] | null } }; output: { changed: boolean } };
   "GET /handlers/{handler}/history": { input: { path: { handler: string }; query?: { limit?: Integer } }; output: HandlerHistory };
+  "GET /handlers/{handler}/timers": { input: { path: { handler: string }; query?: { key?: string; after?: Integer; limit?: Integer; level?: "linearizable" | "local" } }; output: { timers: Array<Timer>; more: boolean } };
   "GET /health": { input: {  }; output: Health };
   "POST /increment": { input: { body: { key: string; amount?: Integer | null } }; output: Incremented };
   "GET /jobs": { input: { query?: { state?: string; name?: string; key?: string; concurrency_key?: string; unique_key?: string; tenant?: string; tag?: string; error?: string; search?: string; text?: string; from_ms?: Integer; to_ms?: Integer; runs?: boolean; order?: string; limit?: Integer; level?: "linearizable" | "local"; after?: Integer; queue?: string } }; output: Array<Job> };
@@ -405,6 +410,7 @@ export const KEYED_ROUTES: ReadonlySet<string> = new Set([
   "POST /groups/{group}/resume",
   "POST /groups/{group}/seek",
   "POST /groups/{group}/settle",
+  "POST /handlers/{handler}/call",
   "POST /handlers/{handler}/disable",
   "POST /handlers/{handler}/enable",
   "POST /increment",

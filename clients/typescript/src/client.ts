@@ -21,7 +21,16 @@ import type {
 } from "./options.js";
 import { Subscription } from "./subscription.js";
 import { Transport } from "./transport.js";
-import { type Camel, exact, snakeCase, toBase64, toBytes } from "./values.js";
+import {
+  type Camel,
+  JSON_TYPE,
+  exact,
+  fromField,
+  isBinary,
+  snakeCase,
+  toBase64,
+  toBytes,
+} from "./values.js";
 import { Worker } from "./worker.js";
 
 /** A position after every event, from which a read returns only the newest revision. */
@@ -42,6 +51,15 @@ export interface Transaction {
 export interface StreamOptions extends CallOptions {
   /** Start after this revision. Default: the newest one. */
   after?: api.Integer;
+}
+
+export interface HookCallOptions extends WriteOptions {
+  /** The calls and events of one key are handled in order. */
+  key?: string;
+  /** Required unless the handler has exactly one. */
+  topic?: string;
+  /** After this time, the call fails with `call_expired`. Default: 10 s. */
+  timeoutMs?: number;
 }
 
 type JobFields = Omit<
@@ -152,6 +170,27 @@ export class Client implements AsyncDisposable {
     if (later)
       return BigInt((await this.#transport.send("POST /delayed", { body: later }, call)).id);
     return BigInt((await this.#transport.send("POST /events", { body: now! }, call)).revision);
+  }
+
+  /** Call a hook, and return its result. A refusal has the code `declined`. `T` is not checked. */
+  async call<T = unknown>(
+    handler: string,
+    payload: unknown = null,
+    options: HookCallOptions = {},
+  ): Promise<T> {
+    const [{ key, topic, timeoutMs = 10_000, ...rest }, call] = split(options);
+    refuseUnknown(rest);
+    const textType = typeof payload === "string" ? "text/plain" : JSON_TYPE;
+    const input = {
+      path: { handler: text("handler", handler) },
+      query: { key, topic, timeout_ms: timeoutMs },
+      headers: { "content-type": isBinary(payload) ? "application/octet-stream" : textType },
+      body: toBytes(payload),
+    };
+    const route = "POST /handlers/{handler}/call";
+    const called = await this.#transport.send(route, input, { ...call, waitMs: timeoutMs });
+    const { result, result_encoding: encoding } = called;
+    return (encoding ? fromField(result, encoding) : result) as T;
   }
 
   /** Follow the topics that match a pattern. It includes every event after this call resolves. */

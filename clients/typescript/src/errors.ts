@@ -61,7 +61,8 @@ export function messageOf(error: unknown): string {
 /** Return whether the same request may succeed soon, or at another endpoint. */
 export function isTemporary(error: unknown): error is TremulaError {
   if (!(error instanceof TremulaError)) return false;
-  if (["quota_exceeded", "idempotency_keys_full"].includes(error.code)) return false;
+  if (["quota_exceeded", "idempotency_keys_full", "call_expired"].includes(error.code))
+    return false;
   // A gateway that shuts down ends its last requests with a plain 500.
   return (
     ["unreachable", "timeout", "closed", "session_expired", "http_500"].includes(error.code) ||

@@ -11,6 +11,7 @@ export type * as api from "./api.generated.js";
 export type {
   Condition,
   GroupOptions,
+  HookCallOptions,
   QueueOptions,
   RunOptions,
   StreamOptions,

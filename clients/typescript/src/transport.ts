@@ -154,6 +154,7 @@ export class Transport {
         });
       return (await (options.isUrgent ? retry() : limiter.run(retry, scope.signal))) as Output<R>;
     } catch (error) {
+      if (hasCode(error, "declined")) throw error; // The idempotency key keeps this outcome.
       // Even a refusal of the retry settles nothing: a paused gateway may still send the first.
       throw isWrite && call.mayHaveApplied ? new OutcomeUnknown(error, key) : error;
     } finally {

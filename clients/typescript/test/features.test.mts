@@ -3,4 +3,5 @@ import "./keys.mjs";
 import "./workers.mjs";
 import "./locks.mjs";
 import "./workflows.mjs";
+import "./calls.mjs";
 import "./program.mjs";

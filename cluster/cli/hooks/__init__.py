@@ -247,6 +247,8 @@ COMMANDS = {
     "hook info": _info,
     "hook metrics": _metrics,
     "hook trigger": _trigger,
+    "hook call": Lazy("hooks.calls", "Call a hook, and print its result."),
+    "hook timers": Lazy("hooks.calls", "List the timers of a handler."),
     "hook enable": Lazy("hooks.switches", "Enable a disabled handler on every node."),
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
     "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),

@@ -16,6 +16,7 @@ from cluster.core.machine.access.grants import ALL_NAMES, ALL_TOPICS, Need
 from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
 from hooks.configuration.terms import ExecutionMode
 from hooks.replicated.switches import FAILED_FOR_LONG
+from tremula.events.addressing import CALLED, TIMER_FIRED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
@@ -111,6 +112,10 @@ def _needs_for_attempt(fields: Mapping[str, Any]) -> Needs:
     return needs_for_topic(fields["topic"], fields["key"])
 
 
+def _needs_for_carried(fields: Mapping[str, Any]) -> Needs:
+    return needs_for_topic(fields["topic"], fields["event_key"])
+
+
 _QUOTES: Final = {
     TRIGGERED: Quote("payload content_type headers", "payload", _needs_for_trigger),
     "hooks.hook.failed": Quote(
@@ -124,8 +129,10 @@ _QUOTES: Final = {
     "hooks.group.event_redriven": Quote(
         "group revision topic data redrives wall_ms meta",
         "data meta",
-        lambda fields: needs_for_topic(fields["topic"], fields["event_key"]),
+        _needs_for_carried,
     ),
+    CALLED: Quote("group topic data", "data", _needs_for_carried),
+    TIMER_FIRED: Quote("group topic data name", "data name", _needs_for_carried),
     KEY_CHANGED: Quote(
         "group revision reason value old_revision old_value",
         "value old_value",

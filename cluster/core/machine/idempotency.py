@@ -21,7 +21,9 @@ from cluster.core.machine.operations import KEYS_SINCE as KEYS_SINCE
 from cluster.core.machine.operations import unwrapped
 from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.machine.sessions import FORGOTTEN, NEW
+from pubsub.group_state import call_table
 from pubsub.publishing import delayed, message_ids
+from tremula.events.calls import CALL, STATUSES
 from tremula.limits.keys import (
     IDEMPOTENCY_EXPIRED_BYTES_MAX,
     IDEMPOTENCY_EXPIRED_MAX,
@@ -157,7 +159,29 @@ def run_and_record(apply: ApplyContext, key: Key, run: Run, name: str, args: lis
         )
     if apply.connection.changes():
         _add_usage(apply.connection, key.caller, size)
+    if unwrapped(name, args)[0] == CALL:
+        call_table.set_key(apply.connection, result[0], key.digest)
     return result
+
+
+def settle(connection: apsw.Connection, digest: bytes, pending: Any, result: Any) -> None:
+    """Replace the `pending` result of a call. None leaves its key unused, as a rejection does."""
+    query = "SELECT id, caller, size_bytes FROM idempotency_keys WHERE digest = ? AND result = ?"
+    row = connection.execute(query, (digest, msgpack.packb(pending))).get
+    if row is None:  # it has expired
+        return
+    record_id, caller, old_size = row
+    if result is None:
+        size = 0
+        connection.execute("DELETE FROM idempotency_keys WHERE id = ?", (record_id,))
+    else:
+        packed = msgpack.packb(result)
+        size = len(packed) + IDEMPOTENCY_RECORD_BYTES
+        connection.execute(
+            "UPDATE idempotency_keys SET result = ?, size_bytes = ?, has_text = 1 WHERE id = ?",
+            (packed, size, record_id),
+        )
+    _add_usage(connection, caller, size - old_size)
 
 
 def attach(apply: ApplyContext, value: Any) -> list[Any]:
@@ -184,9 +208,6 @@ def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
             break
     for caller, size in freed.items():
         _add_usage(apply.connection, caller, -size)
-        apply.execute(
-            "DELETE FROM idempotency_usage WHERE caller = ? AND NOT size_bytes", (caller,)
-        )
     return count
 
 
@@ -213,6 +234,9 @@ def erase(
     if packed is None:
         return False
     result = edit(_unpack(packed))
+    match result:
+        case [int(call_id), str(status), bytes(), _] if status in STATUSES and is_erased(call_id):
+            result = FORGOTTEN
     if attachment is not None and type(result) is int and is_erased(result):
         attachment = msgpack.packb(None)
     new = None if result is FORGOTTEN else msgpack.packb(result), attachment
@@ -262,6 +286,9 @@ def _add_usage(connection: apsw.Connection, caller: bytes, size: int) -> None:
         " ON CONFLICT DO UPDATE SET size_bytes = size_bytes + ?3",
         (caller, _ALL_CALLERS, size),
     )
+    if size < 0:
+        statement = "DELETE FROM idempotency_usage WHERE caller = ? AND NOT size_bytes"
+        connection.execute(statement, (caller,))
 
 
 def _run_with_message_id(apply: ApplyContext, run: Run, name: str, args: list[Any]) -> Any:

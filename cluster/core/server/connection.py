@@ -36,6 +36,7 @@ from tremula.errors import (
     TremulaError,
     UnknownRequest,
 )
+from tremula.events.calls import CALL
 from tremula.jobs.validation import NO_DEFAULTS_SINCE
 from tremula.protocol import (
     ERROR,
@@ -249,7 +250,10 @@ class Connection:
         machine = self._node.machine
         if machine.entry_version < KEYS_SINCE:
             return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
-        return recall(machine.connection, key, name)
+        known = recall(machine.connection, key, name)
+        # A waiting call may still fail and free its key. The session must then know the repetition.
+        is_waiting = name == CALL and type(known) is list and len(known) == 1
+        return NEW if is_waiting else known
 
     def _start_local_get(self, request_id: int, key: str) -> None:
         self._callers.counters.add("reads_local")

@@ -17,6 +17,7 @@ from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.server.arguments import check_structure
 from cluster.core.server.caller import Caller, pack
 from tremula.errors import Malformed
+from tremula.events.calls import CALL
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
 from tremula.protocol import IDEMPOTENT
 from tremula.requests import PROPOSED
@@ -53,6 +54,8 @@ def _fingerprint(context: bytes, name: str, args: list[Any]) -> bytes:
 
     A message id is left out: it is the key as it was written, with or without quotes.
     """
+    if name == CALL:  # a repetition may have another timeout
+        return _digest([context, name, args[:-1]])
     if (publish := publish_with_id(name, args)) is None:
         return _digest([context, name, args])
     options = publish[-1]

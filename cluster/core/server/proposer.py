@@ -6,7 +6,7 @@ path.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -46,6 +46,9 @@ LARGE_BYTES: Final = 64 * 1024
 as long as hundreds of small ones. It has a separate queue, so that those can pass."""
 _TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 
+Responder = Callable[[Caller, Done, object], None]
+"""Gets the result of a mutation, and passes the response to `Done`, at once or later."""
+
 
 class Proposer:
     """Proposes mutations, through the write gate if it is on, and responds with the result."""
@@ -58,7 +61,9 @@ class Proposer:
         fetches: Fetches,
         delays: WriteDelays,
         start_task: Callable[..., None],
+        responders: Mapping[str, Responder],
     ) -> None:
+        self._responders = responders
         self._delays = delays
         self._fetches = fetches
         self._node = node
@@ -132,6 +137,8 @@ class Proposer:
         size = len(operation)
         caller.pending_bytes += size
         done: Done = partial(caller.respond_to_mutation, request_id, size, name)
+        if name in self._responders:
+            done = partial(self._responders[name], caller, done)
         if (
             name in self._gate.redacted_requests
             and (grants := caller.authorizer.restricted_grants) is not None

@@ -23,7 +23,7 @@ from cluster.core.server.faults import is_storage_failure
 from cluster.core.server.fetching import Fetches
 from cluster.core.server.handshake import Handshake
 from cluster.core.server.node import ServedNode
-from cluster.core.server.proposer import Proposer
+from cluster.core.server.proposer import Proposer, Responder
 from cluster.core.server.reads import ReadScheduler
 from cluster.core.server.request_reply import ReplyWaiters
 from cluster.core.server.request_tasks import RequestTasks
@@ -89,11 +89,12 @@ class Server:
         ]
         self.on_start: list[Callable[[], None]] = []  # before the port opens
         self.gate = WriteGate()
+        self.responders: dict[str, Responder] = {}  # by request
         self.components = Components()
         for plugin in load_plugins("node_plugin"):
             plugin.extend_server(self)
         self._proposer = Proposer(
-            node, self.callers, self.gate, self.fetches, self.delays, start_task
+            node, self.callers, self.gate, self.fetches, self.delays, start_task, self.responders
         )
         self._handshake = Handshake(node, self.admission, limits, self.counts, contain)
         self._listener: Listener | None = None

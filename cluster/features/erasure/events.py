@@ -20,7 +20,7 @@ from hooks.replicated.switches import FAILED_FOR_LONG
 from hooks.vetoes.rule import QUESTION_HEADER, Operation, question_header
 from pubsub import log
 from tremula.events import event as events
-from tremula.events.addressing import REDRIVEN, REPLAYED
+from tremula.events.addressing import CARRIERS, REDRIVEN, REPLAYED
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import ERASED, ERASED_TEXT, ERASED_TYPE, SYSTEM_TOPICS, Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
@@ -55,7 +55,7 @@ _FIND_SUBJECT: Final = re.compile(rb'"subject": ?"([^"]*)"').search
 
 def has_content(event: Event) -> bool:
     """Check whether an event is of a type that holds, carries or quotes user data."""
-    return not event.is_system or event.topic in (WRITTEN, TRIGGERED, *_TRACED)
+    return not event.is_system or event.topic in (WRITTEN, TRIGGERED, *CARRIERS, *_TRACED)
 
 
 def erased_data(topic: str, data: Sequence[Any]) -> Data:
@@ -66,6 +66,8 @@ def erased_data(topic: str, data: Sequence[Any]) -> Data:
         return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: data[2][TRIGGERED_TOPIC_HEADER]})
     if topic == REDRIVEN:
         return (*data[:3], erased_data(data[2], data[3]), *data[4:])
+    if topic in CARRIERS:
+        return (*data[:2], erased_data(data[1], data[2]), *data[3:])
     if topic == KEY_CHANGED:  # the hook service reads a value that is still current from the store
         return tuple(KeyChange.of(tuple(data)).without_values())
     if not topic.startswith("hooks."):

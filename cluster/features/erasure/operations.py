@@ -17,7 +17,7 @@ from cluster.features.etcd import kept_values
 from cluster.features.vetoes.operations import RuleCache
 from pubsub import log
 from pubsub.publishing import delayed
-from tremula.events.addressing import original_revision
+from tremula.events.addressing import CARRIERS, original_revision
 from tremula.events.event import AUDIT_CHANGED
 from tremula.limits.keys import ERASURES_KEPT_MAX, ERASURES_RUNNING_MAX, KEY_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
@@ -94,6 +94,8 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
         erasure.keeps_current = _current_revision(apply, erasure.subject) == erasure.last_revision
     elif event is not None and not event.is_system:
         erasure.subject = event.topic
+    elif event is not None and event.topic in CARRIERS:
+        erasure.subject = event.data[1]
     if apply.version >= kept_values.SINCE:
         at = {**position(erasure), "origin": revision}
         active = apply.states[RuleCache].active
@@ -104,7 +106,9 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
 
 
 def _target_delayed(apply: ApplyContext, erasure: Erasure, delayed_id: Any) -> Rejection | None:
-    cancelled = delayed.cancel(apply, delayed_id)
+    # A timer that has fired can still be cancelled, but its payload is in the log.
+    is_gone = is_count(delayed_id) and delayed.size_of(apply.connection, delayed_id) is None
+    cancelled = False if is_gone else delayed.cancel(apply, delayed_id)
     if isinstance(cancelled, Rejection):
         return cancelled
     if not cancelled:

@@ -38,7 +38,7 @@ from hooks.replicated.registrations import record_change
 from hooks.vetoes.rule import Operation
 from hooks.vetoes.state import VETOED
 from pubsub import log, retention
-from pubsub.group_state import dead_letter_copies, job_tables
+from pubsub.group_state import call_table, dead_letter_copies, job_tables
 from tremula.events.event import ERASED_TEXT, ERASED_TYPE, Event
 from tremula.jobs.unique_keys import has_derived_form
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -74,6 +74,7 @@ class Slice:
         at, erasure = self._at, self._erasure
         places = self._places()
         self._held_keys()
+        self._call_outcome()
         while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(places) and at["repeat"]:
@@ -172,6 +173,15 @@ class Slice:
                 self._connection.execute(statement, (row_id,))
                 self._at["repeat"] = True
                 self._count_copy()
+
+    def _call_outcome(self) -> None:
+        """Delete the outcome of an erased call, which may quote its payload."""
+        call_id = self._erasure.last_revision
+        query = "SELECT length(payload) FROM calls WHERE id = ?"
+        size = self._connection.execute(query, (call_id,)).get
+        if size is not None and self._tracer.is_target(call_id, "", None):
+            call_table.delete(self._connection, [call_id], size)
+            self._count_copy(size)
 
     # --- the places: each returns whether it is done ---
 

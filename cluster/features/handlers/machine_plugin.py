@@ -18,6 +18,7 @@ from hooks.replicated import (
     registrations,
     worker_hooks,
 )
+from tremula.events.calls import CALL, HOOK_EFFECTS
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:
@@ -47,8 +48,9 @@ PLUGIN: Final = MachinePlugin(
         worker_hooks.SCHEMA,
         key_feeds.SCHEMA,
     ),
-    owner_columns=(("worker_hooks", "owner"),),
-    internal_effects=("hook.refuse",),
+    owner_columns=(("worker_hooks", "owner"), ("calls", "caller")),
+    internal_effects=("hook.refuse", *HOOK_EFFECTS),
+    data_operations=(CALL,),
     on_upgrade=(registering.migrate,),
     on_node_removed=(registering.remove_node,),
     on_members_replaced=(_inherit_groups,),

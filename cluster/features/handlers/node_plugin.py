@@ -1,4 +1,4 @@
-"""Handlers on a node: workers and their permissions, slow nodes, and the timer for keys."""
+"""Handlers on a node: workers and their permissions, slow nodes, calls, and the leader's timers."""
 
 from __future__ import annotations
 
@@ -8,10 +8,14 @@ from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import Timer
 from cluster.core.raft.messages import Message
-from cluster.features.handlers import key_rounds
+from cluster.core.server import Server
+from cluster.features.handlers import key_rounds, timers
+from cluster.features.handlers.call_requests import CallWaiters, resolve_topic
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
 from cluster.features.handlers.workers import WorkerSessions
+from pubsub.group_state import call_table
+from tremula.events.calls import CALL
 
 
 def _install(node: Node) -> None:
@@ -47,5 +51,19 @@ def _install(node: Node) -> None:
     node.tasks[Stage.SERVING].append(slow_nodes.run)
 
 
-_ROUNDS: Final = Timer("hook.feed", key_rounds.next_due, is_steady=False)
-PLUGIN: Final = NodePlugin(access=RULES, timers=[_ROUNDS], install=_install)
+def _extend_server(server: Server) -> None:
+    waiters = CallWaiters(server)
+    server.dispatcher.resolvers[CALL] = resolve_topic
+    server.responders[CALL] = waiters.hold
+    server.dispatcher.waiters["call.wait"] = waiters
+    server.on_metadata.append(waiters.applied)
+
+
+_TIMERS: Final = (
+    Timer("hook.feed", key_rounds.next_due, is_steady=False),
+    Timer("call.expire", call_table.next_due, is_steady=True),
+    Timer("timer.purge", timers.next_purge, is_steady=False),
+)
+PLUGIN: Final = NodePlugin(
+    access=RULES, timers=_TIMERS, extend_server=_extend_server, install=_install
+)

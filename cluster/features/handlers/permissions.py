@@ -14,11 +14,11 @@ import apsw
 
 from cluster.core.access.arguments import Args, named
 from cluster.core.access.event_permissions import ALL_DATA, needs_for_event, needs_for_pattern
-from cluster.core.access.group_permissions import needs_for_editing
+from cluster.core.access.group_permissions import needs_for_editing, needs_for_group_pattern
 from cluster.core.access.permissions import as_text, needs_for_content_type
 from cluster.core.access.redaction import Row, without
 from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting
-from cluster.core.machine.access.grants import Need, concealed, first_missing
+from cluster.core.machine.access.grants import ALL_TOPICS, Need, concealed, first_missing
 from cluster.core.machine.access.preconditions import Target
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.replicated import registrations, worker_hooks
@@ -167,6 +167,15 @@ def _needs_for_own_replay(
     return _needs_as_deployer(REQUESTS["replay.start"], started, grants, connection)
 
 
+def _call(args: Args, connection: apsw.Connection) -> Needs:
+    """Apply rejects a call whose topic could not be resolved, and says why."""
+    yield Need("topics.call", ALL_TOPICS if args.topic is None else as_text(args.topic))
+
+
+def _timers(args: Args, connection: apsw.Connection) -> Needs:
+    return needs_for_group_pattern(GROUP_PREFIX + as_text(args.handler), connection)
+
+
 class _Rule(NamedTuple):
     handler: Callable[[Args], str | None]  # the one that the request is about; None means all
     needs: Callable[[Args, apsw.Connection], Needs] = lambda args, connection: ()
@@ -185,6 +194,7 @@ _RULES: Final = {
 }
 
 RULES: Final = AccessRules(
+    needs={"topics.call": _call, "timers()": _timers},
     owner_rules={**dict.fromkeys(_RULES, _needs_as_deployer), "replay": _needs_for_own_replay},
     targets={name: partial(_targets, rule) for name, rule in _RULES.items()},
     redactions={"history": _history},

@@ -36,6 +36,7 @@ from tremula.errors import (
     Overloaded,
     TremulaError,
 )
+from tremula.events.calls import HOOK_EFFECTS
 from tremula.requests import REQUESTS
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.tasks.callback_result import await_callback
@@ -115,6 +116,8 @@ class WorkerPort:
         """Return the effects of an event, or an operation that refuses them. Hot path."""
         try:
             for name, arguments in operations_of(unit):
+                if name in HOOK_EFFECTS:
+                    continue
                 if name not in REQUESTS or not REQUESTS[name].effect:
                     raise Malformed(f'"{name[:64]}" cannot be an effect')
                 self._authorizer.check(name, arguments)

@@ -29,7 +29,7 @@ _PARTS: Final = {
     "keys": ("kv", "lease_keys"),
     "key_history": ("key_history", "key_shared_revisions"),
     "events": ("event_batches", "topic_tails", "message_ids"),
-    "delayed_events": ("delayed_",),
+    "delayed_events": ("delayed_", "timer"),
     "jobs": ("job",),
     "dead_letters": ("dead_letter",),
 }

@@ -284,7 +284,7 @@ _EVENTS: Final[dict[str, Callable[[Item, KeyState, int], _Built]]] = {
 _PLAIN: Final = {
     name: row.vetoed
     for name, row in REQUESTS.items()
-    if row.effect and row.vetoed and not row.nests
+    if row.vetoed and (row.effect or row.vetoed == Operation.PUBLISH) and not row.nests
 }
 """The operation of each request that is a single write. Strings are quicker keys than enums."""
 _RESPOND: Final = Operation.RESPOND.value

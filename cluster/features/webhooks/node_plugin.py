@@ -64,7 +64,8 @@ async def _compile_filters(node: Node) -> None:
 
 
 def _extend_server(server: Server) -> None:
-    server.dispatcher.resolvers |= dict.fromkeys(HANDLER_REQUESTS, resolve_name)
+    for name in HANDLER_REQUESTS:
+        server.dispatcher.resolvers.setdefault(name, resolve_name)  # a call has its own
 
 
 def _install(node: Node) -> None:

@@ -20,6 +20,8 @@ from tremula.requests import REQUESTS, Kind
 
 ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.INTERNAL]
 UNANSWERED = {
+    "hook.call",
+    "call.wait",
     "member.add",
     "member.promote",
     "member.remove",

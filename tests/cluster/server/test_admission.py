@@ -35,7 +35,7 @@ pytestmark = pytest.mark.idle_clock
 
 FREE = {
     "ping", "whoami", "credit", "cancel", "session.open", "session.close", "group.keepalive",
-    "idempotency.attach",
+    "idempotency.attach", "call.wait",
     "group.renew", "reply.wait", "reply.forget", "etcd.watches", "etcd.progress", "etcd.status",
 }  # fmt: skip
 """Requests that need no grant, because they affect only the caller and name nothing else."""

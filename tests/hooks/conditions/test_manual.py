@@ -191,6 +191,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
     here |= {"pay_interest", "migrate_accounts"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
+    elsewhere |= {"spend"}  # tests/hooks/calls/
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
 

@@ -42,6 +42,8 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.hook.load_failed": (1, "handler node problem"),
     "hooks.group.event_replayed": (1, "group revision"),
     "hooks.group.event_redriven": (1, "group revision topic data redrives"),
+    "hooks.group.called": (1, "group topic data timeout_ms"),
+    "hooks.group.timer_fired": (1, "group topic data name"),
     "hooks.group.key_changed": (
         1,
         "group key revision reason value value_encoding old_value old_value_encoding failures",

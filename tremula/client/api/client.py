@@ -29,6 +29,8 @@ from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
 from tremula.client.api.admin.webhooks import Webhooks
+from tremula.client.api.events.call_types import AsyncCallTypes
+from tremula.client.api.events.calling import Calling
 from tremula.client.api.events.event_store import EventStore
 from tremula.client.api.events.publishing import Meta, Publishing, trace_of, with_defaults
 from tremula.client.api.events.request_reply import RequestReply
@@ -82,7 +84,7 @@ if TYPE_CHECKING:  # most programs never need them
 T = TypeVar("T")
 
 
-class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
+class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queueing, Locking):
     """A cluster client for trio. Every method may raise a `TremulaError`."""
 
     def __init__(self, driver: Driver, random: Random, nursery: trio.Nursery | None = None) -> None:
@@ -129,7 +131,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         return client
 
     def _with_key(self, key: str, context: bytes) -> Client:
-        """Return a view of this client for one HTTP request with an idempotency key."""
+        """Return a view of this client for one request with an idempotency key."""
         client = self.with_meta()
         client._key = key, context
         return client

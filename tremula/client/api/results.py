@@ -84,6 +84,24 @@ class DelayedEvent(NamedTuple):
     size_bytes: int  # its stored size
 
 
+class Timer(NamedTuple):
+    """A timer of a hook."""
+
+    id: int  # the argument for `cancel_delayed`
+    key: str | None  # the key of its event
+    name: str  # unique for the handler and the key
+    topic: str  # the topic of its event
+    due_ms: int  # the Unix time at which it fires
+    revision: int | None  # of its event, if it has fired and is not handled yet
+
+
+class TimerPage(NamedTuple):
+    """One page of timers."""
+
+    timers: list[Timer]  # in ID order
+    more: bool  # whether another page follows
+
+
 class DelayedPage(NamedTuple):
     """One page of delayed events."""
 

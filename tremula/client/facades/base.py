@@ -323,6 +323,9 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     publish_batch = SharedMethod(Client.publish_batch)
     publish_all = SharedMethod(Client.publish_all)
     publish_later = SharedMethod(Client.publish_later)
+    if not TYPE_CHECKING:  # see call_types.py
+        call = SharedMethod(Client.call)
+    timers = SharedMethod(Client.timers)
     emit = SharedMethod(Client.emit)
     emit_and_wait = SharedMethod(Client.emit_and_wait)
     reply = SharedMethod(Client.reply)

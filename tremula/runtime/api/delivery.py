@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from tremula.events import publisher
-from tremula.events.addressing import resolve
+from tremula.events.addressing import TIMER_FIRED, resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
-from tremula.events.key_changes import KeyChange
+from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.events.topics import is_reserved
 from tremula.values import exact_json, zoned_json
 
@@ -53,7 +53,12 @@ class Delivery(NamedTuple):
     @property
     def is_change(self) -> bool:
         """Whether this is the change of a key, on its way to the hook on keys that it is for."""
-        return self.fact == self.event.revision
+        return self.fact == self.event.revision and self.topic == KEY_CHANGED
+
+    @property
+    def is_call(self) -> bool:
+        """Whether a caller waits for the result."""
+        return self.fact == self.event.revision and self.topic != KEY_CHANGED
 
     @property
     def failures(self) -> int:
@@ -174,7 +179,7 @@ def to_delivery(event: Event) -> Delivery:
 
 
 def to_redelivery(notice: Event, read: Callable[[int], Event | None]) -> Delivery | None:
-    """Return the delivery for a replay or redrive event, or None if retention deleted the original.
+    """Return the delivery for an addressed event, or None if retention deleted the original.
 
     `read` loads an event by its revision.
     """
@@ -182,4 +187,6 @@ def to_redelivery(notice: Event, read: Callable[[int], Event | None]) -> Deliver
     if found is None:
         return None
     again = to_delivery(found.event)
+    if notice.topic == TIMER_FIRED:  # for its function, it is an ordinary event
+        return again
     return again._replace(fact=notice.revision, redrives=found.redrives)

@@ -1,5 +1,7 @@
 """The exceptions with which a handler ends an attempt."""
 
+from typing import Any
+
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
 from tremula.values.units import Duration, format_duration, in_ms
 
@@ -17,6 +19,22 @@ class Refused(GiveUp):
         super().__init__(reason)
         self.response = response  # the part of the receiver's response that `reason` quotes
         self.original = original  # the user's exception behind it, which middleware gets
+
+
+class InvalidPayload(Refused):
+    """The payload does not fit the parameter of a hook."""
+
+
+class Decline(GiveUp):
+    """Raise this in a hook to refuse a call. Its writes are discarded, and `call` raises it too.
+
+    Without a caller, it acts as `GiveUp`.
+    """
+
+    def __init__(self, reason: str, details: Any = None) -> None:
+        super().__init__(reason)
+        self.reason: str = reason  # the message for the caller
+        self.details: Any = details  # further data for the caller, which is sent as JSON
 
 
 class Veto(GiveUp):

@@ -11,6 +11,7 @@ from dataclasses import FrozenInstanceError, replace
 from functools import cache
 from typing import Any, ClassVar, Final, Self
 
+from tremula.effects import Effect
 from tremula.errors import Rejected
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
@@ -25,6 +26,7 @@ from tremula.runtime.api.exceptions import (
     Stopped,
 )
 from tremula.runtime.api.marks import MARK
+from tremula.runtime.calls import hook_results
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
@@ -38,6 +40,7 @@ from tremula.runtime.calls.results import (
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
+from tremula.values.read_sets import CHECK
 
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
 
@@ -221,6 +224,12 @@ def _with_usage(outcome: Outcome, usage: Usage) -> Outcome:
     return outcome
 
 
+def _without_writes(refusal: Effect, usage: Usage) -> Succeeded:
+    """End the attempt's transaction, and keep only its reads, on which the refusal depends."""
+    effects = () if usage.store is None else store.close(usage.store, (refusal,))
+    return Succeeded((*(each for each in effects if each.name == CHECK), refusal))
+
+
 @cache
 def _prepare_for_hooks() -> None:
     capture_logging()
@@ -252,6 +261,18 @@ class _HookAttempt(_Attempt):
 
     def call(self, function: Function) -> object:
         return call_hook(function, self._context)
+
+    def accept(self, returned: object) -> None:
+        if returned is not None:
+            _raise_if_outcome(returned)
+            self.outcome = hook_results.outcome_of(self._function, self._context.delivery, returned)
+
+    def _finish(self, *, has_raised: bool) -> None:
+        """Make a refusal the result of its call. The middleware has seen it as an exception."""
+        if isinstance(self.outcome, Failed) and self._context.delivery.is_call:
+            refusal = hook_results.refusal_of(self._context.delivery, self.outcome)
+            if refusal is not None:
+                self.outcome = _without_writes(refusal, self._context.usage)
 
     def _on_late_end(self) -> None:
         """Released hooks may catch their cancellation to return a fallback, so that counts."""

@@ -13,7 +13,7 @@ from tremula.jobs.parameters import is_decorated, is_required
 from tremula.runtime.api.change import Change
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.exceptions import Refused
+from tremula.runtime.api.exceptions import InvalidPayload, Refused
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.api.value_types import ValueType
 from tremula.runtime.calls.logs import log
@@ -51,7 +51,7 @@ class PayloadType:
         try:
             return self._decode(delivery)
         except Exception as error:  # the validators of models may raise anything
-            raise Refused(f"the payload does not fit the function: {error}") from None
+            raise InvalidPayload(f"the payload does not fit the function: {error}") from None
 
     def _decode(self, delivery: Delivery) -> object:
         event = delivery.event
@@ -59,7 +59,7 @@ class PayloadType:
         if body is not None and self._value.is_bytes:
             return body
         if body is None or not (event.is_system or event.content_type is None):
-            return decode_complete(delivery.content(), self._value.hint)
+            return decode_complete(delivery.content(), self._value.hint, body)
         return self._value.decode(body)
 
     def _decode_change(self, delivery: Delivery) -> Change[object]:

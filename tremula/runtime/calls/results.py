@@ -137,10 +137,10 @@ def encode_job_result(function: Callable[..., Any], returned: object) -> str | b
     if definition is None or not definition.arguments.is_typed:  # it may be annotated loosely
         with suppress(TypeError):
             return limited_json(returned)
-    return limited_json(typed_json.encode_as(returned, _known_result_type(function), _TOLERATED))
+    return limited_json(typed_json.encode_as(returned, known_result_type(function), _TOLERATED))
 
 
-def _known_result_type(function: Callable[..., Any]) -> Any:
+def known_result_type(function: Callable[..., Any]) -> Any:
     try:
         return result_type(function)
     except Exception:  # an annotation that only type checkers can resolve, so no reader uses it
@@ -148,7 +148,7 @@ def _known_result_type(function: Callable[..., Any]) -> Any:
 
 
 def _returns_effects(function: Callable[..., Any]) -> bool:
-    hint = _known_result_type(function)
+    hint = known_result_type(function)
     return list[Effect] in (hint, *get_args(hint))
 
 

@@ -1,0 +1,145 @@
+"""The client port's part of calls and timers: default topics, waits for outcomes, and listings."""
+
+from __future__ import annotations
+
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, Final
+
+import apsw
+import trio
+
+from cluster.core.access.rules import Grants
+from cluster.core.server import Server
+from cluster.core.server.caller import Caller
+from cluster.core.server.context import ReadContext
+from cluster.core.server.listings import page_size
+from cluster.core.server.request_reply import LEADERLESS_MS, WAIT_MS
+from cluster.features.handlers.calls import EndedCalls
+from hooks.configuration.definition import group_name
+from hooks.replicated import callable_hooks, registrations
+from pubsub.group_state import call_table, timer_table
+from pubsub.wall_clock import OFFSET
+from tremula.errors import NoLeader
+from tremula.events.topics import validate_topic
+from tremula.requests.types.calls import Timer
+from tremula.runtime.tasks.callback_result import Done
+from tremula.values.rejection import Rejection
+
+HOLD_MS: Final = 50
+"""How long the response to a call waits for the outcome, which saves a second request. It is short
+because the call meanwhile occupies its client's window of writes."""
+_TICK_S: Final = 0.025
+_OPERATOR: Final = "operator@"  # one token, which has another name on each node
+_UNKNOWN: Final = Rejection("unknown_call", "the outcome of this call is no longer stored")
+
+
+def resolve_topic(
+    connection: apsw.Connection, name: str, args: list[Any], grants: Grants | None
+) -> bool:
+    """Give a call without a topic the only one of its handler, for grants and veto rules."""
+    match args:
+        case [None, _, _, _, _, str(handler), _]:
+            definition = callable_hooks.find(connection, handler, None)
+            if definition is None or validate_topic(definition.pattern.text):
+                return False
+            args[0] = definition.pattern.text
+    return True
+
+
+class CallWaiters:
+    """The clients of one node that wait for the outcomes of calls. They share one task."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._node = server.node
+        self._waiting: dict[int, dict[int, tuple[Caller, Done]]] = {}  # by call and ticket
+        self._deadlines: list[tuple[float, int, int]] = []  # a heap of (time, call, ticket)
+        self._tickets = count()
+
+    def hold(self, caller: Caller, done: Done, result: object) -> None:
+        """Delay the response to `hook.call`. This runs during apply, so it reads no state."""
+        match result:
+            case [int(call_id)]:
+                self._add(call_id, caller, done, HOLD_MS)
+            case _:
+                done(result)
+
+    def start(self, caller: Caller, request_id: int, call_id: int, timeout_ms: int | None) -> None:
+        """Serve `call.wait`."""
+        found = self._outcome(call_id, caller)
+        if found != [call_id]:
+            caller.respond(request_id, found)
+            return
+        limit_ms = LEADERLESS_MS if self._node.leader is None else WAIT_MS
+        done = partial(self._end_wait, caller, request_id, call_id)
+        self._add(call_id, caller, done, min(timeout_ms or limit_ms, limit_ms))
+
+    def _end_wait(self, caller: Caller, request_id: int, call_id: int, found: object) -> None:
+        # A node without a leader may never see the outcome, so the client has to try another one.
+        is_lost = found == [call_id] and self._node.leader is None
+        caller.respond(request_id, NoLeader() if is_lost else found)
+
+    def applied(self) -> None:
+        """Respond to the waiters whose calls have ended. Hot path."""
+        ended = self._node.machine.states[EndedCalls]
+        if not ended:
+            return
+        while ended:
+            call_id = ended.popleft()
+            for caller, done in self._waiting.pop(call_id, {}).values():
+                found = self._outcome(call_id, caller)
+                done([call_id] if found is _UNKNOWN else found)  # an error would seem definite
+        self._server.callers.flush()
+
+    def _outcome(self, call_id: int, caller: Caller) -> object:
+        machine = self._node.machine
+        found = call_table.find(machine.connection, call_id)
+        if found is None:
+            return [call_id] if call_id > machine.revision else _UNKNOWN
+        owner, outcome = found
+        is_operator = caller.principal.startswith(_OPERATOR) and str(owner).startswith(_OPERATOR)
+        return outcome if owner == caller.principal or is_operator else _UNKNOWN
+
+    def _add(self, call_id: int, caller: Caller, done: Done, timeout_ms: int) -> None:
+        if not self._deadlines:
+            self._server.start_task(self._end_overdue)
+        ticket = next(self._tickets)
+        self._waiting.setdefault(call_id, {})[ticket] = caller, done
+        heappush(self._deadlines, (trio.current_time() + timeout_ms / 1000, call_id, ticket))
+
+    async def _end_overdue(self) -> None:
+        while self._deadlines:
+            await trio.sleep(_TICK_S)
+            now = trio.current_time()
+            while self._deadlines and self._deadlines[0][0] <= now:
+                _, call_id, ticket = heappop(self._deadlines)
+                waiters = self._waiting.get(call_id, {})
+                if ticket in waiters:
+                    _, done = waiters.pop(ticket)
+                    if not waiters:
+                        del self._waiting[call_id]
+                    done([call_id])
+            self._server.callers.flush()
+
+
+def list_timers(
+    context: ReadContext, handler: str, key: str | None, after: int | None, limit: int | None
+) -> object:
+    """Serve `timers.list`."""
+    connection = context.machine.connection
+    if registrations.find(connection, handler) is None:
+        return Rejection("unknown_handler", f'there is no handler "{handler}"')
+    source = "timers_by_owner WHERE" if key is None else "timers_by_name WHERE key = :key AND"
+    query = (
+        f"SELECT id, nullif(key, ''), name, topic, due_ms + {OFFSET}, revision FROM timers"
+        f" INDEXED BY {source} owner = :owner AND id > :after ORDER BY id LIMIT :size + 1"
+    )
+    size = page_size(limit)
+    rows: list[Any] = []
+    for owner in timer_table.owners_of(connection, group_name(handler)):
+        given = {"owner": owner, "key": key, "after": after or 0, "size": size}
+        rows += connection.execute(query, given)
+    page = [dict(zip(Timer.__annotations__, row, strict=True)) for row in sorted(rows)[:size]]
+    return page, len(rows) > size

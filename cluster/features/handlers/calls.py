@@ -1,0 +1,123 @@
+"""The operations of calls: make one, finish it with its hook's effects, and expire it."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from cluster.core.machine import idempotency
+from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.operations import is_text
+from cluster.core.machine.publishing import publish_problem
+from hooks.configuration.definition import group_name
+from hooks.replicated import callable_hooks
+from pubsub.group_state import call_table
+from tremula.events import calls
+from tremula.events.event import GROUP_CALLED
+from tremula.limits.events import (
+    NAME_BYTES_MAX,
+    REPLACED_BYTES_MAX,
+    REPLY_KEPT_MS,
+    REPLY_MS_MAX,
+    REQUESTS_EXPIRED_MAX,
+)
+from tremula.values.arguments import is_count, malformed
+from tremula.values.rejection import Rejection
+
+_ANY_TOPIC: Final = "t"  # to validate content without a topic
+_DELETION_STEP_MS: Final = 1_000  # so that one operation deletes the outcomes of a whole second
+_ENDED_MAX: Final = 65_536  # a waiter that is missed finds the outcome with its next request
+_EXPIRED_TEXT: Final = (
+    b"the hook had no result in time; the call has changed nothing, and never will"
+)
+
+
+class EndedCalls(deque[int]):
+    """The calls that may have ended since this node's waiters last checked. It is not state."""
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=_ENDED_MAX)
+
+
+def call(
+    apply: ApplyContext,
+    topic: Any,
+    key: Any,
+    payload: Any,
+    content_type: Any,
+    headers: Any,
+    handler: Any,
+    timeout_ms: Any,
+) -> list[int] | Rejection:
+    """Apply `hook.call`, and return `[id]`. Hot path."""
+    connection = apply.connection
+    if not is_text(handler, NAME_BYTES_MAX):
+        return malformed("call: expected the name of a handler")
+    if not is_count(timeout_ms, 1) or timeout_ms > REPLY_MS_MAX:
+        return malformed(f"call: the timeout must be from 1 to {REPLY_MS_MAX} ms")
+    checked = _ANY_TOPIC if topic is None else topic
+    if problem := publish_problem(checked, key, payload, content_type, headers, "call"):
+        return problem
+    definition = callable_hooks.find(connection, handler, topic)
+    if definition is None:
+        return Rejection("unknown_handler", f'there is no handler "{handler}"')
+    if topic is None:
+        return malformed(f'call: handler "{handler}" has no single topic, so specify one')
+    if reason := callable_hooks.call_problem(definition, topic):
+        return Rejection("not_callable", reason)
+    if problem := call_table.check_capacity(connection):
+        return problem
+    data = (group_name(definition.name), topic, (payload, content_type, headers), timeout_ms)
+    call_id = apply.emit(GROUP_CALLED, key, data, apply.meta)
+    call_table.add(connection, call_id, definition.name, apply.actor, apply.steady_ms + timeout_ms)
+    return [call_id]
+
+
+def finish(
+    apply: ApplyContext, call_id: Any, status: Any, payload: Any, content_type: Any
+) -> Rejection | None:
+    """Apply `call.finish`. Its rejection discards the other effects of the call. Hot path."""
+    if not is_count(call_id) or status not in calls.STATUSES:
+        return malformed("call.finish: expected the id of a call and a status")
+    if problem := publish_problem(_ANY_TOPIC, None, payload, content_type, None, "the result"):
+        return problem
+    waiting = call_table.find_waiting(apply.connection, call_id)
+    if waiting is None:
+        return calls.OBSOLETE
+    handler, due_ms, key_digest = waiting
+    if due_ms <= apply.steady_ms or not callable_hooks.commits_for(apply, group_name(handler)):
+        return calls.OBSOLETE
+    _end(apply, [call_id, status, payload, content_type], key_digest)
+    return None
+
+
+def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
+    """Apply `call.expire`, and return how many calls it has ended or deleted."""
+    if not is_count(up_to_steady_ms):
+        return malformed("call.expire: expected a non-negative integer")
+    rows = apply.execute(
+        "SELECT id, key_digest, length(payload) FROM calls WHERE due_ms <= ?"
+        " ORDER BY due_ms, id LIMIT ?",
+        (min(up_to_steady_ms, apply.steady_ms), REQUESTS_EXPIRED_MAX),
+    ).fetchall()
+    deleted: list[int] = []
+    expired = deleted_bytes = 0
+    for call_id, key_digest, size in rows:
+        if size is None:
+            _end(apply, [call_id, calls.EXPIRED, _EXPIRED_TEXT, None], key_digest)
+            expired += 1
+        elif deleted_bytes < REPLACED_BYTES_MAX:
+            deleted.append(call_id)
+            deleted_bytes += size
+    call_table.delete(apply.connection, deleted, deleted_bytes)
+    return expired + len(deleted)
+
+
+def _end(apply: ApplyContext, outcome: list[Any], key_digest: bytes | None) -> None:
+    call_id, status = outcome[:2]
+    kept_until_ms = apply.steady_ms + REPLY_KEPT_MS
+    call_table.end(apply.connection, outcome, kept_until_ms + -kept_until_ms % _DELETION_STEP_MS)
+    if key_digest is not None:
+        result = outcome if status in (calls.RETURNED, calls.DECLINED) else None
+        idempotency.settle(apply.connection, key_digest, [call_id], result)
+    apply.states[EndedCalls].append(call_id)

@@ -1,0 +1,80 @@
+"""Decide which handlers can be called, and which can have timers. Pure code, no I/O."""
+
+from functools import lru_cache
+from typing import Final
+
+import apsw
+import msgpack
+
+from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
+from hooks.configuration.terms import Scope
+from pubsub.apply import Apply
+from pubsub.group_state.heirs import heirs_of
+from tremula.events import sources
+
+_POLICIES_CACHED_MAX: Final = 1_024
+
+
+def current_names(connection: apsw.Connection, handler: str) -> list[str]:
+    """Return a handler's own name, or the names of those that have taken its place."""
+    rows = connection.execute("SELECT new FROM hook_renames WHERE old = ? ORDER BY new", (handler,))
+    return [name for (name,) in rows] or [handler]
+
+
+def find(connection: apsw.Connection, handler: str, topic: str | None) -> HandlerDefinition | None:
+    """Return the active definition of a handler, or of its successor for a topic. Hot path."""
+    found = None
+    query = "SELECT policy FROM hooks WHERE name = ? AND NOT removed"
+    for name in current_names(connection, handler):
+        if found is None or (topic is not None and not found.matches(topic)):
+            policy = connection.execute(query, (name,)).get
+            found = None if policy is None else _definition_of(policy)
+    return found
+
+
+def committing_handler(apply: Apply) -> str | None:
+    """Return the handler whose checkpoint is being applied, if any."""
+    source = apply.source or ""
+    return sources.name_in(source) if source.startswith(sources.HOOK) else None
+
+
+def commits_for(apply: Apply, group: str) -> bool:
+    """Return whether the checkpoint is that of a group, of its heir, or of its predecessor."""
+    handler = committing_handler(apply)
+    if handler is None:
+        return False
+    own = group_name(handler)
+    connection = apply.connection
+    return own == group or own in heirs_of(connection, group) or group in heirs_of(connection, own)
+
+
+@lru_cache(_POLICIES_CACHED_MAX)
+def _definition_of(policy: bytes) -> HandlerDefinition | None:
+    try:
+        return HandlerDefinition.from_policy(msgpack.unpackb(policy), None)
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def timer_problem(definition: HandlerDefinition, topic: str) -> str | None:
+    """Return why a handler cannot get a timer with this topic, or None."""
+    if definition.submits_jobs or not definition.gets_events:
+        return "it runs in jobs"
+    if definition.scope is Scope.NODE:
+        return 'it has scope="node"'
+    if not definition.matches(topic):
+        return f'it does not handle the topic "{topic}"'
+    return None
+
+
+def call_problem(definition: HandlerDefinition, topic: str) -> str | None:
+    """Return why a handler cannot be called with this topic, or None. Hot path."""
+    if definition.type not in (HandlerType.IN_PROCESS, HandlerType.SHELL):
+        problem: str | None = "it is neither a function nor a command"
+    elif definition.batch_max > 1:
+        problem = "it takes batches"
+    elif definition.debounce_ms or definition.throttle_ms:
+        problem = "it skips events, with debounce or throttle"
+    else:
+        problem = timer_problem(definition, topic)
+    return problem and f'handler "{definition.name}" cannot be called: {problem}'

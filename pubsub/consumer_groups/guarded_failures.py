@@ -1,0 +1,31 @@
+"""What a checkpoint does with the calls and timers among its failed events."""
+
+from pubsub.apply import Apply
+from pubsub.group_state import timer_table
+from pubsub.group_state.group_tables import DeadLetter, Group, truncate_error
+from pubsub.group_state.heirs import is_addressed_to
+from tremula.events import calls
+from tremula.events.addressing import CALLED, fired_revision
+
+
+def settle_failure(apply: Apply, group: Group, failure: DeadLetter, *, is_skipped: bool) -> bool:
+    """Give a failure to its caller, or record it for its timer.
+
+    Return whether the event becomes a dead letter, which a call or an obsolete timer never does.
+    """
+    connection = apply.connection
+    event = apply.event_at(failure.revision) if apply.version >= calls.SINCE else None
+    if event is None or not is_addressed_to(connection, event, group.name):
+        return not is_skipped
+    if event.topic == CALLED:
+        error = truncate_error(failure.error).encode()
+        apply.run(calls.FINISH_CALL, [event.revision, calls.FAILED, error, None])
+        return False
+    fired = fired_revision(event)
+    if fired is None:
+        return not is_skipped
+    if is_skipped or timer_table.group_of_fired(connection, fired) is None:
+        timer_table.delete_fired(connection, fired)
+        return False
+    timer_table.mark_dead(connection, group.id, failure.revision, fired)
+    return True

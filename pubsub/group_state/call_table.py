@@ -1,0 +1,97 @@
+"""The calls that wait for their outcome, and those that have ended in the last seconds.
+
+An expired call has an outcome too, so a missing row says nothing about what has happened.
+"""
+
+from typing import Any, Final
+
+import apsw
+
+from tremula.limits.events import CALLS_BYTES_MAX, CALLS_MAX
+from tremula.values.rejection import Rejection
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS calls(
+    id INTEGER PRIMARY KEY,          -- the revision of its event
+    handler TEXT NOT NULL,
+    caller TEXT,                     -- who may read the outcome
+    due_ms INTEGER NOT NULL,         -- on the steady clock: it expires, or with a status is deleted
+    key_digest BLOB,                 -- of its idempotency key
+    status TEXT,                     -- NULL while it waits
+    content_type TEXT,
+    payload BLOB
+) STRICT;
+CREATE INDEX IF NOT EXISTS calls_by_due ON calls(due_ms);
+CREATE TABLE IF NOT EXISTS call_totals(
+    zero INTEGER PRIMARY KEY CHECK (zero = 0),
+    calls INTEGER NOT NULL,
+    bytes INTEGER NOT NULL           -- of their outcomes
+) STRICT;
+"""
+
+
+def check_capacity(connection: apsw.Connection) -> Rejection | None:
+    """Refuse a new call if too much is stored. An accepted call can always store its outcome."""
+    calls, size = connection.execute("SELECT calls, bytes FROM call_totals").get or (0, 0)
+    if calls < CALLS_MAX and size < CALLS_BYTES_MAX:
+        return None
+    detail = f"at most {CALLS_MAX} calls, with {CALLS_BYTES_MAX} bytes of results, are kept"
+    return Rejection("limit_exceeded", f"{detail}: try again later")
+
+
+def add(
+    connection: apsw.Connection, call_id: int, handler: str, caller: str | None, due_ms: int
+) -> None:
+    statement = "INSERT INTO calls(id, handler, caller, due_ms) VALUES(?, ?, ?, ?)"
+    connection.execute(statement, (call_id, handler, caller, due_ms))
+    _count(connection, 1, 0)
+
+
+def set_key(connection: apsw.Connection, call_id: int, digest: bytes) -> None:
+    connection.execute("UPDATE calls SET key_digest = ? WHERE id = ?", (digest, call_id))
+
+
+def find_waiting(connection: apsw.Connection, call_id: int) -> tuple[str, int, bytes | None] | None:
+    """Return the handler, deadline and key digest of a call, unless it has ended."""
+    query = "SELECT handler, due_ms, key_digest FROM calls WHERE id = ? AND status IS NULL"
+    found: tuple[str, int, bytes | None] | None = connection.execute(query, (call_id,)).get
+    return found
+
+
+def find(connection: apsw.Connection, call_id: int) -> tuple[str | None, list[Any]] | None:
+    """Return a call's caller, and `[id]` or `[id, status, payload, content type]`."""
+    query = "SELECT caller, status, payload, content_type FROM calls WHERE id = ?"
+    row = connection.execute(query, (call_id,)).get
+    if row is None:
+        return None
+    caller, status, payload, content_type = row
+    return caller, [call_id] if status is None else [call_id, status, payload, content_type]
+
+
+def end(connection: apsw.Connection, outcome: list[Any], kept_until_ms: int) -> None:
+    """Store `[id, status, payload, content type]`."""
+    connection.execute(
+        "UPDATE calls SET status = ?2, payload = ?3, content_type = ?4, due_ms = ?5 WHERE id = ?1",
+        (*outcome, kept_until_ms),
+    )
+    _count(connection, 0, len(outcome[2]))
+
+
+def delete(connection: apsw.Connection, call_ids: list[int], size: int) -> None:
+    """Delete calls that have ended. `size` is that of their outcomes."""
+    if call_ids:
+        connection.executemany("DELETE FROM calls WHERE id = ?", [(each,) for each in call_ids])
+        _count(connection, -len(call_ids), -size)
+
+
+def next_due(connection: apsw.Connection) -> int | None:
+    due_ms: int | None = connection.execute("SELECT min(due_ms) FROM calls").get
+    return due_ms
+
+
+def _count(connection: apsw.Connection, calls: int, size: int) -> None:
+    connection.execute(
+        "INSERT INTO call_totals VALUES(0, ?1, ?2)"
+        " ON CONFLICT DO UPDATE SET calls = calls + ?1, bytes = bytes + ?2",
+        (calls, size),
+    )

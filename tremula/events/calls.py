@@ -1,0 +1,37 @@
+"""What clients, functions and nodes share about calls and timers (docs/adr/0098)."""
+
+from typing import Final
+
+from tremula.errors import Rejected
+from tremula.values.rejection import Rejection
+
+SINCE: Final = 14  # entry version
+CALL: Final = "hook.call"
+FINISH_CALL: Final = "call.finish"
+SET_TIMER: Final = "timer.set"
+CANCEL_TIMER: Final = "timer.cancel"
+FINISH_TIMER: Final = "timer.finish"
+HOOK_EFFECTS: Final = (FINISH_CALL, SET_TIMER, CANCEL_TIMER, FINISH_TIMER)
+"""The effects that only hooks have. They concern only the hook itself, and so need no grant."""
+OBSOLETE: Final = Rejection(
+    "obsolete", "the call has ended, or the timer was replaced or cancelled"
+)
+
+# The statuses of a call that has ended:
+RETURNED: Final = "returned"
+DECLINED: Final = "declined"
+INVALID_PAYLOAD: Final = "invalid_payload"
+FAILED: Final = "call_failed"
+EXPIRED: Final = "call_expired"
+STATUSES: Final = (RETURNED, DECLINED, INVALID_PAYLOAD, FAILED, EXPIRED)
+
+
+class CallFailed(Rejected):
+    """A called hook has failed, and nothing was committed.
+
+    The `code` is "invalid_payload" if the payload does not fit the function, else "call_failed".
+    """
+
+
+class CallExpired(Rejected):
+    """A call had no result within its timeout. Nothing was committed, and nothing will be."""

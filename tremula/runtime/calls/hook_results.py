@@ -1,0 +1,114 @@
+"""Convert the result of a hook for its caller, and back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from types import NoneType
+from typing import Any, Final, get_args
+
+from tremula.effects import Effect, WithEffects, are_effects, as_list
+from tremula.events import calls
+from tremula.events.topics import Pattern, validate_topic
+from tremula.jobs.options import JSON
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.api.exceptions import Decline, InvalidPayload, Refused
+from tremula.runtime.api.marks import address_of
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.results import hook_outcome, known_result_type, limited_json
+from tremula.runtime.tasks.callables import errors_in, leaves
+from tremula.values import typed_json, zoned_json
+from tremula.values.typed_json import hints
+from tremula.values.typed_json.decoding import decode_complete
+
+_FUNCTIONS_CACHED_MAX: Final = 1_024
+
+
+def outcome_of(function: Callable[..., Any], delivery: Delivery, returned: object) -> Outcome:
+    """Convert what a hook has returned, if that is not None. Raises TypeError or Refused."""
+    effects: tuple[Effect, ...] = ()
+    if isinstance(returned, WithEffects):
+        effects = tuple(as_list(returned.effects))
+        returned = returned.result
+        if not are_effects(effects):
+            raise TypeError("the handler returned WithEffects with something other than effects")
+    elif isinstance(returned, Effect) or not _is_result(function, delivery, returned):
+        return hook_outcome(returned)
+    if any(isinstance(value, Effect) for value in leaves(returned)):
+        raise TypeError("effects inside a result are not applied: use WithEffects(result, effects)")
+    if not delivery.is_call:
+        return Succeeded(effects)
+    try:
+        body, content_type = _encode(returned, _declared_type(function))
+    except Exception as error:  # properties and serializers may raise anything
+        raise Refused(f"the result cannot be sent: {error}") from None
+    return Succeeded((*effects, _finish(delivery, calls.RETURNED, body, content_type)))
+
+
+def _is_result(function: Callable[..., Any], delivery: Delivery, returned: object) -> bool:
+    """Without a caller, a value that is not declared is a mistake, as in `return "key", 1`."""
+    if not delivery.revision:  # a veto rule's question, which `return False` must not allow
+        return False
+    if not are_effects(returned):
+        return delivery.is_call or _declared_type(function) not in (Any, NoneType)
+    return not returned and delivery.is_call and _declared_type(function) is not NoneType
+
+
+def refusal_of(delivery: Delivery, failure: Failed) -> Effect | None:
+    """Return the effect that ends a call, if the failure is the caller's and not the hook's."""
+    errors = [] if failure.cause is None else list(errors_in(failure.cause))
+    match errors:
+        case [InvalidPayload()]:
+            return _finish(delivery, calls.INVALID_PAYLOAD, failure.error.encode(), None)
+        case [Decline() as first, *others] if all(isinstance(each, Decline) for each in others):
+            try:
+                body, content_type = _encode([first.reason, first.details], Any)
+            except Exception as error:  # as for a result
+                problem = f"the details of Decline cannot be sent: {error!r}"
+                return _finish(delivery, calls.FAILED, problem.encode(), None)
+            return _finish(delivery, calls.DECLINED, body, content_type)
+    return None
+
+
+def _finish(delivery: Delivery, status: str, body: bytes, content_type: str | None) -> Effect:
+    return Effect(calls.FINISH_CALL, (delivery.revision, status, body, content_type))
+
+
+def _encode(value: object, hint: Any) -> tuple[bytes, str | None]:
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value), None
+    data = typed_json.encode_as(value, hint, typed_json.Severity.LOST)  # as for jobs
+    return limited_json(data).encode(), JSON
+
+
+@lru_cache(_FUNCTIONS_CACHED_MAX)
+def _declared_type(function: Callable[..., Any]) -> Any:
+    """Return the type of a function's result, which is NoneType if it declares only effects."""
+    hint = known_result_type(function)
+    for kind, arguments in hints.alternatives(hint):
+        if kind is not NoneType and not any(map(_has_effect, (kind, *arguments))):
+            return hint
+    return NoneType
+
+
+def _has_effect(hint: Any) -> bool:
+    return hint is Effect or any(map(_has_effect, get_args(hint)))
+
+
+@lru_cache(_FUNCTIONS_CACHED_MAX)
+def target_of(function: Callable[..., Any], topic: str | None) -> tuple[str, str, Any]:
+    """Return the handler, topic and result type for calling a function. Raises TypeError."""
+    handler, pattern = address_of(function)
+    topic = pattern if topic is None else topic
+    if validate_topic(topic) or not Pattern(pattern).matches(topic):
+        raise TypeError(f'call: specify a topic that matches the function\'s pattern "{pattern}"')
+    return handler, topic, _declared_type(function)
+
+
+def decode_result(body: bytes, hint: Any) -> Any:
+    """Raises ValueError, which is no DefiniteError: the call has committed."""
+    data = zoned_json.loads(body)
+    try:
+        return None if data is None else decode_complete(data, hint, body)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"the call has committed, but its result does not fit: {error}") from None
