@@ -28,6 +28,7 @@ Plain = Enum("Plain", {"A": "a", "B": 2, "C": 0.5})
 Bits = IntFlag("Bits", "A B")
 TEXTS = st.sampled_from(LIKE_JSON) | st.text().filter(lambda text: text != "null")
 REPEATED_HOUR = [datetime(2027, 10, 31, 2, 30, tzinfo=PARIS, fold=fold) for fold in (0, 1)]
+MEETING = create_model("Meeting", x=(datetime, ...))
 
 
 class Name(str):
@@ -89,6 +90,7 @@ def read(value: object, hint: Any) -> Any:
 @given(TYPES.flatmap(lambda typed: st.tuples(st.just(typed[0]), typed[1])))
 @example((timedelta, timedelta.max))
 @example((datetime, REPEATED_HOUR[0]))
+@example((deque[MEETING], deque([MEETING(x=REPEATED_HOUR[0])])))
 @example((float, 2**53 + 1))
 @example((Word, Word('"1"')))
 @example((bytearray, bytearray(b"1")))
@@ -99,7 +101,7 @@ def test_a_value_is_read_as_it_was_put(case: tuple[Any, Any]) -> None:
     assert read(value, hint) == value
 
 
-PRICES = make_dataclass("Price", [("x", Decimal)]), create_model("Price", x=(Decimal | None, ...))
+PRICES = make_dataclass("Price", [("x", Decimal)]), create_model("Price", x=(str | Decimal, ...))
 
 
 @given(st.from_regex(r"-?[1-9][0-9]{0,30}(\.[0-9]{1,30})?(e-?[0-9]{1,3})?", fullmatch=True))

@@ -270,15 +270,15 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
 
     @overload
     async def get(
-        self, key: str, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> Entry | None: ...
     @overload
     async def get(
-        self, key: str, type: type[T], *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        self, key: str, type: type[T], *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> T | None: ...
     @overload
     async def get(
-        self, key: str, type: object, *, level: str = ..., **wait: Unpack[TimeoutOptions]
+        self, key: str, type: object, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> Any: ...
     async def get(
         self,

@@ -80,7 +80,7 @@ def needs_exact_times(value: Any) -> bool:
         value = value.model_dump()  # without excluded fields, which may refer to a parent
     elif is_record(value):
         value = list(fields_of(value).values())
-    elif isinstance(value, Mapping):
+    if isinstance(value, Mapping):
         value = list(value.items())
     if isinstance(value, COLLECTIONS):
         return any(map(needs_exact_times, value))

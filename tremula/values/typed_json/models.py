@@ -9,6 +9,7 @@ import json
 from collections import deque
 from collections.abc import Mapping
 from datetime import datetime, time
+from decimal import Decimal
 from functools import lru_cache
 from math import inf
 from typing import Any, Final, NamedTuple, cast
@@ -45,7 +46,7 @@ def validate(data: Any, kind: Any) -> Any:
     """Construct a model from its stored form, or from any other data that it accepts."""
     translator = _Translator()
     data = translator.translate(data, getattr(kind, "__pydantic_core_schema__", {}), {})
-    if translator.has_parsed_times:
+    if translator.has_objects:
         return kind.model_validate(data, strict=False)
     return kind.model_validate_json(json.dumps(data))
 
@@ -94,7 +95,7 @@ class _Translator:
     """Turns the stored form of a model into the input that pydantic expects."""
 
     def __init__(self) -> None:
-        self.has_parsed_times = False
+        self.has_objects = False  # times or decimals, so the result is not JSON data
         self._definitions: dict[str, Schema] = {}
 
     def unwrap(self, schema: Schema, config: Schema) -> tuple[Schema, Schema]:
@@ -127,12 +128,18 @@ class _Translator:
         if isinstance(data, dict):
             return self._translate_object(data, schema, config)
         if isinstance(data, float):
-            is_rounded = schema.get("type") == "decimal" and numbers.as_written(data) != str(data)
-            return numbers.as_written(data) if is_rounded else data
+            return self._unrounded(data) if schema.get("type") == "decimal" else data
         if schema.get("type") in _MOMENTS:
-            self.has_parsed_times = True
+            self.has_objects = True
             return times.parse_moment(_MOMENTS[schema["type"]], data)
         return data
+
+    def _unrounded(self, number: float) -> float | Decimal:
+        exact = Decimal(numbers.as_written(number))
+        if exact == Decimal(str(number)):
+            return number
+        self.has_objects = True
+        return exact
 
     def _translate_object(self, data: dict[str, Any], schema: Schema, config: Schema) -> Any:
         fields = _fields(schema, config)
