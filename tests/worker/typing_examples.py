@@ -195,4 +195,4 @@ async def calls(client: Client, on_asyncio: AsyncioClient, on_trio: TrioClient) 
     assert_type(await on_trio.call(balance), int | None)
     assert_type(client.call(touch), None)
     assert_type(client.call("withdraw", 5), Any)
-    client.call(withdraw, "five")  # type: ignore[misc]
+    client.call(withdraw, "five")  # type: ignore[arg-type]
