@@ -28,6 +28,7 @@ from tremula.events.topics import (
     pattern_covers,
     patterns_overlap,
     specificity,
+    split_patterns,
 )
 from tremula.events.topics import validate_pattern as pattern_problem
 from tremula.limits.events import OVERLAPS_CACHED_MAX, RETENTION_RULES_MAX, RETENTION_TRIMS_MAX
@@ -172,14 +173,16 @@ def compacted(connection: apsw.Connection, pattern: str, from_revision: int) -> 
         return None
     # A rule that covers the pattern shields it from all less specific rules.
     rules = [rule for rule in load(connection) if not rule.is_cap]
-    shield = next((_order(rule) for rule in rules if pattern_covers(rule.pattern, pattern)), None)
+    shields = {
+        own: next((_order(rule) for rule in rules if pattern_covers(rule.pattern, own)), None)
+        for own in split_patterns(pattern)
+    }
     for trimmed, trimmed_to in trims:
         if trimmed == CAP:
             return Compacted(trimmed_to + 1)
-        if shield is not None and specificity(trimmed) > shield:
-            continue
-        if overlaps(trimmed, pattern):
-            return Compacted(trimmed_to + 1)
+        for own, shield in shields.items():
+            if (shield is None or specificity(trimmed) <= shield) and overlaps(trimmed, own):
+                return Compacted(trimmed_to + 1)
     return None
 
 

@@ -7,14 +7,14 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind
 
 
-def is_passed_over(former: Sequence[FormerPattern], delivery: Delivery, has_function: bool) -> bool:
+def is_passed_over(former: Sequence[FormerPattern], delivery: Delivery, is_wanted: bool) -> bool:
     """Return whether an event was completed earlier, or came after its function was removed."""
     revision = delivery.revision
     own = [each for each in former if each.includes(delivery.topic, revision)]
     if any(each.position.covers(delivery.order_key, revision) for each in own):
         return True
     is_addressed = delivery.fact is not None
-    return not (has_function or own or is_addressed)
+    return not (is_wanted or own or is_addressed)
 
 
 def without_function(topic: str) -> Failed:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from hooks.configuration import hook_groups
-from hooks.configuration.definition import handler_of
+from hooks.configuration.definition import former_names, handler_of
 from hooks.execution.filters import Filters
 from hooks.execution.guards import Guard
 from hooks.execution.key_hooks import to_change
@@ -236,13 +236,11 @@ class EventReader:
         return len(others) + 1
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
-        """Return False if a hook continues a `HookGroup`, and the topic is another function's."""
-        name = handler_of(group) or ""
-        if (
-            work.definition.name == name
-            or work.definition.functions
-            or work.definition.matches(topic)
-        ):
+        """Return False if a handler has left a `HookGroup`, and the topic is not its own."""
+        name, own = handler_of(group) or "", work.definition
+        if own.name == name or own.matches(topic):
+            return True
+        if own.functions and name in former_names(own.renamed_from):
             return True
         source = registrations.load(self._port.connection, [name]).get(name)
         return source is None or not hook_groups.is_group(source.policy)

@@ -487,13 +487,13 @@ class HandlerWork:
         if self.definition.key_prefixes and not self.definition.covers_key(delivery.event.key):
             return True
         shaped, failure = self._starts.shaping, None
-        if guard is not None:
-            failure = guard.check_policy(self.definition, delivery.topic)
-        elif self.former or (self.definition.functions and delivery.fact):
+        if self.former or (self.definition.functions and delivery.fact):
             has_function = self.definition.matches(delivery.topic)
-            if former_events.is_passed_over(self.former, delivery, has_function):
+            if former_events.is_passed_over(self.former, delivery, has_function or bool(guard)):
                 return True
             failure = None if has_function else former_events.without_function(delivery.topic)
+        if guard is not None:
+            failure = guard.check_policy(self.definition, delivery.topic)
         if self.definition.filter is not None and failure is None and (not guard or guard.is_call):
             if (decision := self._decide_filter(self.definition, delivery)) is None:
                 return False

@@ -102,7 +102,7 @@ def rename(apply: Apply, old: str, new: str) -> bool:
         " (SELECT enabled, disabled_reason FROM hooks WHERE name = ?) WHERE name = ?",
         (old, new),
     )
-    timer_table.transfer(apply.connection, group_name(old), group_name(new))
+    _pass_timers(apply, _policy_of(apply, old), _policy_of(apply, new))
     begin_transition(apply, _policy_of(apply, old), _policy_of(apply, new))
     return True
 
@@ -141,6 +141,7 @@ def release_hooks(apply: Apply, old: Policy, new: Policy) -> None:
             continue
         if is_replaced:  # otherwise its worker was first, and has taken the position back
             _pass_groups(apply, old, hook)
+            _pass_timers(apply, old, hook)
         query = "DELETE FROM hook_renames WHERE (old, new) IN (VALUES (?1, ?2), (?2, ?1))"
         connection.execute(query, (name, group))
         for each in _groups_of(connection, old):
@@ -181,6 +182,16 @@ def _is_withdrawn(connection: apsw.Connection, name: str) -> bool:
         " FROM hooks WHERE name = ?1"
     )
     return bool(connection.execute(query, (name,)).get)
+
+
+def _pass_timers(apply: Apply, old: Policy, new: Policy) -> None:
+    """A handler that leaves a group of hooks takes only the timers of its own topics."""
+    is_renamed = old["name"] in former_names(new.get("renamed_from"))
+    is_whole = not hook_groups.is_group(old) or (is_renamed and hook_groups.is_group(new))
+    pattern = ">" if is_whole else new["pattern"]
+    timer_table.transfer(
+        apply.connection, group_name(old["name"]), group_name(new["name"]), pattern
+    )
 
 
 def _pass_jobs(apply: Apply, old: Policy, new: Policy) -> None:

@@ -13,7 +13,7 @@ from hooks.configuration.sections import HooksConfig
 from simulation.testing import Cluster, SimulatedCluster
 from tests.cluster.cli_node import run, running_node
 from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
-from tremula import Effect, HookContext, HookGroup, open_client, publish
+from tremula import Effect, HookContext, HookGroup, open_client, publish, publish_later
 from tremula.runtime.api.marks import address_of
 from tremula.runtime.loading.registry import Registry
 
@@ -130,6 +130,33 @@ def test_no_withdrawal_overtakes_its_deposit(
         assert entry.value == b"0"
 
     SimulatedCluster(1).run(scenario, hooks=[importlib.import_module("guide_accounts")])
+
+
+def test_calls_and_timers_reach_their_functions() -> None:
+    """A call waits for the earlier events of its key."""
+    accounts = HookGroup("accounts")
+
+    @accounts.hook("deposits.made")
+    def deposit(context: HookContext, cents: int) -> Effect:
+        context.store.increment("balance", cents)
+        return publish_later("accounts.idle", b"", key=context.key, delay="1s", name="idle")
+
+    @accounts.hook("accounts.idle")
+    def charge_fee(context: HookContext) -> None:
+        context.store.increment("balance", -1)
+
+    @accounts.hook("balances.read")
+    def balance(context: HookContext, _: str) -> int:
+        return context.store.get("balance", int) or 0
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.publish_all([publish("deposits.made", 5, key="a")] * 2)
+            assert await client.call(balance, "", key="a") == 10
+            await cluster.sleep(3)
+            assert await client.call(balance, "", key="a") == 9
+
+    SimulatedCluster(1).run(scenario, hooks=[deposit], nodes=1)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from hooks.configuration import hook_groups
 from hooks.configuration.handlers import parse_handler
 from hooks.replicated.registrations import load_problems
+from pubsub.group_state import timer_table
 from pubsub.retention_rules import protected_groups
 from tests.hooks.fleet import Fleet, Node, assert_in_order, running_fleet, takes_10_ms
 from tests.waiting import until
@@ -176,6 +177,21 @@ async def test_rolling_deploys_and_rollbacks_handle_each_event_once(
             assert_in_order(fleet, "g")
         protected = {each.group for each in protected_groups(fleet.cluster.connection)}
         assert protected == {f"hook.{each.name}" for each in fleet.handlers}
+
+
+@pytest.mark.parametrize(("change", "owners"), [("merge", "xyz"), ("absorb", "ggz")])
+async def test_a_rollback_hands_timers_back_by_topic(
+    clock: MockClock, change: str, owners: str
+) -> None:
+    """No hook gets those of another function."""
+    old, new = VERSIONS[change]
+    async with running(old) as fleet:
+        connection = fleet.cluster.connection
+        await restart_with(fleet, new)
+        timers = [timer_table.ensure_owner(connection, "hook.g", topic) for topic in "xyz"]
+        await restart_with(fleet, old)
+        for timer, owner in zip(timers, owners, strict=True):
+            assert timer in timer_table.owners_of(connection, f"hook.{owner}")
 
 
 async def test_a_group_waits_for_the_end_of_an_upgrade(clock: MockClock) -> None:
