@@ -60,6 +60,10 @@ class Keys(Protocol):
     def revision(self) -> int:
         """The revision of the newest event that this node has applied."""
 
+    @property
+    def connection(self) -> apsw.Connection:
+        """The node's applied state, only for reading."""
+
     def read_key(self, key: str) -> StoredKey | None:
         """Read a key from the applied state, without waiting."""
 
@@ -108,10 +112,6 @@ class ClusterPort(Keys, Protocol):
     @property
     def cluster_id(self) -> str:
         """The cluster's id: the first half of every event's id."""
-
-    @property
-    def connection(self) -> apsw.Connection:
-        """The node's applied state, only for reading, through `pubsub.groups` and `pubsub.log`."""
 
     @property
     def log(self) -> Log: ...

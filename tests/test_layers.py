@@ -65,6 +65,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports sending verification",
     "hooks/workers": "service",
     "tremula": "lazy_imports pytest_plugin",
+    "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators store",
     "tremula/runtime/loading": "saved_code worker_modules",
     "tremula/runtime": "project",

@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from tremula.client.api.jobs import JobHandle as TrioJobHandle
     from tremula.client.api.jobs.handle import Job as TrioJob
     from tremula.client.api.locks.held_lock import HeldLock as TrioHeldLock
-    from tremula.client.api.records.indexes import Index, Record, UniqueViolation
-    from tremula.client.api.records.tuples import Subspace, pack, unpack
     from tremula.client.asyncio import AsyncioClient, AsyncioJob, AsyncioJobHandle
     from tremula.client.asyncio import open_client as open_asyncio_client
     from tremula.client.blocking import BlockingClient as Client
@@ -83,12 +81,16 @@ if TYPE_CHECKING:
     from tremula.jobs.periodic import Schedule
     from tremula.net.identity import CertificateError
     from tremula.net.tls import client_context
+    from tremula.records.indexes import Index, Record, UniqueViolation
+    from tremula.records.tuples import Subspace, pack, unpack
+    from tremula.runtime.api.async_store import AsyncStore
     from tremula.runtime.api.change import Change
     from tremula.runtime.api.context import HookContext
     from tremula.runtime.api.decorators import hook, job, on_shutdown, on_startup
     from tremula.runtime.api.exceptions import Decline, GiveUp, Retry, Snooze, Stopped, Veto
     from tremula.runtime.api.hook_group import HookGroup
     from tremula.runtime.api.store import Store
+    from tremula.runtime.calls.async_contexts import AsyncHookContext, AsyncJobContext
     from tremula.runtime.calls.context import JobContext
     from tremula.runtime.calls.middleware import hook_middleware, job_middleware
     from tremula.version import VERSION as __version__
@@ -108,6 +110,9 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ActionFault",
+    "AsyncHookContext",
+    "AsyncJobContext",
+    "AsyncStore",
     "AsyncioClient",
     "AsyncioHeldLock",
     "AsyncioJob",
@@ -225,8 +230,8 @@ _NAMES_BY_MODULE = {
     "tremula.client.asyncio": "AsyncioClient AsyncioJob AsyncioJobHandle",
     "tremula.client.facades.asyncio_coordination": "AsyncioHeldLock AsyncioLease",
     "tremula.client.blocking": "open_client",
-    "tremula.client.api.records.indexes": "Index Record UniqueViolation",
-    "tremula.client.api.records.tuples": "Subspace pack unpack",
+    "tremula.records.indexes": "Index Record UniqueViolation",
+    "tremula.records.tuples": "Subspace pack unpack",
     "tremula.effects": (
         "Effect cancel_timer compare delete increment publish publish_later put respond submit txn"
     ),
@@ -240,6 +245,8 @@ _NAMES_BY_MODULE = {
     "tremula.jobs.periodic": "Schedule",
     "tremula.net.identity": "CertificateError",
     "tremula.net.tls": "client_context",
+    "tremula.runtime.api.async_store": "AsyncStore",
+    "tremula.runtime.calls.async_contexts": "AsyncHookContext AsyncJobContext",
     "tremula.runtime.calls.context": "JobContext",
     "tremula.runtime.calls.middleware": "hook_middleware job_middleware",
     "tremula.workflows.decorator": "workflow",

@@ -89,6 +89,7 @@ def put(
     ttl_ms: int | None = None,
     expected_revision: int | None = None,
     lease: SupportsIndex | str | None = None,
+    keep_ttl: bool = False,
 ) -> Effect:
     """Write a key, optionally with a `ttl` like "1h".
 
@@ -96,6 +97,7 @@ def put(
 
     `expected_revision=0` requires that the key does not exist. With a `lease` (or its id, as an
     integer or in hexadecimal) instead of a `ttl`, the key is deleted when the lease ends.
+    With `keep_ttl`, an existing key keeps its TTL or lease, and those two apply only to a new key.
     """
     arguments = (
         _text("key", key),
@@ -103,6 +105,8 @@ def put(
         _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1),
         _number("expected_revision", expected_revision, 0),
     )
+    if keep_ttl:
+        return Effect("put", (*arguments, None if lease is None else lease_id(lease), True))
     # Nodes of older releases reject a fifth argument, even if it is null.
     return Effect("put", arguments if lease is None else (*arguments, lease_id(lease)))
 
@@ -124,15 +128,26 @@ def delete(key: str, *, expected_revision: int | None = None) -> Effect:
     return Effect("delete", (_text("key", key), revision))
 
 
-def increment(key: str, amount: int = 1) -> Effect:
+def increment(
+    key: str,
+    amount: int = 1,
+    *,
+    ttl: Duration | None = None,
+    ttl_ms: int | None = None,
+    lease: SupportsIndex | str | None = None,
+) -> Effect:
     """Add `amount`, which may be negative, to the integer in a key. It never conflicts.
 
-    A missing key counts as 0, and an existing one keeps its TTL or lease. It is rejected if the
-    value is not a decimal integer, or if the sum does not fit into 64 bits.
+    A missing key counts as 0, and gets the `ttl` or `lease`. An existing one keeps its own. It is
+    rejected if the value is not a decimal integer, or if the sum does not fit into 64 bits.
     """
     if _number("amount", amount, -INTEGER_MAX - 1) is None:
         raise TypeError("amount: expected an integer, got None")
-    return Effect("increment", (_text("key", key), amount))
+    arguments = (_text("key", key), amount)
+    if ttl is None and ttl_ms is None and lease is None:  # older releases take no more
+        return Effect("increment", arguments)
+    ttl_ms = _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1)
+    return Effect("increment", (*arguments, ttl_ms, None if lease is None else lease_id(lease)))
 
 
 def publish(

@@ -12,9 +12,9 @@ of nesting.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Sized
-from functools import partial
+from functools import partial, wraps
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, TypeVar
 
 import msgpack
 
@@ -30,6 +30,9 @@ from tremula.events.event import is_source
 from tremula.net.plaintext import ALERT, SPEAKS_TLS
 from tremula.requests import REQUESTS
 from tremula.values.traceparent import validate_traceparent
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 MAGIC: Final = "tremula"
 VERSIONS: Final = (1,)  # newest first
@@ -325,3 +328,16 @@ META_HOPS: Final = 5
 META_TRACEPARENT: Final = 6
 META_NAMESPACE: Final = 7
 META_SOURCE: Final = 8
+
+
+def raises_malformed(make: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function so that invalid arguments raise Malformed."""
+
+    @wraps(make)
+    def made(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return make(*args, **kwargs)
+        except (TypeError, ValueError) as error:
+            raise Malformed(str(error)) from None
+
+    return made

@@ -18,7 +18,8 @@ class ClientFiles(BuildHookInterface):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         files = build_data["force_include"]
-        for path in (*_ROOT.glob("tremula/**/*.py"), _ROOT / "tremula/py.typed"):
+        stubs = _ROOT.glob("tremula/**/*.pyi")
+        for path in (*_ROOT.glob("tremula/**/*.py"), *stubs, _ROOT / "tremula/py.typed"):
             name = path.relative_to(_ROOT).as_posix()
             if not name.startswith(_NEED_THE_SERVER):
                 files[str(path)] = name

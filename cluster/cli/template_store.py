@@ -20,7 +20,6 @@ from hooks.templates.store import (
     View,
 )
 from tremula.client.api.client import Client
-from tremula.client.api.records.optimistic import request_all
 from tremula.errors import Forbidden, Rejected, TremulaError
 from tremula.protocol import LINEARIZABLE, prefix_range
 
@@ -82,7 +81,7 @@ class ClusterStore(Store):
         transaction repeats them, which costs an entry in the Raft log.
         """
         ranges = [[*_bounds(query), None, None, False, LINEARIZABLE] for query in queries]
-        pages = await request_all(self._client, "range", ranges)
+        pages = await self._client._request_all("range", ranges)
         revisions = {revision for _, _, revision in pages}
         limits = self._limits.rendered_keys_max, self._limits.rendered_bytes_max
         if len(revisions) > 1 or any(more for _, more, _ in pages):

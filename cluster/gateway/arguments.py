@@ -38,7 +38,7 @@ def json_fields(name: str) -> dict[str, Argument]:
             fields[encoding] = Argument(encoding, schemas.Encoding, True)
         elif each.type is Effects:
             fields[each.name] = each._replace(type=schemas.Effects)
-        elif (name, each.name) == ("put", "lease"):
+        elif name in ("put", "increment") and each.name == "lease":
             fields[each.name] = each._replace(type=schemas.LeaseId)
         elif name.startswith("publish") and without_null(each.type) != each.type:  # may be null
             fields[each.name] = each._replace(is_optional=True)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.gateway.arguments import effects_of
+from cluster.gateway.arguments import arguments_of, effects_of
 from cluster.gateway.bodies import JSON, bytes_of, text_of
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.headers import header
@@ -57,9 +57,12 @@ async def read(call: Call) -> Response:
 async def write(call: Call) -> Response:
     """`PUT /kv/KEY`: the body is the value."""
     key = key_of(call)
-    lease = (lease_id(call.query["lease"]),) if "lease" in call.query else ()
+    lease = lease_id(call.query["lease"]) if "lease" in call.query else None
+    last: tuple[Any, ...] = () if lease is None else (lease,)
+    if call.flag("keep_ttl"):
+        last = (lease, True)
     try:
-        revision = await _change(call, "put", key, call.body, call.count("ttl_ms"), last=lease)
+        revision = await _change(call, "put", key, call.body, call.count("ttl_ms"), last=last)
     except Rejected as error:
         return await _explain_mismatch(call, key, error)
     return json_response({"revision": revision}, {"ETag": f'"{revision}"'})
@@ -77,7 +80,9 @@ async def delete(call: Call) -> Response:
 
 async def increment(call: Call) -> Response:
     """`POST /increment`: `{"key": "visits", "amount": 2}`."""
-    row = await call.send_request("increment", call.fields["key"], call.fields.get("amount"))
+    key, amount = call.fields["key"], call.fields.get("amount")
+    expiry = arguments_of("increment", call.fields)[2:]
+    row = await call.send_request("increment", key, amount, *expiry)
     return json_response({"value": int(row[1]), "revision": row[3]})
 
 
@@ -141,7 +146,7 @@ def _key_fields(
 
 
 async def _change(
-    call: Call, name: str, key: str, *arguments: Any, last: tuple[int, ...] = ()
+    call: Call, name: str, key: str, *arguments: Any, last: tuple[Any, ...] = ()
 ) -> Any:
     """Apply `put` or `delete` if the preconditions hold, atomically. Hot path.
 

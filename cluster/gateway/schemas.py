@@ -106,6 +106,7 @@ class KeyQuery(TypedDict):
 class TtlQuery(TypedDict, total=False):
     ttl_ms: Annotated[Count, Doc("The time to live. Without it the key never expires.")]
     lease: LeaseId
+    keep_ttl: Annotated[bool, Doc("An existing key keeps its TTL or lease instead.")]
 
 
 class KeyTtlQuery(KeyQuery, TtlQuery):
@@ -229,6 +230,8 @@ class Condition(TypedDict, total=False):
 class Increment(TypedDict):
     key: str
     amount: NotRequired[keys.Amount]
+    ttl_ms: NotRequired[Annotated[Count, Doc("The time to live of a new key.")]]
+    lease: NotRequired[LeaseId]
 
 
 Transaction = TypedDict(

@@ -6,7 +6,6 @@ from typing import Final
 from hooks.execution.uncommitted import read_set
 from hooks.ports import Keys
 from tremula.effects import Effect
-from tremula.limits.keys import TRANSACTION_READS_MAX
 from tremula.values import read_sets
 from tremula.values.arguments import is_count
 from tremula.values.read_sets import Read
@@ -27,7 +26,12 @@ def with_conditions(effects: tuple[Effect, ...], took_ms: int) -> tuple[Effect, 
         written = read_sets.written_keys(effects[:number])
         if type(key) is str and written is not None and key not in written:
             conditions.append([key, arguments[position]])
-    if not conditions or len(conditions) + len(reads or ()) > TRANSACTION_READS_MAX:
+    if not conditions:
+        return effects
+    # The conditions alone must not make the effects need a newer cluster.
+    is_older = read_sets.are_reads(reads or (), read_sets.SINCE)
+    reads_max = read_sets.reads_max(read_sets.SINCE if is_older else read_sets.RANGES_SINCE)
+    if len(conditions) + len(reads or ()) > reads_max:
         return effects
     arguments = [*(reads or ()), *conditions], read_sets.reservation_ms(took_ms)
     return (Effect(read_sets.CHECK, arguments), *effects[reads is not None :])

@@ -13,7 +13,7 @@ event has run alone, on committed values. Against all other writers, it has a re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from hooks.execution import conditional_writes
 from hooks.execution.partition import Item, PartitionWork, State
@@ -43,6 +43,7 @@ _revision_of: Final = attrgetter("revision")
 class _NoKeys:
     has_transactions = False
     revision = 0
+    connection: Any = None
 
     def read_key(self, key: str) -> None:
         return None
@@ -153,16 +154,12 @@ class Transactions:
         repeats = self.losers.get(item, 0)
         if repeats >= _FAILURES_REPEATED_MAX or not read_sets.are_reads(failure.reads):
             return False
-        for key, expected in failure.reads:
-            if not self._keys.may_read_key(key):
-                continue
-            stored = self._keys.read_key(key)
-            if read_sets.fingerprint(None if stored is None else stored.value) != expected:
-                item.conflicts = max(item.conflicts, STARVING_FROM)
-                self.losers[item] = repeats + 1
-                self._repeat(items, f'it failed, but the key "{key}" was being changed', now_ms)
-                return True
-        return False
+        key = self.uncommitted.stale_key(failure.reads)
+        if key is not None:
+            item.conflicts = max(item.conflicts, STARVING_FROM)
+            self.losers[item] = repeats + 1
+            self._repeat(items, f'it failed, but the key "{key}" was being changed', now_ms)
+        return key is not None
 
     def _remember(self, item: Item, reads: Sequence[Read]) -> None:
         if not self.uncommitted.has_values:

@@ -4,20 +4,24 @@ Later events run on top of them: they get their values, and are committed after 
 does no I/O.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from hooks import key_ranges
 from hooks.execution.partition import Item, PartitionWork
 from hooks.ports import Keys
 from tremula.effects import Effect
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.values import read_sets
-from tremula.values.read_sets import Read
+from tremula.values.read_sets import Range, Read
 
 _REMEMBERED_KEYS_MAX: Final = 8_192  # event keys whose last reads are remembered
 _PREDICTED_MAX: Final = 16  # of those reads
+_COMPARED_RANGES_MAX: Final = 16  # of an attempt; the commit finds the other conflicts
 _PREDICTED_LENGTH_MAX: Final = 256  # of one such key, which a worker may have made up
 _VALUES_BYTES_MAX: Final = 128 * 1024  # sent with one attempt or series
+
+_Bounds = tuple[str, str | None]
 
 
 class Chain:
@@ -40,7 +44,7 @@ class Uncommitted:
         self.has_values = False  # they are tracked only for a handler that uses the store
         self._keys = keys
         self._values: dict[str, bytes | None] = {}
-        self._last_reads: dict[str, Sequence[str]] = {}  # by event key, the most recent last
+        self._last_reads: dict[str, list[_Bounds]] = {}  # by event key, the most recent last
 
     def chain_of(self, item: Item) -> Chain | None:
         return self.chains.get((item.partition, "" if self.by_partition else item.key))
@@ -82,17 +86,55 @@ class Uncommitted:
 
     def changed_key(self, reads: Iterable[Read]) -> str | None:
         """Return a key whose uncommitted value differs from the one that was read. Hot path."""
+        ranges = []
         for key, expected in reads:
+            if read_sets.is_range(expected):
+                ranges.append((key, Range(*expected)))
+                continue
             is_compared = key in self._values and type(expected) is not int
             if is_compared and read_sets.fingerprint(self._values[key]) != expected:
                 return str(key)
+        for start, found in ranges[:_COMPARED_RANGES_MAX]:
+            written = self._written_within(start, found.end)
+            if written and self._range_differs(start, found, written):
+                return next(reversed(written))
         return None
+
+    def stale_key(self, reads: Iterable[Read]) -> str | None:
+        """Return a key, or the start of a range, that was not read as it is committed now."""
+        for key, expected in reads:
+            if read_sets.is_range(expected):
+                if self._range_differs(key, Range(*expected), {}):
+                    return str(key)
+            elif self._keys.may_read_key(key):
+                stored = self._keys.read_key(key)
+                if read_sets.fingerprint(None if stored is None else stored.value) != expected:
+                    return str(key)
+        return None
+
+    def _written_within(self, start: str, end: str) -> dict[str, bytes | None]:
+        values = self._values.items()
+        return {key: value for key, value in values if read_sets.is_within(key, start, end)}
+
+    def _range_differs(self, start: str, found: Range, written: Mapping[str, bytes | None]) -> bool:
+        """Compare a range with the applied state plus `written`. False if that is not possible."""
+        if not key_ranges.may_read(self._keys, start, found.end):
+            return False
+        keys_only = found.size_bytes is None
+        limit = found.key_count + len(written) + 1
+        rows, more = key_ranges.read(self._keys, start, found.end, limit, keys_only)
+        if more and len(rows) < limit:  # `written` may have made it smaller
+            return False
+        current = read_sets.overlaid(dict(rows), written, start, found.end)
+        return Range.of(found.end, current, keys_only=keys_only) != found
 
     def remember_reads(self, item: Item, reads: Sequence[Read]) -> None:
         """The next event of the same key will probably read the same keys. Hot path."""
         self._last_reads.pop(item.key, None)
         self._last_reads[item.key] = [
-            key for key, _ in reads[:_PREDICTED_MAX] if len(key) <= _PREDICTED_LENGTH_MAX
+            (start, end)
+            for start, end in map(read_sets.bounds, reads[:_PREDICTED_MAX])
+            if len(start) + len(end or "") <= _PREDICTED_LENGTH_MAX
         ]
         if len(self._last_reads) > _REMEMBERED_KEYS_MAX:
             del self._last_reads[next(iter(self._last_reads))]
@@ -107,14 +149,20 @@ class Uncommitted:
         follows = self.follows(items[0])
         if not self.has_values:
             return Earlier(follows) if follows else NOTHING_EARLIER
-        predicted = set(next(reversed(self._last_reads.values()), ()))  # all keys may share these
+        last_reads = set(next(reversed(self._last_reads.values()), ()))  # all keys may share these
         written: set[str] = set()
         for item in {each.key: each for each in items}.values():
-            predicted.update(self._last_reads.get(item.key, ()))
+            last_reads.update(self._last_reads.get(item.key, ()))
             if (chain := self.chain_of(item)) is not None:
                 if chain.written is None:
                     return Earlier(follows)
                 written |= chain.written
+        predicted: set[str] = set()
+        for start, end in last_reads:
+            if end is None:
+                predicted.add(start)
+            else:
+                predicted.update(self._written_within(start, end))
         values: dict[str, bytes | None] = {}
         self._load(values, [*sorted(written), *sorted(predicted - written)], _VALUES_BYTES_MAX)
         return Earlier(follows, values if values.keys() >= written else None)

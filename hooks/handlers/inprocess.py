@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import trio
 
+from hooks import key_ranges
 from hooks.attempts.attempt import Attempt, JobOutput, Series
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import BUILT_IN
@@ -27,7 +28,7 @@ from hooks.ports import Keys
 from tremula.jobs.definition import Policy
 from tremula.jobs.functions import WORKFLOW
 from tremula.runtime.api.context import Clients, HookContext, Log
-from tremula.runtime.api.earlier import Earlier, SeriesState
+from tremula.runtime.api.earlier import Earlier, LocalValues, SeriesState
 from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import JobContext, attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
@@ -192,7 +193,7 @@ def _has_sync_code(function: Function) -> bool:
     return not is_async(function) or hasattr(function, WORKFLOW)
 
 
-class _LocalValues(dict[str, bytes | None]):
+class _LocalValues(LocalValues):
     """The store's values for a sync function, which cannot wait for a request in this loop."""
 
     def __init__(self, earlier: Earlier, keys: Keys) -> None:
@@ -202,6 +203,9 @@ class _LocalValues(dict[str, bytes | None]):
     def __missing__(self, key: str) -> bytes | None:
         stored = self._keys.read_key(key)
         return None if stored is None else stored.value
+
+    def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
+        return key_ranges.read(self._keys, start, end, limit, keys_only)
 
 
 class _InlineJobChannel:

@@ -7,7 +7,7 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
 from email.utils import parsedate_to_datetime
 from time import time
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import trio
 
@@ -20,6 +20,7 @@ from hooks.webhooks.request_record import HIDDEN, Redactor
 from hooks.webhooks.verification import verification_problem
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.exceptions import Refused, TryAgain
+from tremula.runtime.calls.async_contexts import AsyncHookContext
 from tremula.values.encoding import shorten
 
 _CONTROL_HEADER: Final = "webhook-delivery"
@@ -131,7 +132,8 @@ class Webhooks:
         is_gone = _disables_as_gone(response, settings)
         if (is_gone or directive == "disable") and not context.dry_run:
             cause = f"{GONE} Gone" if is_gone else f"{_CONTROL_HEADER}: {directive}"
-            await context.client.hooks.disable(context.handler, f"its receiver answered {cause}")
+            client = cast(AsyncHookContext, context).client
+            await client.hooks.disable(context.handler, f"its receiver answered {cause}")
         if not response.is_success:
             raise _error_for_response(
                 shown, settings, self._wall_s(), is_aborted=directive == "abort-message"

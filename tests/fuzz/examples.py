@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from enum import Enum
+from hashlib import sha256
 from typing import Any
 
 SendRequest = Callable[..., Awaitable[Any]]
@@ -59,13 +60,18 @@ GRANTS = ["keys.read:app/", "topics.read:orders.>", "jobs.work:mail*"]
 EXAMPLES: dict[str, list[Any]] = {
     "put": ["app/k", b"v", HOUR_MS, None],
     "delete": ["app/gone", 0],
-    "increment": ["app/count", -2],
-    "kv.check": [[["app/missing", None], ["app/gone", 0]], 1_000, [0]],
+    "increment": ["app/count", -2, HOUR_MS],
+    "kv.check": [
+        [["app/missing", None], ["app/gone", 0], ["app/y", ["app/z", 0, 0, sha256().digest()]]],
+        1_000,
+        [0],
+    ],
     "batch": [
         [
             ["put", "app/b", b"v", HOUR_MS, None],
             ["put", "app/l", b"v", None, None, 1],
             ["delete", "app/b"],
+            ["put", "app/l", b"v", None, None, None, True],
             ["increment", "app/b", 3],
         ]
     ],

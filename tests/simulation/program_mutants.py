@@ -26,7 +26,7 @@ PROGRAM_MUTANTS = [
          "no serial order"),
         ("a_missing_key_is_not_validated", read_sets._holds,
          "return bool(", "return expected is None or bool(", "no serial order"),
-        ("a_transaction_misses_its_own_increment", store.Store._current,
+        ("a_transaction_misses_its_own_increment", store.Store._after_writes,
          "value = incremented(value, written[1])", "pass", "no serial order"),
         ("a_conflict_does_not_cut_its_chain", Conflicts.cut,
          "chain[index:]", "chain[index : index + 1]", "out of order|goes back|is not finished"),

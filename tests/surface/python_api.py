@@ -44,6 +44,8 @@ def collect(surface: Surface) -> None:
                 continue  # the snapshot knows the other concrete errors as `tremula.errors.NAME`
             if module_name == "tremula" and name.endswith("JobHandle"):
                 continue  # the snapshot knows them by their bare names, as results of methods
+            if name in ("AsyncHookContext", "AsyncJobContext"):
+                continue  # aliases, which must not rename their classes
             if inspect.isclass(value) or inspect.isfunction(value):
                 exported.setdefault(value, f"{module_name}.{name}")
     walker = _Walker(surface, exported)

@@ -4,7 +4,9 @@ from datetime import date
 from typing import Any, assert_type
 
 from tremula import (
+    AsyncHookContext,
     AsyncioClient,
+    AsyncJobContext,
     BlockingRun,
     Client,
     Effect,
@@ -14,6 +16,7 @@ from tremula import (
     Run,
     TrioClient,
     WithEffects,
+    current_step,
     hook,
     job,
     outbox,
@@ -196,3 +199,20 @@ async def calls(client: Client, on_asyncio: AsyncioClient, on_trio: TrioClient) 
     assert_type(client.call(touch), None)
     assert_type(client.call("withdraw", 5), Any)
     client.call(withdraw, "five")  # type: ignore[arg-type]
+
+
+def reads_its_store(context: HookContext) -> None:
+    day = context.store.get("day", date)
+    print(day.year)  # type: ignore[union-attr]
+    print(day and day.yeer)  # type: ignore[attr-defined]
+    assert_type(context.store.range(prefix="days/", type=list[date]), dict[str, list[date]])
+    context.store.collection("days").put(1, {})
+
+
+async def awaits_its_store(context: AsyncHookContext, job: AsyncJobContext) -> None:
+    assert_type(await context.store.get("day", date), date | None)
+    assert_type(await job.store.count(prefix=job.queue), int)
+    assert_type(await current_step().async_store.get("day", date), date | None)
+    print(context.store.get("day", date).year)  # type: ignore[attr-defined]
+    context.store.put("day", 1)
+    context.store.collection("days").put(1, {})  # type: ignore[unused-coroutine]

@@ -31,8 +31,6 @@ from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.options import Functions, Working
 from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
 from tremula.client.api.records.collection import Collection
-from tremula.client.api.records.indexes import Codec, Index, Layout
-from tremula.client.api.records.tuples import Key, Subspace
 from tremula.client.api.requesting import TimeoutOptions
 from tremula.client.api.results import Entry, Event
 from tremula.client.connection.drivers.asyncio import AsyncioDriver
@@ -68,6 +66,8 @@ from tremula.client.facades.locks import LockingFacade
 from tremula.effects import Effect
 from tremula.errors import Closed
 from tremula.lazy_imports import trio
+from tremula.records.indexes import Codec, Index, Layout
+from tremula.records.tuples import Key, Subspace
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:

@@ -60,13 +60,13 @@ from tremula.values.units import Duration
 
 if TYPE_CHECKING:  # most programs never need them
     from tremula.client.api.jobs.handle import Job
-    from tremula.client.api.records.indexes import Codec, Index
-    from tremula.client.api.records.tuples import Key, Subspace
     from tremula.client.facades.deferred import BlockingCollection as BlockingCollection
     from tremula.client.facades.deferred import BlockingJob as BlockingJob
     from tremula.client.facades.deferred import BlockingJobs as BlockingJobs
     from tremula.jobs.functions import Submittable
     from tremula.jobs.options import JobOptions
+    from tremula.records.indexes import Codec, Index
+    from tremula.records.tuples import Key, Subspace
     from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 
 P = ParamSpec("P")
@@ -347,8 +347,8 @@ class BlockingClient(
     ) -> BlockingCollection:
         """Return a handle for the records in a subspace, with their secondary indexes."""
         from tremula.client.api.records.collection import Collection
-        from tremula.client.api.records.indexes import Layout
         from tremula.client.facades.deferred import BlockingCollection
+        from tremula.records.indexes import Layout
 
         make = partial(Collection, layout=Layout(space, indexes, codec))
         return BlockingCollection(self._lifetime, lambda client: make(self._find(client)))

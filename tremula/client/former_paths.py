@@ -39,6 +39,8 @@ _RENAMED: Final = {
 
 def _current_name(name: str) -> str:
     path = name.partition(".client.")[2]
+    if path.removeprefix("api.records.") in ("indexes", "tuples"):
+        return f"tremula.records.{path.rpartition('.')[2]}"
     if path in _RENAMED:
         return f"tremula.client.{_RENAMED[path]}"
     folder = _FOLDERS.get(path.partition(".")[0])

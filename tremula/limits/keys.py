@@ -158,7 +158,12 @@ assert SESSION_TOUCH_MS < SESSION_IDLE_MS
 assert SESSION_RESULT_BYTES_MAX < SESSION_BYTES_MAX
 
 # The transactions of hooks, jobs and steps.
-TRANSACTION_READS_MAX: Final = 100  # keys that one attempt reads through `context.store`
+TRANSACTION_READS_MAX: Final = 1_000  # keys and ranges that one attempt reads through its store
+OLDER_TRANSACTION_READS_MAX: Final = 100  # before entry version 14
+TRANSACTION_RANGE_KEYS_MAX: Final = 10_000  # keys in all of its ranges and counts
+TRANSACTION_RANGE_BYTES_MAX: Final = 4 * MIB  # the values in those ranges
+TRANSACTION_RANGE_KEY_BYTES: Final = 3 * KIB // 2  # what each counts as towards REPLACED_BYTES_MAX
+TRANSACTION_EXPIRED_KEYS_MAX: Final = 1_000  # expired keys that its commit skips, or it runs again
 RESERVATION_MS_MAX: Final = 60_000  # for which a transaction reserves its keys after a conflict
 WRITE_DELAY_CONFLICTS: Final = 3  # of a transaction, after which other writes to its keys wait
 WRITE_DELAY_MS_MAX: Final = 2_000  # for which they wait; a client leaves a node silent for 2.5 s

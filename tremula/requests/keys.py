@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     vetoed="put",
     in_series=True,
     also="lease",
-    arguments_since=(10,),
+    arguments_since=(10, 14),
 )
 def put(
     key: str,
@@ -41,9 +41,11 @@ def put(
     ttl_ms: t.Ttl | None = None,
     expected_revision: t.ExpectedRevision | None = None,
     lease: LeaseId | None = None,
+    keep_ttl: bool | None = None,
 ) -> Revision:
     """Write a key. It may have either a TTL or a lease, and is deleted when that ends. Writing it
-    without its lease detaches it."""
+    without its lease detaches it. With `keep_ttl`, an existing key keeps its TTL or lease, and
+    `ttl_ms` or `lease` applies only to a new one."""
 
 
 @Request(
@@ -68,11 +70,18 @@ def delete(key: str, expected_revision: t.ExpectedRevision | None = None) -> int
     since=13,
     effect=True,
     vetoed="put",
+    also="lease",
+    arguments_since=(14, 14),
 )
-def increment(key: str, amount: t.Amount | None = None) -> t.KeyRecord:
+def increment(
+    key: str,
+    amount: t.Amount | None = None,
+    ttl_ms: t.Ttl | None = None,
+    lease: LeaseId | None = None,
+) -> t.KeyRecord:
     """Add to the decimal integer in a key, and return the key with its new value. A missing key
-    counts as 0, and an existing one keeps its TTL or lease. Any other value, or a sum beyond 64
-    bits, is rejected with `invalid_counter`."""
+    counts as 0 and gets `ttl_ms` or `lease`. An existing one keeps its own. Any other value, or a
+    sum beyond 64 bits, is rejected with `invalid_counter`."""
 
 
 @Request(

@@ -131,13 +131,18 @@ class FakeState:
         ttl_ms: int | None = None,
         expected_revision: int | None = None,
         lease: int | None = None,
+        keep_ttl: bool | None = None,
     ) -> int:
+        if keep_ttl:
+            raise unsupported("keep_ttl")
         if lease is not None:
             raise unsupported("leases")
         old = self._entry_at(key, expected_revision)
         return self._store(key, value, old, None if ttl_ms is None else now_ms() + ttl_ms)
 
-    def _increment(self, key: str, amount: int | None = None) -> Entry:
+    def _increment(self, key: str, amount: int | None = None, *expiry: int | None) -> Entry:
+        if any(expiry):
+            raise unsupported("an increment with a TTL or lease")
         old = self._keys.get(key)
         try:
             value = incremented(old.value if old else None, 1 if amount is None else amount)

@@ -3,22 +3,30 @@
     ["kv.check", [[[key, expected], ...], reserve_ms, read_only]]
 
 `expected` is the fingerprint of the value that was read, None for a missing key, or a revision.
+For the range that begins at `key`, it is a `Range` (docs/adr/0099).
 The Raft log gets a digest for short values too (cluster/core/machine/compared_values.py).
 Effects may come from a worker, so these functions accept any shape.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, MutableMapping, Sequence
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from tremula.limits.keys import RESERVATION_MS_MAX, TRANSACTION_READS_MAX
+from tremula.limits.keys import (
+    OLDER_TRANSACTION_READS_MAX,
+    RESERVATION_MS_MAX,
+    TRANSACTION_RANGE_BYTES_MAX,
+    TRANSACTION_RANGE_KEYS_MAX,
+    TRANSACTION_READS_MAX,
+)
 from tremula.values.arguments import is_count
 from tremula.values.counters import incremented, is_amount
 
 CHECK: Final = "kv.check"
 SINCE: Final = 13
+RANGES_SINCE: Final = 14
 CONFLICT: Final = "conflict"
 """The rejection of a transaction that has read a key which has changed since."""
 RESERVED: Final = "key_reserved"
@@ -35,6 +43,55 @@ Values = MutableMapping[str, bytes | None]
 """The values of some keys. None means that a key does not exist."""
 
 
+class Range(NamedTuple):
+    """What a transaction has found in a range. Its sizes bound the work of validating it."""
+
+    end: str  # exclusive; empty for no end
+    key_count: int
+    size_bytes: int | None  # of the values; None if only the keys were read
+    digest: bytes
+
+    @classmethod
+    def of(cls, end: str, rows: Mapping[str, bytes], *, keys_only: bool) -> Range:
+        """Summarize the keys and values of a range. This is a stored format."""
+        digest = sha256()
+        for key in sorted(rows):
+            name = key.encode()
+            value = b"" if keys_only else rows[key]
+            digest.update(b"%d %d %b%b" % (len(name), len(value), name, value))
+        size_bytes = None if keys_only else sum(map(len, rows.values()))
+        return cls(end, len(rows), size_bytes, digest.digest())
+
+
+def is_range(expected: object) -> bool:
+    """Return whether the second item of a valid read is a `Range`."""
+    return isinstance(expected, _LISTS)
+
+
+def bounds(read: Read) -> tuple[str, str | None]:
+    """Return the start and the end of a read. A single key has no end, as in `range`."""
+    key, expected = read
+    return key, expected[0] if isinstance(expected, _LISTS) else None
+
+
+def is_within(key: str, start: str, end: str) -> bool:
+    """Return whether a key is in a range. Strings compare as their UTF-8 bytes do."""
+    return start <= key and (not end or key < end)
+
+
+def successor(key: str) -> str:
+    """Return the first possible key after this one."""
+    return key + "\0"
+
+
+def overlaid(
+    rows: Mapping[str, bytes], newer: Mapping[str, bytes | None], start: str, end: str
+) -> dict[str, bytes]:
+    """Return the keys that exist in a range, after `newer` values have replaced those of `rows`."""
+    merged = {**rows, **newer}.items()
+    return {key: value for key, value in merged if value is not None and is_within(key, start, end)}
+
+
 def fingerprint(value: bytes | None) -> bytes | None:
     """Return a short value itself, and the digest of any other.
 
@@ -48,17 +105,40 @@ def reservation_ms(took_ms: int) -> int:
     return min(2 * took_ms + _RESERVATION_MARGIN_MS, RESERVATION_MS_MAX)
 
 
-def are_reads(reads: object) -> bool:
-    """Validate a read set. Hot path."""
-    if not isinstance(reads, _LISTS) or len(reads) > TRANSACTION_READS_MAX:
+def reads_max(version: int) -> int:
+    """Return the length of the longest read set in an entry version."""
+    return TRANSACTION_READS_MAX if version >= RANGES_SINCE else OLDER_TRANSACTION_READS_MAX
+
+
+def are_reads(reads: object, version: int = RANGES_SINCE) -> bool:
+    """Validate a read set for an entry version. Hot path."""
+    if not isinstance(reads, _LISTS) or len(reads) > reads_max(version):
         return False
+    ranges = []
     for read in reads:
         if not isinstance(read, _LISTS) or len(read) != 2 or type(read[0]) is not str:
             return False
         expected = read[1]
         if not (expected is None or type(expected) is bytes or is_count(expected)):
-            return False
-    return True
+            if version < RANGES_SINCE or not _is_valid_range(expected):
+                return False
+            ranges.append(Range(*expected))
+    return not ranges or are_within_limits(ranges)
+
+
+def _is_valid_range(expected: object) -> bool:
+    match expected:
+        case [str(), key_count, size_bytes, bytes()]:
+            return is_count(key_count) and (size_bytes is None or is_count(size_bytes))
+    return False
+
+
+def are_within_limits(ranges: Sequence[Range]) -> bool:
+    """Return whether one transaction may read all of these ranges."""
+    return (
+        sum(each.key_count for each in ranges) <= TRANSACTION_RANGE_KEYS_MAX
+        and sum(each.size_bytes or 0 for each in ranges) <= TRANSACTION_RANGE_BYTES_MAX
+    )
 
 
 def written_keys(operations: Iterable[Any]) -> list[str] | None:
@@ -84,7 +164,7 @@ def apply_writes(values: Values, operations: Iterable[Any]) -> bool:
                 values[key] = value
             case "delete", [str(key), *_]:
                 values[key] = None
-            case "increment", [str(key), amount] if key in values and is_amount(amount):
+            case "increment", [str(key), amount, *_] if key in values and is_amount(amount):
                 try:
                     values[key] = incremented(values[key], amount)
                 except ValueError:  # the cluster rejects it too

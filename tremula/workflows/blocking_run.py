@@ -9,7 +9,8 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, 
 from tremula.effects import Effects
 from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
-from tremula.workflows.pending import Pending, finish
+from tremula.runtime.tasks.coroutines import finish
+from tremula.workflows.pending import Pending
 from tremula.workflows.run import Run
 from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
 from tremula.workflows.types import StepFailed, StepOptions, WithEffects

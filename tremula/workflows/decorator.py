@@ -22,8 +22,8 @@ from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.api.injected import parse_injected
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.tasks.callables import is_async, validate_callable
+from tremula.runtime.tasks.coroutines import finish
 from tremula.values.units import Duration
-from tremula.workflows.pending import finish
 from tremula.workflows.runner import LeasedRun, run_attempt
 from tremula.workflows.runtimes.base import LoopRuntime, Request
 from tremula.workflows.runtimes.blocking import BlockingRuntime, take_turns

@@ -41,13 +41,3 @@ class PendingCondition(PendingCall[bool]):
     def __bool__(self) -> bool:
         self.close()
         raise GiveUp("put await before run.patched")
-
-
-def finish(coroutine: Pending[T]) -> T:
-    """Run a coroutine of a sync workflow."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a blocking runtime has no event loop")

@@ -8,13 +8,13 @@ from typing import Any, Final
 import outcome
 
 from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows import deploys
 from tremula.workflows.calls import Call
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import Entry
 from tremula.workflows.interruptions import Interruptions
 from tremula.workflows.journal import Journal
-from tremula.workflows.pending import finish
 from tremula.workflows.types import Suspended
 from tremula.workflows.waits import WaitCall
 

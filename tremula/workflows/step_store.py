@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE
 from tremula.runtime.api import store
 from tremula.runtime.api.context import ClientUnavailable, HookContext
 from tremula.runtime.api.store import Store
+from tremula.runtime.tasks.coroutines import finish
 from tremula.values.read_sets import Read
-from tremula.workflows.pending import finish
 from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
 
 
@@ -24,6 +24,9 @@ class StepTransaction:
         self._running = running
         self._store: Store | None = None
         self._has_ended = False
+        self._earlier_client_reads = (
+            context.usage.client_reads if isinstance(context, HookContext) else 0
+        )
 
     def open(self) -> Store:
         """Return the store. It refuses a thread that has outlasted the attempt."""
@@ -42,18 +45,23 @@ class StepTransaction:
     def reads(self) -> list[Read]:
         return [] if self._store is None else store.reads_of(self._store)
 
+    def _warn_of_client_reads(self) -> None:
+        if isinstance(self._context, HookContext):
+            self._context._warn_of_client_reads(ignored=self._earlier_client_reads)
+
     def _new_store(self) -> Store:
+        new_store = partial(Store, on_writes=self._warn_of_client_reads)
         if self._running.is_async:
-            return Store(lambda: _AsyncReader(self._runtime), {}, is_async=True)
+            return new_store(lambda: _AsyncReader(self._runtime), {}, is_async=True)
         if not isinstance(self._runtime, LoopRuntime):
-            return Store(lambda: _BlockingReader(self._runtime), {}, is_async=False)
+            return new_store(lambda: _BlockingReader(self._runtime), {}, is_async=False)
         context = self._context
         if not isinstance(context, HookContext) or context.clients is None:
             raise ClientUnavailable("only a worker has a store for sync steps: make this one async")
         client = partial(context.clients.of_sync, context.origin)
         # Only a node that has no thread for the step supplies values, which are always current.
         known = context.earlier.values
-        return Store(client, {} if known is None else known, is_async=False)
+        return new_store(client, {} if known is None else known, is_async=False)
 
 
 class _Entry(NamedTuple):
@@ -70,6 +78,12 @@ class _AsyncReader:
         row = await self._runtime.request("get", [key, LINEARIZABLE])
         return None if row is None else _Entry(row[1])
 
+    async def request(self, name: str, args: list[Any]) -> Any:
+        return await self._runtime.request(name, args)
+
+    async def _request_all(self, name: str, arguments: list[list[Any]]) -> list[Any]:
+        return [await self.request(name, args) for args in arguments]
+
 
 class _BlockingReader:
     """The same in a sync workflow, whose coroutines never yield."""
@@ -79,3 +93,9 @@ class _BlockingReader:
 
     def get(self, key: str) -> _Entry | None:
         return finish(self._reader.get(key))
+
+    def request(self, name: str, args: list[Any]) -> Any:
+        return finish(self._reader.request(name, args))
+
+    def _request_all(self, name: str, arguments: list[list[Any]]) -> list[Any]:
+        return finish(self._reader._request_all(name, arguments))

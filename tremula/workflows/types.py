@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypedDict, TypeVar, cast
 
 from tremula.effects import WithEffects as WithEffects
 from tremula.events import publisher
 from tremula.events.event import Event
+from tremula.runtime.api.async_store import AsyncStore
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
@@ -154,6 +155,11 @@ class Step(_StepFields):
         if self._open_store is None:
             raise RuntimeError("only a step that run.step has started has a store")
         return self._open_store()
+
+    @property
+    def async_store(self) -> AsyncStore:
+        """`store`, with the types that it has in an async step."""
+        return cast(AsyncStore, self.store)
 
     @property
     def cancelled(self) -> bool:

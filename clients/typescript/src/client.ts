@@ -121,9 +121,14 @@ export class Client implements AsyncDisposable {
     value: unknown,
     options: effects.PutOptions & WriteOptions = {},
   ): Promise<bigint> {
-    const [{ ttlMs, lease, expectedRevision, ...rest }, call] = split(options);
+    const [{ ttlMs, lease, keepTtl, expectedRevision, ...rest }, call] = split(options);
     refuseUnknown(rest);
-    const query = { key: text("key", key), ttl_ms: ttlMs, lease: effects.leaseId(lease) };
+    const query = {
+      key: text("key", key),
+      ttl_ms: ttlMs,
+      lease: effects.leaseId(lease),
+      keep_ttl: keepTtl || undefined,
+    };
     const input = { query, headers: ifMatch(expectedRevision), body: toBytes(value) };
     return BigInt((await this.#transport.send("PUT /kv", input, call)).revision);
   }
@@ -137,9 +142,14 @@ export class Client implements AsyncDisposable {
   }
 
   /** Add to the integer in a key, and return the sum. A missing key counts as 0. */
-  async increment(key: string, amount: api.Integer = 1, options?: WriteOptions): Promise<bigint> {
-    const body = effects.increment(text("key", key), amount).operation.increment!;
-    return BigInt((await this.#transport.send("POST /increment", { body }, options)).value);
+  async increment(
+    key: string,
+    amount: api.Integer = 1,
+    options: effects.ExpiryOptions & WriteOptions = {},
+  ): Promise<bigint> {
+    const [ifNew, call] = split(options);
+    const body = effects.increment(text("key", key), amount, ifNew).operation.increment!;
+    return BigInt((await this.#transport.send("POST /increment", { body }, call)).value);
   }
 
   /** Atomically apply `then` if all conditions hold, and otherwise `else`. */

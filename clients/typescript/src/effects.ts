@@ -23,10 +23,15 @@ export interface DeleteOptions {
   expectedRevision?: api.Integer;
 }
 
-export interface PutOptions extends DeleteOptions {
+export interface ExpiryOptions {
   ttlMs?: number;
   /** A lease or its id. The key is deleted when the lease ends. */
   lease?: string | { id: string };
+}
+
+export interface PutOptions extends DeleteOptions, ExpiryOptions {
+  /** An existing key keeps its TTL or lease, and `ttlMs` or `lease` applies only to a new one. */
+  keepTtl?: boolean;
 }
 
 export interface PayloadOptions {
@@ -45,7 +50,7 @@ export interface JobOptions extends PayloadOptions, Camel<api.JobOptions> {}
 
 /** Write a key. Bytes are stored unchanged, a string as UTF-8, and any other value as JSON. */
 export function put(key: string, value: unknown, options: PutOptions = {}): Effect {
-  const { ttlMs, lease, expectedRevision, ...rest } = options;
+  const { ttlMs, lease, keepTtl, expectedRevision, ...rest } = options;
   refuseUnknown(rest);
   return new Effect({
     put: {
@@ -54,6 +59,7 @@ export function put(key: string, value: unknown, options: PutOptions = {}): Effe
       value_encoding: "base64",
       ttl_ms: ttlMs,
       lease: leaseId(lease),
+      keep_ttl: keepTtl || undefined,
       expected_revision: expectedRevision,
     },
   });
@@ -66,8 +72,12 @@ export function del(key: string, { expectedRevision, ...rest }: DeleteOptions = 
 }
 
 /** Add to the integer in a key. A missing key counts as 0. It never conflicts. */
-export function increment(key: string, amount: api.Integer = 1): Effect {
-  return new Effect({ increment: { key, amount: exact(amount) } });
+export function increment(key: string, amount: api.Integer = 1, ifNew: ExpiryOptions = {}): Effect {
+  const { ttlMs, lease, ...rest } = ifNew;
+  refuseUnknown(rest);
+  return new Effect({
+    increment: { key, amount: exact(amount), ttl_ms: ttlMs, lease: leaseId(lease) },
+  });
 }
 
 /** Publish an event. The payload is stored like the value of `put`. */

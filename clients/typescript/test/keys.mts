@@ -58,6 +58,13 @@ test("increments return exact sums", async () => {
   await assert.rejects(client.increment("count", 0.5), definite("malformed"));
 });
 
+test("a write can keep the TTL that an increment gave", async () => {
+  await client.increment("window", 1, { ttlMs: 600_000 });
+  await client.put("window", 5, { keepTtl: true });
+  await client.txn({ then: [put("window", 6, { keepTtl: true })] });
+  assert.ok((await client.get("window"))?.expiresMs);
+});
+
 test("revisions above 2^53 are exact in both directions", async () => {
   const old = await client.put("exact", 1);
   const revision = await client.put("exact", 2, { expectedRevision: old });

@@ -29,6 +29,7 @@ from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.protocol import REQUEST_TEXT_MAX, prefix_range
 from tremula.requests import REQUESTS, Request
 from tremula.requests.types.groups import PartitionProgress
+from tremula.values.read_sets import is_range
 
 LAG_REVISIONS_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
 SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
@@ -136,7 +137,8 @@ def _txn(args: Args, connection: apsw.Connection) -> Needs:
 def _read_set(args: Args, connection: apsw.Connection) -> Needs:
     """A revision needs only what `expected_revision` needs."""
     for key, expected in map(as_list, as_list(args.reads)):
-        yield Need("keys.write" if type(expected) is int else "keys.read", as_text(key))
+        end = as_text(expected[0]) if is_range(expected) else None
+        yield Need("keys.write" if type(expected) is int else "keys.read", as_text(key), end)
 
 
 def _events(args: Args, connection: apsw.Connection) -> Needs:

@@ -57,10 +57,30 @@ class ApplyContext(Apply):
     """
 
     __slots__ = (
-        "alarms", "capture", "compared_keys", "deferred", "execute", "gate", "history",
-        "is_prepaid", "is_published", "is_result_needed", "key_changes", "key_event_bytes",
-        "members", "next_client_id", "operation", "own_leases_only", "payer", "quotas", "rows",
-        "run_request", "sessions", "states", "term",
+        "alarms",
+        "capture",
+        "compared_keys",
+        "deferred",
+        "execute",
+        "gate",
+        "history",
+        "is_prepaid",
+        "is_published",
+        "is_result_needed",
+        "key_changes",
+        "key_event_bytes",
+        "last_check",
+        "members",
+        "next_client_id",
+        "operation",
+        "own_leases_only",
+        "payer",
+        "quotas",
+        "rows",
+        "run_request",
+        "sessions",
+        "states",
+        "term",
     )  # fmt: skip
 
     def __init__(
@@ -89,6 +109,7 @@ class ApplyContext(Apply):
         self.term = 0  # of the entry
         self.operation = 0  # the revision before the current request
         self.compared_keys: set[str] = set()  # by the transaction that is being applied
+        self.last_check: tuple[Meta | None, list[Any]] = (None, [])  # its meta and its reads
         self.quotas = quota_table.principals(connection)  # the principals that have one
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them

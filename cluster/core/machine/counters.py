@@ -7,18 +7,26 @@ from typing import Any
 from cluster.core.machine import kv
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from tremula.limits.keys import KEY_BYTES_MAX
-from tremula.values.arguments import malformed
+from tremula.limits.keys import KEY_BYTES_MAX, TTL_MS_MAX
+from tremula.values.arguments import is_count, malformed
 from tremula.values.counters import incremented, is_amount
 from tremula.values.rejection import Rejection
 
 
-def increment(apply: ApplyContext, key: Any, amount: Any = None) -> list[Any] | Rejection:
+def increment(
+    apply: ApplyContext, key: Any, amount: Any = None, ttl_ms: Any = None, lease: Any = None
+) -> list[Any] | Rejection:
     """Apply `increment`, and return the key's new row, without its lease."""
-    return increment_problem(key, amount) or add(apply, key, amount)
+    return increment_problem(key, amount, ttl_ms, lease) or add(apply, key, amount, ttl_ms, lease)
 
 
-def add(apply: ApplyContext, key: str, amount: int | None = None) -> list[Any] | Rejection:
+def add(
+    apply: ApplyContext,
+    key: str,
+    amount: int | None = None,
+    ttl_ms: int | None = None,
+    lease: int | None = None,
+) -> list[Any] | Rejection:
     """Apply an increment whose arguments are valid. Hot path.
 
     The result is a row and not a number, so that an erasure finds it among the results that are
@@ -29,17 +37,18 @@ def add(apply: ApplyContext, key: str, amount: int | None = None) -> list[Any] |
         value = incremented(None if old is None else old.value, 1 if amount is None else amount)
     except ValueError as problem:
         return Rejection("invalid_counter", f'cannot increment key "{key}": {problem}')
+    revision = kv.store(apply, key, value, ttl_ms, lease=lease, keep_ttl=True)
+    if isinstance(revision, Rejection):
+        return revision
     if old is None:
-        revision = kv.store(apply, key, value)
-        return [key, value, revision, revision, 1, None]
-    ttl_ms = None
-    if old.expires_ms is not None:
-        ttl_ms = old.expires_ms - apply.correction.offset_ms - apply.steady_ms
-    revision = kv.store(apply, key, value, ttl_ms, lease=old.lease, keeps_lease=True)
+        now_ms = apply.steady_ms + apply.correction.offset_ms
+        return [key, value, revision, revision, 1, None if ttl_ms is None else now_ms + ttl_ms]
     return [key, value, old.create_revision, revision, old.version + 1, old.expires_ms]
 
 
-def increment_problem(key: Any, amount: Any = None) -> Rejection | None:
+def increment_problem(
+    key: Any, amount: Any = None, ttl_ms: Any = None, lease: Any = None
+) -> Rejection | None:
     """Validate the arguments of an increment, independently of the state."""
     if key.__class__ is not str or not key:
         return malformed("increment: the key must be a non-empty string")
@@ -47,4 +56,8 @@ def increment_problem(key: Any, amount: Any = None) -> Rejection | None:
         return Rejection("limit_exceeded", f"increment: a key has at most {KEY_BYTES_MAX} bytes")
     if amount is not None and not is_amount(amount):
         return malformed("increment: the amount must be a signed 64-bit integer")
+    if ttl_ms is not None and not (is_count(ttl_ms, 1) and ttl_ms <= TTL_MS_MAX):
+        return malformed(f"increment: ttl_ms must be from 1 to {TTL_MS_MAX}")
+    if lease is not None and not (is_count(lease, 1) and ttl_ms is None):
+        return malformed("increment: the lease must be a positive 63-bit integer, without ttl_ms")
     return None

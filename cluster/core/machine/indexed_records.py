@@ -1,4 +1,4 @@
-"""Report writes that bypass the indexes of a collection (tremula/client/api/records/indexes.py).
+"""Report writes that bypass the indexes of a collection (tremula/records/indexes.py).
 
 Only clients have the index functions, and a lookup cannot notice a record without an entry. But a
 collection writes in transactions that compare its schema key, so a node can tell any other write.
@@ -29,11 +29,14 @@ def report_bypass(apply: ApplyContext, key: str) -> None:
     _, _, cause, _, _ = expand_meta(apply.meta)
     if str(cause).startswith(FORWARDED_PATH):  # a mirror copies the index entries too
         return
+    meta, reads = apply.last_check
+    if cause is None or meta != apply.meta:  # they belong to the effects of another event
+        reads = []
     collection = key
     for _ in range(min(key.count(RECORDS), _PREFIXES_TRIED)):
         collection = collection.rpartition(RECORDS)[0]
         schema_key = collection + _SCHEMA
-        if schema_key in apply.compared_keys:
+        if schema_key in apply.compared_keys or any(read[0] == schema_key for read in reads):
             return
         query = "SELECT length(value) > length('{}') FROM kv WHERE key = ?"
         if apply.execute(query, (schema_key,)).get:

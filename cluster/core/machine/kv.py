@@ -259,16 +259,17 @@ def put(
     ttl_ms: Any = None,
     expected_revision: Any = None,
     lease: Any = None,
+    keep_ttl: Any = None,
 ) -> int | Rejection:
     """Apply `put`, and return the revision. Hot path.
 
     An expected revision of 0 means that the key must not exist. Without `ttl_ms` or `lease` the key
-    never expires, even if it had a TTL or a lease before.
+    never expires, even if it had a TTL or a lease before. See `store` for `keep_ttl`.
     """
-    problem = put_problem(apply, key, value, ttl_ms, expected_revision, lease)
+    problem = put_problem(apply, key, value, ttl_ms, expected_revision, lease, keep_ttl)
     if problem is not None:
         return problem
-    return store(apply, key, value, ttl_ms, expected_revision, lease)
+    return store(apply, key, value, ttl_ms, expected_revision, lease, keep_ttl)
 
 
 def store(
@@ -278,19 +279,23 @@ def store(
     ttl_ms: int | None = None,
     expected: int | None = None,
     lease: int | None = None,
-    keeps_lease: bool = False,
+    keep_ttl: bool | None = None,
 ) -> int | Rejection:
     """Apply a put whose arguments are valid. Hot path.
 
-    With `keeps_lease` the key has `lease` already, which may be another owner's or have expired.
+    With `keep_ttl`, `ttl_ms` and `lease` apply only to a new key. Any other keeps its own.
     """
     row, history = apply.rows.get(key), apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
     if row is None:
         select = _SELECT_STORED if is_fed or history is not None else _SELECT_WITHOUT_VALUE
         row = apply.execute(select, (key,)).get
-    if lease is not None and not keeps_lease:
-        for check in plugins().check_attach:
+    is_kept = keep_ttl and row is not None and not _is_expired(apply, row[4])
+    if is_kept:
+        ttl_ms = None if row[4] is None else row[4] - apply.steady_ms
+        lease = row[5]  # it may be another owner's, or have expired
+    if lease is not None:
+        for check in plugins().check_kept if is_kept else plugins().check_attach:
             if problem := check(apply, lease, None if row is None else row[0], len(value)):
                 return problem
     if row is not None and row[4] is not None and _is_expired(apply, row[4]):
@@ -524,7 +529,7 @@ def _expire_key(
 
 
 def put_problem(
-    apply: ApplyContext, key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
+    apply: ApplyContext, key: Any, value: Any, ttl_ms: Any, expected: Any, lease: Any, keep_ttl: Any
 ) -> Rejection | None:
     """Validate the arguments of a put, independently of the state. Hot path."""
     if key.__class__ is not str or not key:
@@ -539,7 +544,9 @@ def put_problem(
         return Rejection("limit_exceeded", f"put: a value has at most {limit} bytes")
     if ttl_ms is not None and not (is_count(ttl_ms, 1) and ttl_ms <= TTL_MS_MAX):
         return Rejection("malformed", f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
-    if expected_revision is not None and not is_count(expected_revision):
+    if keep_ttl is not None and keep_ttl.__class__ is not bool:
+        return Rejection("malformed", "put: keep_ttl must be true or false")
+    if expected is not None and not is_count(expected):
         return Rejection("malformed", "put: expected_revision must be a non-negative integer")
     if lease is not None:
         if not is_count(lease, 1):

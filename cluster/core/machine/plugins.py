@@ -80,6 +80,8 @@ class MachinePlugin:
     # --- keys with a value in the `lease` column; a plain put calls none of these ---
 
     check_attach: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
+    # The same before a write that keeps the key's lease
+    check_kept: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
     """`(apply, lease, row id or None, size of the value)`: may reject a put before it writes."""
     on_key_attached: tuple[Callable[[ApplyContext, str, int, bytes, int], None], ...] = ()
     """`(apply, key, lease, value, revision)`, after the put's event."""

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from itertools import starmap
 from typing import Any
 
 from cluster.core.machine import compared_values, kv
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from tremula.limits.keys import KEY_BYTES_MAX, TRANSACTION_READS_MAX
+from tremula.limits.keys import KEY_BYTES_MAX, TRANSACTION_EXPIRED_KEYS_MAX
 from tremula.values.arguments import is_count, malformed
-from tremula.values.read_sets import CONFLICT, DIGEST_BYTES, are_reads, fingerprint
+from tremula.values.read_sets import (
+    CONFLICT,
+    DIGEST_BYTES,
+    Range,
+    are_reads,
+    fingerprint,
+    reads_max,
+)
 from tremula.values.rejection import Rejection
 
 
@@ -17,9 +26,9 @@ def check(
     apply: ApplyContext, reads: Any, reserve_ms: Any = None, read_only: Any = None
 ) -> Rejection | None:
     """Apply `kv.check`, which changes nothing. Hot path."""
-    if not are_reads(reads) or not all(is_text(key, KEY_BYTES_MAX) for key, _ in reads):
+    if not are_reads(reads, apply.version) or not all(starmap(_has_valid_keys, reads)):
         return malformed(
-            f"kv.check: expected at most {TRANSACTION_READS_MAX} of"
+            f"kv.check: expected at most {reads_max(apply.version)} of"
             " [key, fingerprint or nil or revision]"
         )
     if reserve_ms is not None and not is_count(reserve_ms):
@@ -29,11 +38,25 @@ def check(
     ):
         return malformed("kv.check: read_only must be a list of positions in the reads")
     expired_until_ms = kv.over_ms(apply.steady_ms, apply.version)
+    apply.last_check = apply.meta, reads
+    ranges = [read for read in reads if type(read[1]) is list]
+    if ranges:
+        reads = [read for read in reads if type(read[1]) is not list]
+        range_check = _RangeCheck(apply, expired_until_ms)
+        for start, expected in ranges:
+            if not range_check.holds(start, Range(*expected)):
+                return Rejection(CONFLICT, f'another writer has changed the keys from "{start}"')
     # This ends at the first difference, so repeating a key cannot multiply the bytes to compare.
     for key, expected in dict.fromkeys(map(tuple, reads)):
         if not _holds(apply, key, expected, expired_until_ms):
             return Rejection(CONFLICT, f'another writer has changed the key "{key}"')
     return None
+
+
+def _has_valid_keys(key: str, expected: Any) -> bool:
+    if type(expected) is list:  # a bound may have one more character than a key
+        return is_text(key, KEY_BYTES_MAX + 4) and is_text(expected[0], KEY_BYTES_MAX + 4)
+    return is_text(key, KEY_BYTES_MAX)
 
 
 def _holds(apply: ApplyContext, key: str, expected: Any, expired_until_ms: int) -> bool:
@@ -48,3 +71,35 @@ def _holds(apply: ApplyContext, key: str, expected: Any, expired_until_ms: int) 
     else:
         found = fingerprint(value)
     return bool(found == expected)
+
+
+class _RangeCheck:
+    """Validates the ranges of one transaction. It reads no more than they say they contain."""
+
+    def __init__(self, apply: ApplyContext, expired_until_ms: int) -> None:
+        self._connection = apply.connection
+        self._expired_until_ms = expired_until_ms
+        self._skips_left = TRANSACTION_EXPIRED_KEYS_MAX
+
+    def holds(self, start: str, expected: Range) -> bool:
+        keys_only = expected.size_bytes is None
+        bytes_left = expected.size_bytes or 0
+        query = (
+            "SELECT key, expires_ms <= :now, length(value),"
+            " CASE WHEN expires_ms <= :now OR length(value) > :size THEN x'' ELSE value END"
+            f" FROM kv WHERE key >= :start {'AND key < :end' if expected.end else ''} ORDER BY key"
+        )
+        bindings = {
+            "now": self._expired_until_ms, "size": bytes_left, "start": start, "end": expected.end,
+        }  # fmt: skip
+        rows: dict[str, bytes] = {}
+        with closing(self._connection.execute(query, bindings)) as cursor:
+            for key, is_expired, size, value in cursor:
+                if is_expired:
+                    self._skips_left -= 1
+                else:
+                    rows[key] = value
+                    bytes_left -= 0 if keys_only else size
+                if len(rows) > expected.key_count or bytes_left < 0 or self._skips_left < 0:
+                    return False
+        return Range.of(expected.end, rows, keys_only=keys_only) == expected

@@ -11,9 +11,10 @@ from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import VERSION
 from cluster.core.machine.plugins import plugins
 from pubsub.publishing import delayed
+from tremula.limits.keys import TRANSACTION_RANGE_KEY_BYTES
 from tremula.requests import REQUESTS
 from tremula.values.arguments import is_count
-from tremula.values.read_sets import CHECK, SINCE, are_reads
+from tremula.values.read_sets import CHECK, SINCE, are_reads, is_range
 
 _OLDER_ON_KEYS = frozenset(("put", "delete"))
 _ON_KEYS = _OLDER_ON_KEYS | {"increment"}
@@ -39,8 +40,13 @@ def replaced_bytes(connection: apsw.Connection, operations: Any, version: int = 
             keys += (rest[0] for kind, rest in items if rest and _is_among(kind, on_keys))
             if name == "txn" and args and type(args[0]) is list:
                 keys += (each[0] for each in args[0] if type(each) is list and "value" in each[1:2])
-        elif name == CHECK and version >= SINCE and args and are_reads(args[0]):
-            keys += (key for key, expected in args[0] if type(expected) is not int)
+        elif name == CHECK and version >= SINCE and args and are_reads(args[0], version):
+            for key, expected in args[0]:
+                if is_range(expected):
+                    _, key_count, size_bytes, _ = expected
+                    size += (1 + key_count) * TRANSACTION_RANGE_KEY_BYTES + (size_bytes or 0)
+                elif type(expected) is not int:
+                    keys.append(key)
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
     distinct = {key for key in keys if type(key) is str}

@@ -9,9 +9,9 @@ request thousands of rows. So reads have a budget, and effects, which have no re
 
     item         arguments                                       result
     put          key, value, ttl_ms?, expected_revision?,        revision
-                 lease?
+                 lease?, keep_ttl?
     delete       key, expected_revision?                         revision, 0 if there was nothing
-    increment    key, amount?                                    the new row
+    increment    key, amount?, ttl_ms?, lease?                   the new row
     publish      topic, key, payload, content_type?, headers?,   revision
                  options?
     emit         topic, key, payload, content_type, headers,     revision
@@ -256,8 +256,8 @@ def _range_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
 
 
 def _put_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
-    key, value, ttl_ms, expected_revision, lease = args + [None] * (5 - len(args))
-    return kv.put_problem(apply, key, value, ttl_ms, expected_revision, lease)
+    key, value, ttl_ms, expected_revision, lease, keep_ttl = args + [None] * (6 - len(args))
+    return kv.put_problem(apply, key, value, ttl_ms, expected_revision, lease, keep_ttl)
 
 
 def _delete_problem(apply: ApplyContext, args: list[Any]) -> Rejection | None:
@@ -308,7 +308,8 @@ def _txn_items(version: int) -> dict[str, _Item]:
         if row.since <= version:
             items[row.name] = _operation_item(added[row.name], *row.argument_counts(version))
     if REQUESTS["increment"].since <= version:
-        items["increment"] = _INCREMENT
+        _, most = REQUESTS["increment"].argument_counts(version)
+        items["increment"] = _INCREMENT._replace(arguments_max=most)
     return items
 
 
@@ -352,7 +353,7 @@ def _is_conditional(item: list[Any]) -> bool:
     if name == "publish":
         return is_conditional(item[1:])
     if name == "put":
-        return len(item) > 4 and (item[4] is not None or item[-1] is not None)  # revision, lease
+        return len(item) > 4 and (item[4] is not None or any(item[5:]))  # revision, lease
     return name != "delete" or (len(item) > 2 and item[2] is not None)
 
 

@@ -159,7 +159,7 @@ class Authorizer:
             return
         for inner, arguments in contents(row, args):
             if inner == read_sets.CHECK and len(arguments) > 1:
-                needs = (Need("keys.write", key) for key, _ in arguments[0])
+                needs = (Need("keys.write", *read_sets.bounds(read)) for read in arguments[0])
                 read_only = [at for at, need in enumerate(needs) if first_missing(grants, [need])]
                 if read_only:
                     arguments[2:] = [read_only]

@@ -14,6 +14,7 @@ import apsw
 import msgpack
 
 from cluster.core.access.targets import targeted
+from cluster.core.machine import newer_writes
 from cluster.core.machine.compared_values import with_digests
 from cluster.core.machine.operations import EACH
 from cluster.core.machine.operations import pack as pack_operation
@@ -117,6 +118,9 @@ class Proposer:
             raise Overloaded("the backlog of a node that was paused")
         if name in GUARDED:
             _guard(self._node.machine.connection, name, args)
+        is_older = self._node.machine.entry_version < newer_writes.SINCE
+        if is_older and (problem := newer_writes.refusal(name, args)):
+            raise Rejected(problem.code, problem.detail)
         hops = meta[META_HOPS - META_TRACE] if type(meta) is list else None
         if type(hops) is int and hops > EFFECT_HOPS_MAX:  # with a source, apply knows the limit
             detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
@@ -204,9 +208,13 @@ class Proposer:
         """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
         submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(series.trace)
-        if self._delays.is_on and any(
+        is_refused = self._node.machine.entry_version < newer_writes.SINCE and any(
+            newer_writes.refusal(series.name, call) for call in series.calls
+        )
+        must_wait = self._delays.is_on and any(
             self._delays.must_wait(caller, series.name, call) for call in series.calls
-        ):
+        )
+        if is_refused or must_wait:
             self._propose_separately(caller, series, meta)
             return
         for part in series.parts(self._gate.calls_max):

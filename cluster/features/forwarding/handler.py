@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from ssl import SSLContext
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import trio
 
@@ -36,6 +36,7 @@ from tremula.protocol import LOCAL, prefix_range
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import TRIGGER_TOPIC, Delivery, to_delivery
 from tremula.runtime.api.exceptions import TryAgain
+from tremula.runtime.calls.async_contexts import AsyncHookContext
 from tremula.values.encoding import decode_secret
 
 ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
@@ -66,6 +67,7 @@ class Forwarder:
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the attempt's deliveries that the target does not have yet."""
+        context = cast(AsyncHookContext, context)
         client = await self._client_of(settings)
         name = _position_key(context.cluster_id, context.handler)
         with retry_target_errors():
@@ -94,7 +96,7 @@ class Forwarder:
         )
 
     def _report_conflicts(
-        self, context: HookContext, batch: list[Delivery], prefix: str, target_id: str
+        self, context: AsyncHookContext, batch: list[Delivery], prefix: str, target_id: str
     ) -> None:
         detector = self._conflicts.setdefault(context.handler, ConflictDetector())
         changes = [each for each in batch if plan.is_mirrored(each, prefix)]
@@ -105,7 +107,7 @@ class Forwarder:
             )
 
     async def _report_second_routes(
-        self, context: HookContext, client: Client, target_id: str
+        self, context: AsyncHookContext, client: Client, target_id: str
     ) -> None:
         """Warn once a minute about relaying for a cluster that has another route to the target.
 
@@ -130,7 +132,7 @@ class Forwarder:
                     )
 
 
-async def _follow_restore(context: HookContext, target: Target) -> None:
+async def _follow_restore(context: AsyncHookContext, target: Target) -> None:
     """Return to the position that the target was restored with, to send what it has lost.
 
     Writing the position again records that this is done, so it must follow the seek.
@@ -153,7 +155,7 @@ async def _follow_restore(context: HookContext, target: Target) -> None:
         raise TryAgain("the other cluster was restored: earlier events come first")
 
 
-async def _rewind(context: HookContext, revision: int) -> bool:
+async def _rewind(context: AsyncHookContext, revision: int) -> bool:
     """Move the handler back to a revision. Return False if that is refused, as after retention."""
     try:
         await context.client.group(group_name(context.handler)).seek(revision)
@@ -168,7 +170,7 @@ def _position_key(cluster_id: str, handler: str) -> str:
     return f"{POSITION_PREFIX}{cluster_id}/{handler}"
 
 
-async def _inherited_position(client: Client, context: HookContext) -> ForwardPosition:
+async def _inherited_position(client: Client, context: AsyncHookContext) -> ForwardPosition:
     """Start a restored cluster after the restored events that its ancestors have forwarded.
 
     Raises Closed if the target has closed itself to them.
@@ -244,7 +246,7 @@ async def _cancellable_nursery(*, task_status: trio.TaskStatus[trio.Nursery]) ->
         await trio.sleep_forever()
 
 
-async def _with_rest_of_entry(context: HookContext, batch: list[Delivery]) -> list[Delivery]:
+async def _with_rest_of_entry(context: AsyncHookContext, batch: list[Delivery]) -> list[Delivery]:
     """Add the key changes up to the end of the last log entry, since a batch may end inside a
     transaction. When they are delivered, the position has passed them."""
     if not batch or batch[-1].replayed or batch[-1].triggered:
@@ -272,7 +274,7 @@ async def _with_rest_of_entry(context: HookContext, batch: list[Delivery]) -> li
 
 
 async def _mirror(
-    context: HookContext,
+    context: AsyncHookContext,
     batch: list[Delivery],
     prefix: str,
     target: Target,
@@ -313,7 +315,11 @@ async def _mirror(
 
 
 async def _copy(
-    context: HookContext, prefix: str, target: Target, wall_ms: Callable[[], int], page_keys: int
+    context: AsyncHookContext,
+    prefix: str,
+    target: Target,
+    wall_ms: Callable[[], int],
+    page_keys: int,
 ) -> None:
     """Copy the keys that are missing or different in the target, page by page.
 

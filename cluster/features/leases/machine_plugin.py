@@ -23,6 +23,7 @@ PLUGIN: Final = MachinePlugin(
     id_counters=(("lease_totals", "last_id"),),
     owner_columns=(("leases", "owner"),),
     check_attach=(table.attach_problem,),
+    check_kept=(table.growth_problem,),
     on_key_attached=(table.key_attached,),
     on_key_detached=(table.key_detached,),
     views={"lease": _lease_view},

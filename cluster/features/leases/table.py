@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
+from cluster.core.machine import newer_writes
 from cluster.core.machine.apply_context import ApplyContext
 from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from tremula.protocol import prefix_range
@@ -153,6 +154,22 @@ def attach_problem(
     else:
         return None
     return Rejection("limit_exceeded", f"put: a lease has at most {limit}; grant another lease")
+
+
+def growth_problem(
+    apply: ApplyContext, lease_id: int, key_id: int | None, size: int
+) -> Rejection | None:
+    """Check that a lease can take a new value of one of its keys."""
+    if apply.version < newer_writes.SINCE:
+        return None
+    others = apply.connection.execute(
+        "SELECT size_bytes - (SELECT size_bytes FROM lease_keys WHERE key_id = ?)"
+        " FROM leases WHERE id = ?",
+        (key_id, lease_id),
+    ).get
+    if others + size <= LEASE_BYTES_MAX:
+        return None
+    return Rejection("limit_exceeded", f"a lease has at most {LEASE_BYTES_MAX} bytes of values")
 
 
 def key_attached(apply: ApplyContext, key: str, lease_id: int, value: bytes, revision: int) -> None:

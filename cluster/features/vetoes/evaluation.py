@@ -198,7 +198,8 @@ class Rules:
             for index, put in increments.sums(items, stored, self._may_rewrite):
                 item = items[index]
                 if isinstance(put, increments.Unknown):
-                    reason = f"the result of an increment cannot be checked: {put.reason}"
+                    write = "a put with keep_ttl" if item.amount is None else "an increment"
+                    reason = f"the result of {write} cannot be checked: {put.reason}"
                     readers = self._readers_of(item.about)
                     # Not a failure of the rule, or `on_failure` would let any caller bypass it.
                     if any(verdict.record_objection(rule, item, reason) for rule in readers):
@@ -245,4 +246,4 @@ def _reads_value(read: Read) -> bool:
 
 
 def _has_increments(verdicts: list[Verdict]) -> bool:
-    return any(item.amount is not None for verdict in verdicts for item in verdict.items)
+    return any(item.keeps_ttl for verdict in verdicts for item in verdict.items)

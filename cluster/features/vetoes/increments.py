@@ -1,7 +1,8 @@
 """Work out the values that the increments of a request write, so that veto rules see them.
 
 A sum is known if it follows from the stored value, to whose revision the verdict is then tied, and
-from earlier writes that are certain to be applied with it. Pure code, no I/O.
+from earlier writes that are certain to be applied with it. The same holds for the expiry that
+an increment or a put with `keep_ttl` keeps. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ AFTER_BRANCH: Final = Unknown("an earlier transaction may or may not write the k
 AFTER_REWRITE: Final = Unknown("a rule may rewrite an earlier put of the key")
 IN_SCHEDULE: Final = Unknown("a schedule applies it later")
 _MISSING: Final = Content(None)
-_NOT_A_COUNTER: Final = Content(b"")
+_NOT_A_COUNTER: Final = b""
 
 
 def stored_content(row: kv.Row | None) -> Content:
@@ -54,7 +55,7 @@ def sums(
     stored: Callable[[str], Content | Unknown],
     may_be_rewritten: Callable[[str], bool],
 ) -> Iterator[tuple[int, list[Any] | Unknown | None]]:
-    """Yield the index of each increment, and the arguments of the put that it amounts to.
+    """Yield the index of each item that keeps a TTL, and the arguments of an equal plain put.
 
     `items` are applied together or not at all. None stands for an increment that apply rejects.
     """
@@ -70,39 +71,46 @@ def sums(
             certain |= {changed: AFTER_BRANCH for _, changed in in_branch}
             in_branch = {}
             transaction = current
-        if item.amount is None:
-            content = _written(item, may_be_rewritten)
+        if not item.keeps_ttl:
+            content: Content | Unknown = _written(item)
         else:
             content = in_branch.get((branch, key)) or certain.get(key) or stored(key)
             if isinstance(content, Content):
-                content = _add(content, item.amount)
-            yield index, _as_put(key, content)
+                content = _written_over(content, item)
+            yield index, _as_put(item, content)
+        if item.amount is None and item.operation == Operation.PUT and may_be_rewritten(key):
+            content = AFTER_REWRITE
         if branch is None:
             certain[key] = content
         else:
             in_branch[branch, key] = content
 
 
-def _written(item: Item, may_be_rewritten: Callable[[str], bool]) -> Content | Unknown:
+def _written(item: Item) -> Content:
     """Return the content of a key after a put or a delete."""
     if item.operation == Operation.DELETE:
         return _MISSING
-    if may_be_rewritten(item.about):
-        return AFTER_REWRITE
     _, value, ttl_ms, _, lease = [*item.args, None, None, None, None][:5]
-    return Content(value, ttl_ms, lease) if isinstance(value, bytes) else _NOT_A_COUNTER
+    return Content(value if isinstance(value, bytes) else _NOT_A_COUNTER, ttl_ms, lease)
+
+
+def _written_over(old: Content, item: Item) -> Content:
+    """Return the content of a key after a write whose TTL or lease applies only to a new key."""
+    new = _written(item)
+    value = new.value if item.amount is None else _add(old, item.amount).value
+    return (new if old.value is None else old)._replace(value=value)
 
 
 def _add(content: Content, amount: int) -> Content:
     try:
         return content._replace(value=incremented(content.value, amount))
     except ValueError:
-        return _NOT_A_COUNTER
+        return content._replace(value=_NOT_A_COUNTER)
 
 
-def _as_put(key: str, content: Content | Unknown) -> list[Any] | Unknown | None:
+def _as_put(item: Item, content: Content | Unknown) -> list[Any] | Unknown | None:
     if isinstance(content, Unknown):
         return content
-    if content is _NOT_A_COUNTER:
+    if item.amount is not None and content.value == _NOT_A_COUNTER:
         return None
-    return [key, content.value, content.ttl_ms, None, content.lease]
+    return [item.about, content.value, content.ttl_ms, None, content.lease]

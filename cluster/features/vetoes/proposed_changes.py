@@ -77,6 +77,13 @@ class Item(NamedTuple):
         """Whether it is an increment whose sum is invalid, or not needed by an enforced rule."""
         return self.amount is not None and not self.args[1]
 
+    @property
+    def keeps_ttl(self) -> bool:
+        """Whether it is an increment or a put that leaves an existing key's expiry as it is."""
+        if self.amount is not None:
+            return True
+        return len(self.args) > 5 and self.operation == Operation.PUT and self.args[5] is True
+
     def rewrite(self, value: bytes) -> None:
         """Replace the value that the request writes."""
         position = _VALUES[self.operation]
@@ -178,7 +185,9 @@ def _item(
     if about is None or len(about) > KEY_BYTES_MAX:  # no topic or queue is that long either
         return None
     if name == "increment":  # the value is filled in if a rule reads it
-        return Item(operation, about, [about, b""], holder, offset, branch, amount=_amount(args))
+        increment = named("increment", args)
+        put = [about, b"", increment.ttl_ms, None, increment.lease]
+        return Item(operation, about, put, holder, offset, branch, amount=_amount(args))
     return _new(Item, (operation, about, args, holder, offset, branch, None, 0, None))
 
 

@@ -18,6 +18,7 @@ from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook, job
 from tremula.runtime.api.exceptions import Veto
+from tremula.runtime.calls.async_contexts import AsyncHookContext
 
 CODE_KEY: Final = "veto/code"
 KEYS: Final = ("veto/k0", "veto/k1", "veto/k2", "veto/a", "veto/b", CODE_KEY, "unruled/a")
@@ -199,7 +200,7 @@ async def veto_responder(context: HookContext) -> Effect:
 
 
 @hook(TRIGGER, start="earliest", on_failure="block", partitions=1, timeout_ms=2_000)
-async def veto_handler(context: HookContext) -> Effect:
+async def veto_handler(context: AsyncHookContext) -> Effect:
     """Make forbidden writes, through the handler's client and as an effect."""
     await context.client.put("veto/handler", Write("put", "", flaw="many").value)
     return Write("put", "veto/handler", f"handled.{context.revision}", "many").effect

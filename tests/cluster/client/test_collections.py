@@ -17,9 +17,9 @@ from tests.cluster.client_cluster import client_of, cluster_of
 from tremula.client import Client
 from tremula.client.api.records import backfill, collection, optimistic
 from tremula.client.api.records.collection import Collection
-from tremula.client.api.records.indexes import Index, UniqueViolation, Violation
-from tremula.client.api.records.tuples import pack
 from tremula.errors import Malformed, Rejected
+from tremula.records.indexes import Index, UniqueViolation, Violation
+from tremula.records.tuples import pack
 
 pytestmark = pytest.mark.idle_clock
 

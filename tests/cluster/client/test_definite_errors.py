@@ -22,8 +22,8 @@ from tremula import (
     submit,
 )
 from tremula.client import Client, ClientOptions
-from tremula.client.api.records.indexes import Index
 from tremula.errors import LeaderChanged
+from tremula.records.indexes import Index
 
 ROOT = Path(__file__).parents[3]
 REFUSAL = Forbidden("ann", "that was just revoked")

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine.access.grants import Grant, Need
-from tremula.client.api.records.tuples import Element, Subspace, pack, unpack
 from tremula.errors import Malformed
+from tremula.records.tuples import Element, Subspace, pack, unpack
 
 PINNED: list[tuple[tuple[Element, ...], str]] = [
     ((), ""),

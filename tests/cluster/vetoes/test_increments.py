@@ -168,3 +168,20 @@ def test_code_sees_the_sum_but_cannot_rewrite_it(tmp_path: Path) -> None:
         client.request("schedule.add", ["s", timing, [increment("runs").to_wire()], None])
         client.request("schedule.run", ["s", None, None])
         assert [entry.value for entry in client.range(prefix="").entries] == [b"10", b"1"]
+
+
+async def test_a_rule_sees_the_expiry_that_a_key_keeps() -> None:
+    """The TTL of such a write counts only for a new key."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await client.put("s/permanent", 1)
+        await rule(cluster, name="expires", keys="s/", require="data.expires_ms != null")
+        await client.increment("s/new", ttl="1h")
+        for _ in range(2):
+            await client.put("s/new", "text", keep_ttl=True)
+        for effect in (
+            put("s/missing", 1, keep_ttl=True),
+            put("s/permanent", 1, ttl="1h", keep_ttl=True),
+            increment("s/permanent", ttl="1h"),
+        ):
+            with pytest.raises(Vetoed):
+                await client.request(*effect)

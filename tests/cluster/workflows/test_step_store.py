@@ -184,3 +184,30 @@ async def test_the_workflow_function_has_no_store(endpoint: str) -> None:
 
     async with working(endpoint, flow) as client:
         await fails(await client.start_workflow(flow), r"use current_step\(\).store inside")
+
+
+async def test_steps_read_ranges_and_indexes(endpoint: str) -> None:
+    """Each run takes the next number, in a sync and in an async step."""
+    indexes = [tremula.Index("number", int, unique=True)]
+
+    def append() -> None:
+        numbers = current_step().store.collection("numbers", indexes)
+        numbers.put(current_step().idempotency_key, len(numbers.scan("number")))
+
+    async def append_async() -> None:
+        numbers = current_step().async_store.collection("numbers", indexes)
+        await numbers.put(current_step().idempotency_key, len(await numbers.scan("number")))
+
+    @workflow("append")
+    def blocking(run: BlockingRun) -> None:
+        run.step("append", append)
+
+    @workflow("append")
+    async def on_trio(run: Run) -> None:
+        await run.step("append", append_async)
+
+    async with working(endpoint, blocking, on_trio) as client:
+        for run in [await client.start_workflow(each) for each in [blocking, on_trio] * 2]:
+            await run.wait(timeout=LONG)
+        numbers = client.collection("numbers", indexes).scan("number")
+        assert [each.value async for each in numbers] == [0, 1, 2, 3]

@@ -192,6 +192,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     here |= {"pay_interest", "migrate_accounts"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
     elsewhere |= {"spend"}  # tests/hooks/calls/
+    elsewhere |= {"admit", "assign"}  # tests/hooks/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
 

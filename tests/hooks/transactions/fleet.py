@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from hooks import key_ranges
 from hooks.attempts.attempt import Attempt, Follower
 from hooks.execution.checkpoints import _split_rejections
 from hooks.execution.partition import Item
@@ -76,6 +77,11 @@ class Context:
 
     async def get(self, key: str) -> Any:
         return self._cluster.read_key(key)
+
+    async def request(self, name: str, args: list[Any]) -> Any:
+        """Read a range, in pages of three keys."""
+        start, end, limit, _, keys_only = args
+        return *key_ranges.read(self._cluster, start, end, min(limit, 3), keys_only), 0
 
     def call(self, deliveries: Sequence[Any]) -> Outcome:
         events = [Event._make(delivery.event) for delivery in deliveries]

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tremula import GiveUp, HookContext, JobContext, hook, job, put
+from tremula import GiveUp, HookContext, Index, JobContext, Subspace, hook, job, put
 
 
 @dataclass
@@ -83,3 +83,11 @@ def add(job: JobContext, amount: int) -> int:
     total = (job.store.get("totals/jobs", int) or 0) + amount
     job.store.put("totals/jobs", total)
     return total
+
+
+@hook("bank.queue")
+def queue_up(context: HookContext) -> None:
+    """Give each event the next number."""
+    space = Subspace(raw_prefix="totals/queue/")
+    queue = context.store.collection(space, [Index("number", int, unique=True)])
+    queue.put(context.revision, len(queue.scan("number")))

@@ -31,7 +31,7 @@ def client(place: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli
     extra = f'[hooks]\nmodules = ["{programs.__name__}"]\n' if place == "node" else ""
     with running_node(folder, extra) as address, open_client(address) as opened:
         if place == "node":
-            until_sync(lambda: len(opened.hooks.list()) >= 9)
+            until_sync(lambda: len(opened.hooks.list()) >= 10)
             yield opened
             return
         options = ClientOptions(token=opened.tokens.create("admin", ["admin"])["token"])
@@ -64,6 +64,14 @@ def test_reads_see_the_effects_of_earlier_events(client: Client, name: str, pref
         "done"
     }
     assert [value(client, f"{prefix}k{n}") for n in range(4)] == [25] * 4
+
+
+def test_an_index_is_a_part_of_the_transaction(client: Client) -> None:
+    """All keys read the whole index, and add to it."""
+    events = [(f"k{n % 4}", "") for n in range(40)]
+    assert set(handle(client, "queue_up", "bank.queue", events)) == {"done"}
+    numbers = [int(each.value) for each in client.every_key("totals/queue/records#")]
+    assert sorted(numbers) == list(range(40))
 
 
 def test_a_lost_race_runs_again(client: Client) -> None:

@@ -11,7 +11,7 @@ from tremula.errors import Forbidden, QuotaExceeded
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
 from tremula.runtime.runner.protocol import Request
-from tremula.values.read_sets import CHECK
+from tremula.values.read_sets import CHECK, Range
 
 pytestmark = pytest.mark.slow
 MIRROR = {"name": "shop.mirror", "keys": "shop/"}
@@ -103,3 +103,15 @@ async def test_grants_and_veto_rules_see_each_read_and_write(teams: Teams) -> No
     assert await teams.admin.get("shop/1") is None
     with pytest.raises(Forbidden):
         await (await teams.connect(token)).request(CHECK, [[["vault", None]]])
+
+
+@simulated()
+async def test_a_range_needs_a_grant_for_all_of_it(teams: Teams) -> None:
+    """Whether it conflicts would reveal the other keys."""
+    client = await teams.connect(await limited(teams, "reader", 100_000))
+    await client.request(CHECK, [[["shop/", Range.of("shop0", {}, keys_only=True)]]])
+    for end in ("shop1", ""):
+        with pytest.raises(Forbidden):
+            await client.request(CHECK, [[["shop/", Range.of(end, {}, keys_only=True)]]])
+    with pytest.raises(Forbidden):
+        await client.increment("shop/1", lease=7)

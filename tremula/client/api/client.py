@@ -35,7 +35,7 @@ from tremula.client.api.events.event_store import EventStore
 from tremula.client.api.events.publishing import Meta, Publishing, trace_of, with_defaults
 from tremula.client.api.events.request_reply import RequestReply
 from tremula.client.api.events.subscription import Start, Subscription
-from tremula.client.api.groups.consumer import CLOSE_TIMEOUT_S, Consumer
+from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.group import Group
 from tremula.client.api.jobs import Queueing
 from tremula.client.api.leases.lease import Lease
@@ -76,10 +76,10 @@ if TYPE_CHECKING:  # most programs never need them
 
     from tremula.client.api.admin.erasure import Erasures
     from tremula.client.api.records.collection import Collection
-    from tremula.client.api.records.indexes import Codec, Index
-    from tremula.client.api.records.tuples import Key, Subspace
     from tremula.groups.barrier import Barrier
     from tremula.net.dialer import Dialer
+    from tremula.records.indexes import Codec, Index
+    from tremula.records.tuples import Key, Subspace
 
 T = TypeVar("T")
 
@@ -202,6 +202,8 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         has_hops = trace is not None and any(trace[2:3])  # their limit depends on the source
         if (name in TRACED or has_hops) and (cause := causes.current() or self._cause) is not None:
             trace = causes.CausedTrace(trace, cause)
+        if name in causes.KEY_READS:
+            causes.note_key_read()
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)
         if self._key is not None and name in PROPOSED:
@@ -217,16 +219,19 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         ttl_ms: int | None = None,
         expected_revision: int | None = None,
         lease: LeaseOrId | None = None,
+        keep_ttl: bool = False,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
         """Write a key and return the revision. A value other than bytes or a string becomes JSON.
 
         The key expires after `ttl`, such as "1h", or with `lease`, a `Lease` or its id. With
         `expected_revision`, the key must be at that revision; 0 means that it must not exist.
+        With `keep_ttl`, an existing key keeps its TTL or lease, whatever else is given.
         """
         effect = effects.put(
-            key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease
-        )
+            key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision, lease=lease,
+            keep_ttl=keep_ttl,
+        )  # fmt: skip
         return int(await self.request(*effect, **wait))
 
     async def delete(
@@ -236,12 +241,22 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         effect = effects.delete(key, expected_revision=expected_revision)
         return int(await self.request(*effect, **wait))
 
-    async def increment(self, key: str, amount: int = 1, **wait: Unpack[TimeoutOptions]) -> int:
+    async def increment(
+        self,
+        key: str,
+        amount: int = 1,
+        *,
+        ttl: Duration | None = None,
+        ttl_ms: int | None = None,
+        lease: LeaseOrId | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> int:
         """Add to the integer in a key, and return the sum. Concurrent increments never conflict.
 
-        A missing key counts as 0, and an existing one keeps its TTL or lease.
+        A missing key counts as 0, and gets the `ttl` or `lease`. An existing one keeps its own.
         """
-        return int((await self.request(*effects.increment(key, amount), **wait))[1])
+        effect = effects.increment(key, amount, ttl=ttl, ttl_ms=ttl_ms, lease=lease)
+        return int((await self.request(*effect, **wait))[1])
 
     async def batch(
         self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
@@ -407,7 +422,7 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
     ) -> Collection:
         """Return a handle for the records in a subspace, with their secondary indexes."""
         from tremula.client.api.records.collection import Collection
-        from tremula.client.api.records.indexes import Layout
+        from tremula.records.indexes import Layout
 
         return Collection(self, Layout(space, indexes, codec))
 
@@ -522,6 +537,7 @@ async def open_trio_client(
     connection until their timeout. Without `endpoints`, the TREMULA_* variables apply, as in the
     CLI.
     """
+    from tremula.client.api.closing import close_all, shielded_nursery
     from tremula.net.dialer import TcpDialer
 
     addresses, tls, options = resolve_settings(endpoints, tls, options)
@@ -530,7 +546,7 @@ async def open_trio_client(
         async with trio.open_nursery() as outer:
             # Even a cancelled program commits its consumers' acks and leaves its groups.
             with trio.CancelScope(shield=True):  # a cancelled `start` waits for its task to end
-                nursery = outer if network is not None else await outer.start(_shielded_nursery)
+                nursery = outer if network is not None else await outer.start(shielded_nursery)
             client = make_client(
                 nursery,
                 addresses,
@@ -553,8 +569,8 @@ async def open_trio_client(
                 # an `except Rejected` around the block.
                 problem = error
             finally:
-                await _close_all([*client.consumers])
-                await _close_all([*client.open_leases])
+                await close_all([*client.consumers])
+                await close_all([*client.open_leases])
                 client.dispatcher.close_session_nowait()
                 nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
@@ -576,24 +592,7 @@ def _is_request(event: Event) -> bool:
     return not event.is_system and REPLY_UNTIL in event.headers
 
 
-async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """Run a nursery that is shielded from outside cancellation."""
-    with trio.CancelScope(shield=True):
-        async with trio.open_nursery() as nursery:
-            task_status.started(nursery)
-            await trio.sleep_forever()
-
-
 def record_exit_error(client: Client, error: BaseException) -> None:
     """Record the error that ended the program's block, as the failure reason for jobs in flight."""
     for consumer in client.consumers:
         consumer.ended_by = error
-
-
-async def _close_all(remaining: Sequence[Consumer | Lease]) -> None:
-    """Close consumers or leases, so that others need not wait for them to expire."""
-    if remaining:
-        with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_S, shield=True):
-            async with trio.open_nursery() as nursery:
-                for each in remaining:
-                    nursery.start_soon(each.aclose)

@@ -5,40 +5,27 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from functools import wraps
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypedDict, TypeVar
 
 from tremula.client.connection.call import Done
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.drivers import Driver
 from tremula.client.connection.environment import ConnectionSettings
 from tremula.client.connection.renewer import Renewer
-from tremula.errors import Malformed, Timeout
+from tremula.errors import Malformed, Timeout, TremulaError
 from tremula.lazy_imports import trio
 from tremula.limits.events import READ_ROWS_MAX
+from tremula.protocol import raises_malformed as raises_malformed
 from tremula.requests import REQUESTS, Request
+from tremula.runtime.tasks import causes
 from tremula.values import units as durations
 from tremula.values.units import Duration
 
 if TYPE_CHECKING:
     from tremula.groups.barrier import Barrier
 
-P = ParamSpec("P")
 T = TypeVar("T")
-
-
-def raises_malformed(make: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a function so that invalid arguments raise Malformed."""
-
-    @wraps(make)
-    def made(*args: P.args, **kwargs: P.kwargs) -> T:
-        try:
-            return make(*args, **kwargs)
-        except (TypeError, ValueError) as error:
-            raise Malformed(str(error)) from None
-
-    return made
 
 
 in_ms = raises_malformed(durations.in_ms)
@@ -96,6 +83,21 @@ class Requesting(ABC):
     open_another: Callable[[], AbstractAsyncContextManager[Requesting]] | None = None
     """Opens a client with the same settings, in any thread. None on a simulated network."""
     _load_job_forms: ClassVar[staticmethod[[], JobForms]]  # set by tremula/client/__init__.py
+
+    async def _request_all(self, name: str, arguments: list[list[Any]]) -> list[Any]:
+        """Send one read of keys per list of arguments, concurrently. Keep their order."""
+        if not arguments:
+            return []
+        causes.note_key_read()
+        if self._barrier is not None:
+            await self._barrier.wait(self.driver.request)
+        results = await self.driver.request_all(
+            [(name, args, None, None, None) for args in arguments]
+        )
+        for result in results:
+            if isinstance(result, TremulaError):
+                raise result
+        return results
 
     @abstractmethod
     async def request(

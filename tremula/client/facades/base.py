@@ -311,6 +311,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     _jobs: Callable[[], type[W]]  # so that it can be imported late
 
     request = SharedMethod(Client.request)
+    _request_all = SharedMethod(Client._request_all)
     put = SharedMethod(Client.put)
     delete = SharedMethod(Client.delete)
     increment = SharedMethod(Client.increment)

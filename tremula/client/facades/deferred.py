@@ -12,7 +12,6 @@ from typing import Generic, Self, TypeVar
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import Job
 from tremula.client.api.records.collection import Collection
-from tremula.client.api.records.tuples import Subspace
 from tremula.client.facades.base import Facade, ProcessBoundFacade
 from tremula.client.facades.jobs import BlockingJob as BlockingJob
 from tremula.client.facades.jobs import JobFacade
@@ -24,6 +23,7 @@ from tremula.client.facades.proxy import (
     blocking,
     wait_for_result,
 )
+from tremula.records.tuples import Subspace
 
 J = TypeVar("J", bound=JobFacade)
 

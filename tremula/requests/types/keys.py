@@ -50,12 +50,27 @@ class Compare(NamedTuple):
     operand: bytes | int | bool
 
 
+class RangeRead(NamedTuple):
+    """What a transaction has found in a range."""
+
+    end: Annotated[str, Doc("The exclusive end of the range; empty for no end.")]
+    key_count: Count
+    size_bytes: Annotated[Count | None, Doc("Of the values. If null, they count as empty.")]
+    digest: Annotated[
+        bytes,
+        Doc(
+            "The SHA-256 of, for each key in order: the decimal lengths in bytes of the key and of"
+            " its value, each followed by a space, and then the key and the value."
+        ),
+    ]
+
+
 class KeyRead(NamedTuple):
-    """A key that a transaction has read."""
+    """A key that a transaction has read, or the range that begins there."""
 
     key: str
     expected: Annotated[
-        bytes | int | None,
+        bytes | int | RangeRead | None,
         Doc("A value below 32 bytes, the SHA-256 of another, a revision, or null if missing."),
     ]
 

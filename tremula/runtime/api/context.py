@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from tremula.events.ancestry import event_id
 from tremula.events.decoded import Event
 from tremula.groups.barrier import Barrier
+from tremula.runtime.api.client_types import Client
 from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 from tremula.runtime.tasks.causes import Cause, child_environment
+from tremula.values.typed_json.changes import warn_once
 
 if TYPE_CHECKING:
     import trio
@@ -76,12 +78,16 @@ class Usage:
     store: Store | None = None
     barrier: Barrier | None = None
     has_client = False
+    client_reads = 0  # requests for keys, which no commit validates
     in_workflow = False  # the store belongs to its steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HookContext:
-    """The argument of a handler: its events, and details of the current attempt."""
+    """The argument of a handler: its events, and details of the current attempt.
+
+    For a type checker, annotate it as `AsyncHookContext` in an async function.
+    """
 
     deliveries: tuple[Delivery, ...]  # more than one only for a batch handler
     handler: str  # the handler's name
@@ -128,7 +134,7 @@ class HookContext:
         return self.scope
 
     @property
-    def client(self) -> Any:
+    def client(self) -> Client:
         """A client for this node: `tremula.AsyncioClient` or `tremula.TrioClient` if the handler is
         async, else `tremula.Client`.
 
@@ -137,7 +143,8 @@ class HookContext:
         attempt fails. Its reads see the effects of the earlier events of the same key.
         """
         self.usage.has_client = True
-        return self._ordered_client()
+        client: Client = self._ordered_client()
+        return client
 
     @property
     def store(self) -> Store:
@@ -148,8 +155,20 @@ class HookContext:
                 self._ordered_client if values is None else self._plain_client,
                 {} if values is None else values,
                 is_async=self.scope is not None or ON_ASYNCIO.get(),
+                on_writes=self._warn_of_client_reads,
             )
         return self.usage.store
+
+    def _note_key_read(self) -> None:
+        self.usage.client_reads += 1
+
+    def _warn_of_client_reads(self, ignored: int = 0) -> None:
+        if self.usage.client_reads > ignored:
+            warn_once(
+                f'"{self.handler}" reads keys with a client and writes with its store. The commit'
+                " does not validate those reads, so they may be stale: use store.get, store.range,"
+                " store.count or store.collection"
+            )
 
     def _ordered_client(self) -> Any:
         """Return a client that first waits for the effects of the earlier events."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tremula.effects import Effect
 from tremula.values.read_sets import apply_writes
@@ -18,6 +18,14 @@ class Earlier(NamedTuple):
 
 
 NOTHING_EARLIER: Final = Earlier()
+
+
+class LocalValues(dict[str, bytes | None]):
+    """`Earlier.values` in a node's own process, where any key can be read without a request."""
+
+    def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
+        """Return the committed rows of a range, and whether more follow."""
+        raise NotImplementedError
 
 
 class SeriesState:

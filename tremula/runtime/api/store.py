@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Awaitable, Callable, Generator, Mapping
-from typing import Any, Final, SupportsIndex
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, overload
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.limits.keys import TRANSACTION_READS_MAX
+from tremula.limits.keys import (
+    TRANSACTION_RANGE_BYTES_MAX,
+    TRANSACTION_RANGE_KEYS_MAX,
+    TRANSACTION_READS_MAX,
+)
+from tremula.protocol import LINEARIZABLE, prefix_range
+from tremula.runtime.api.earlier import LocalValues
 from tremula.runtime.api.stored_values import StoredValues
+from tremula.runtime.tasks import causes
+from tremula.runtime.tasks.coroutines import finish
 from tremula.values import read_sets
+from tremula.values.arguments import is_count
 from tremula.values.counters import incremented
+from tremula.values.read_sets import Range, overlaid, successor
 from tremula.values.units import Duration
+
+if TYPE_CHECKING:  # most programs never need them
+    from tremula.records.indexes import Codec, Index
+    from tremula.records.tuples import Key, Subspace
+    from tremula.runtime.api.store_collection import StoreCollection
+
+T = TypeVar("T")
 
 
 class _Done:
@@ -23,6 +41,10 @@ class _Done:
 
 
 _DONE: Final = _Done()
+_RANGES_TOO_LARGE: Final = (
+    f"the ranges and counts of a transaction cover at most {TRANSACTION_RANGE_KEYS_MAX} keys and"
+    f" {TRANSACTION_RANGE_BYTES_MAX} bytes of values: pass a limit, or keep a counter"
+)
 
 
 class Store:
@@ -30,23 +52,39 @@ class Store:
 
     Its writes commit with the completion of the event or job, if no value that it has read has
     changed. Otherwise the function runs again, without using an attempt. In an async function,
-    await `get`.
+    await the reads; see `AsyncStore`.
     """
 
     def __init__(
-        self, client: Callable[[], Any], known: Mapping[str, bytes | None], *, is_async: bool
+        self,
+        client: Callable[[], Any],
+        known: Mapping[str, bytes | None],
+        *,
+        is_async: bool,
+        on_writes: Callable[[], None] | None = None,
     ) -> None:
-        """`known` has current values, which save a request to the cluster."""
+        """`known` has current values, which save a request to the cluster.
+
+        `on_writes` is called at the end if the store has any.
+        """
         self._client = client
         self._known = known
         self._is_async = is_async
         self._began = time.monotonic()
         self._reads: dict[str, bytes | None] = {}
+        self._ranges: dict[tuple[str, Range], None] = {}  # with their starts
+        self._in_ranges: dict[str, bytes] = {}  # the values that those validate
         self._writes: list[Effect] = []
+        self._on_writes = on_writes
+        self._fetches = 0
         self._values = StoredValues()
         self._has_known_read = False
         self._is_closed = False
 
+    @overload
+    def get(self, key: str, type: type[T]) -> T | None: ...
+    @overload
+    def get(self, key: str, type: object = ...) -> Any | None: ...
     def get(self, key: str, type: Any = Any) -> Any:
         """Return the value of a key as `type`, or None if the key does not exist.
 
@@ -59,8 +97,75 @@ class Store:
         if self._is_async:
             return self._get_async(key, type, must_fetch)
         if must_fetch:
-            self._record_read(key, _value_of(self._client().get(key)))
+            finish(self._fetch_key(key))
         return self._values.decode(key, self._current(key), type)
+
+    @overload
+    def range(
+        self,
+        start: str = "",
+        end: str = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        type: type[T],
+    ) -> dict[str, T]: ...
+    @overload
+    def range(
+        self,
+        start: str = "",
+        end: str = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        type: object = ...,
+    ) -> dict[str, Any]: ...
+    def range(
+        self,
+        start: str = "",
+        end: str = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        type: Any = Any,
+    ) -> dict[str, Any]:
+        """Return the keys with `prefix`, or from `start` up to but excluding `end`, in order.
+
+        Their values are those of `get`. With `limit`, only the first keys are read, and changes to
+        later ones are no conflict. To continue, pass the last key as `after`.
+        """
+        if prefix is not None:
+            start, end = prefix_range(prefix)
+        if after is not None:
+            start = max(start, successor(after))
+
+        async def read() -> dict[str, Any]:
+            rows = await self._read_range(start, end, limit)
+            return {key: self._values.decode(key, value, type) for key, value in rows.items()}
+
+        return self._run(read())
+
+    def count(self, start: str = "", end: str = "", *, prefix: str | None = None) -> int:
+        """Count the keys of a range. A change of their values is no conflict."""
+        if prefix is not None:
+            start, end = prefix_range(prefix)
+
+        async def read() -> int:
+            return len(await self._read_range(start, end, None, keys_only=True))
+
+        return self._run(read())
+
+    def collection(
+        self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
+    ) -> StoreCollection:
+        """Return the records and indexes of `client.collection`, as a part of this transaction."""
+        from tremula.records.indexes import Layout
+        from tremula.runtime.api.store_collection import StoreCollection
+
+        return StoreCollection(self, Layout(space, indexes, codec))
 
     def put(
         self,
@@ -69,27 +174,139 @@ class Store:
         *,
         ttl: Duration | None = None,
         lease: SupportsIndex | str | None = None,
-    ) -> Any:
-        """Write a key. Bytes are stored unchanged, a string as UTF-8, and other values as JSON."""
-        return self._write(effects.put(key, self._values.to_put(key, value), ttl=ttl, lease=lease))
+        keep_ttl: bool = False,
+    ) -> None:
+        """Write a key. Bytes are stored unchanged, a string as UTF-8, and other values as JSON.
 
-    def delete(self, key: str) -> Any:
+        With `keep_ttl`, an existing key keeps its TTL or lease, and `ttl` or `lease` applies only
+        to a new key.
+        """
+        value = self._values.to_put(key, value)
+        return self._write(effects.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl))
+
+    def delete(self, key: str) -> None:
         """Delete a key, if it exists."""
         self._values.forget(key)
         return self._write(effects.delete(key))
 
-    def increment(self, key: str, amount: int = 1) -> Any:
-        """Add to a counter without reading it, so that it cannot conflict."""
-        return self._write(effects.increment(key, amount))
+    def increment(
+        self,
+        key: str,
+        amount: int = 1,
+        *,
+        ttl: Duration | None = None,
+        lease: SupportsIndex | str | None = None,
+    ) -> None:
+        """Add to a counter without reading it, so that it cannot conflict.
 
-    def _write(self, effect: Effect) -> Awaitable[None] | None:
+        A new key gets the `ttl` or `lease`, and an existing one keeps its own.
+        """
+        return self._write(effects.increment(key, amount, ttl=ttl, lease=lease))
+
+    # The next two have the types that a sync function sees. `AsyncStore` declares the others.
+
+    def _write(self, effect: Effect) -> None:
         self._check_open()
         self._writes.append(effect)
-        return _DONE if self._is_async else None
+        return _DONE if self._is_async else None  # type: ignore[return-value]
+
+    def _run(self, read: Coroutine[Any, Any, T]) -> T:
+        return read if self._is_async else finish(read)  # type: ignore[return-value]
+
+    async def _fetch(self, request: Callable[..., Any], *arguments: object) -> Any:
+        """Call a method of the client, without counting that as an unvalidated read."""
+        hook = causes.CURRENT.get()
+        causes.CURRENT.set(None)
+        try:
+            return await request(*arguments) if self._is_async else request(*arguments)
+        finally:
+            causes.CURRENT.set(hook)
+
+    async def _fetch_key(self, key: str) -> None:
+        self._fetches += 1
+        self._record_read(key, _value_of(await self._fetch(self._client().get, key)))
+
+    async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]:
+        """Return the current values of those keys that exist."""
+        self._check_open()
+        keys = dict.fromkeys(keys)
+        missing = [key for key in keys if not (self._is_overwritten(key) or self._read_known(key))]
+        if missing:
+            self._check_read_count(len(missing))
+            self._fetches += len(missing)
+            arguments = [[key, LINEARIZABLE] for key in missing]
+            rows = await self._fetch(self._client()._request_all, "get", arguments)
+            for key, row in zip(missing, rows, strict=True):
+                self._record_read(key, None if row is None else bytes(row[1]))
+        return {key: value for key in keys if (value := self._current(key)) is not None}
+
+    async def _read_range(
+        self, start: str, end: str, limit: int | None, *, keys_only: bool = False
+    ) -> dict[str, bytes]:
+        """Return the first current rows of a range, and record the part that they depend on."""
+        self._check_open()
+        if not (isinstance(start, str) and isinstance(end, str)):
+            raise TypeError("the start and the end of a range must be strings")
+        if limit is not None and not is_count(limit, 1):
+            raise ValueError(f"limit: expected a positive integer, got {limit!r}")
+        if end and start >= end:
+            return {}
+        wanted = limit or TRANSACTION_RANGE_KEYS_MAX + 1
+        found: dict[str, bytes] = {}  # before this attempt's writes
+        keys: list[str] = []  # after them
+        position, more = start, True
+        while more and len(keys) < wanted:
+            size_bytes = 0 if keys_only else sum(map(len, found.values()))
+            if len(found) > TRANSACTION_RANGE_KEYS_MAX or size_bytes > TRANSACTION_RANGE_BYTES_MAX:
+                raise ValueError(_RANGES_TOO_LARGE)
+            page, more = await self._fetch_page(position, end, wanted - len(keys), keys_only)
+            page_end = successor(max(page)) if more else end
+            earlier = overlaid(page, self._known, position, page_end)
+            self._has_known_read |= earlier != page
+            found |= earlier
+            keys = sorted(overlaid(found, self._written_keys(), start, page_end))[:wanted]
+            position = page_end
+        if len(keys) == limit:
+            end = successor(keys[-1])
+            found = overlaid(found, {}, start, end)
+        elif len(keys) == wanted:
+            raise ValueError(_RANGES_TOO_LARGE)
+        self._record_range(start, Range.of(end, found, keys_only=keys_only))
+        if keys_only:
+            return dict.fromkeys(keys, b"")
+        self._in_ranges |= found
+        written = self._written_keys()
+        return {
+            key: self._after_writes(key, found.get(key)) or b"" if key in written else found[key]
+            for key in keys
+        }
+
+    async def _fetch_page(
+        self, start: str, end: str, limit: int, keys_only: bool
+    ) -> tuple[dict[str, bytes], bool]:
+        """Return committed rows, and whether more follow."""
+        # Uncommitted deletes may hide some, as at the front of a queue.
+        for key, value in {**self._known, **self._written_keys()}.items():
+            limit += value is None and read_sets.is_within(key, start, end)
+        if isinstance(self._known, LocalValues):
+            self._has_known_read = True
+            rows, more = self._known.read_range(start, end, limit, keys_only)
+        else:
+            self._fetches += 1
+            arguments = [start, end, min(limit, TRANSACTION_RANGE_KEYS_MAX), None, keys_only]
+            rows, more, _ = await self._fetch(self._client().request, "range", arguments)
+        return {row[0]: bytes(row[1] or b"") for row in rows}, more
+
+    def _written_keys(self) -> dict[str, bytes | None]:
+        """Return the keys that this attempt has written, with None for those that it deleted."""
+        return {
+            str(write.arguments[0]): None if write.name == "delete" else b""
+            for write in self._writes
+        }
 
     async def _get_async(self, key: str, hint: Any, must_fetch: bool) -> Any:
         if must_fetch:
-            self._record_read(key, _value_of(await self._client().get(key)))
+            await self._fetch_key(key)
         return self._values.decode(key, self._current(key), hint)
 
     def _is_overwritten(self, key: str) -> bool:
@@ -97,7 +314,7 @@ class Store:
 
     def _read_known(self, key: str) -> bool:
         """Read a key without a request, and return whether that was possible."""
-        if key not in self._reads:
+        if key not in self._reads and key not in self._in_ranges:
             try:
                 self._record_read(key, self._known[key])
             except KeyError:
@@ -106,15 +323,28 @@ class Store:
         return True
 
     def _record_read(self, key: str, value: bytes | None) -> None:
-        if key not in self._reads and len(self._reads) >= TRANSACTION_READS_MAX:
+        if key not in self._reads:  # concurrent reads of one key must agree
+            self._check_read_count(1)
+            self._reads[key] = value
+
+    def _record_range(self, start: str, found: Range) -> None:
+        if (start, found) not in self._ranges:
+            self._check_read_count(1)
+            if not read_sets.are_within_limits([found, *(each for _, each in self._ranges)]):
+                raise ValueError(_RANGES_TOO_LARGE)
+            self._ranges[start, found] = None
+
+    def _check_read_count(self, added: int) -> None:
+        if len(self._reads) + len(self._ranges) + added > TRANSACTION_READS_MAX:
             raise ValueError(
-                f"a transaction reads at most {TRANSACTION_READS_MAX} keys: split the work into"
-                " several events, or read with context.client, whose reads are not validated"
+                f"a transaction reads at most {TRANSACTION_READS_MAX} keys, ranges and indexed"
+                " records: split the work into several events"
             )
-        self._reads.setdefault(key, value)  # concurrent reads of one key must agree
 
     def _current(self, key: str) -> bytes | None:
-        value = self._reads.get(key)
+        return self._after_writes(key, self._reads.get(key, self._in_ranges.get(key)))
+
+    def _after_writes(self, key: str, value: bytes | None) -> bytes | None:
         for write in self._writes:
             written: tuple[Any, ...] = write.arguments
             if written[0] == key and write.name == "increment":
@@ -133,9 +363,11 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     if store._is_closed:
         return returned
     store._is_closed = True
+    if store._writes and store._on_writes is not None:
+        store._on_writes()
     writes = (*store._writes, *returned)
-    is_serializable = not writes and len(store._reads) == 1 and not store._has_known_read
-    if not store._reads or is_serializable:  # a single committed value needs no validation
+    is_serializable = not writes and store._fetches == 1 and not store._has_known_read
+    if is_serializable or not (store._reads or store._ranges):  # one response is consistent
         return writes
     took_ms = int(1000 * (time.monotonic() - store._began))
     check = Effect(read_sets.CHECK, (reads_of(store), read_sets.reservation_ms(took_ms)))
@@ -144,7 +376,12 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
 
 def reads_of(store: Store) -> list[read_sets.Read]:
     """Return the read set of a transaction."""
-    return [[key, read_sets.fingerprint(value)] for key, value in store._reads.items()]
+    reads: list[read_sets.Read] = [
+        [key, read_sets.fingerprint(value)] for key, value in store._reads.items()
+    ]
+    for start, found in store._ranges:
+        reads.append([start, [*found]])
+    return reads
 
 
 def _value_of(entry: Any) -> bytes | None:

@@ -34,7 +34,10 @@ class _Ready(int):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False, eq=False)
 class JobContext(HookContext):
-    """A job and its current attempt. It has the members of both `HookContext` and `Job`."""
+    """A job and its current attempt. It has the members of both `HookContext` and `Job`.
+
+    For a type checker, annotate it as `AsyncJobContext` in an async function.
+    """
 
     queue: str  # the name of the job's queue
     leased: Any = None  # in `client.work`: the `Job`, `AsyncioJob` or `TrioJob`

@@ -19,6 +19,7 @@ VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
 SOURCE_VARIABLE: Final = "TREMULA_HOOK_SOURCE"
 """Its source has another one, because released clients ignore a cause with more fields."""
+KEY_READS: Final = frozenset(("get", "range", "count"))
 
 
 class _Delivery(Protocol):
@@ -68,6 +69,7 @@ class Hook(Protocol):
     """The context of a running hook or job."""
 
     def _cause(self) -> Cause: ...
+    def _note_key_read(self) -> None: ...
 
 
 CURRENT: Final[ContextVar[Hook | None]] = ContextVar("hook", default=None)
@@ -77,6 +79,12 @@ def current() -> Cause | None:
     """Return the cause of the hook or job that runs in this task or thread. Hot path."""
     hook = CURRENT.get()
     return None if hook is None else hook._cause()
+
+
+def note_key_read() -> None:
+    """Report to the running hook or job that a client reads keys outside of its transaction."""
+    if (hook := CURRENT.get()) is not None:
+        hook._note_key_read()
 
 
 def child_environment(cause: Cause) -> dict[str, str]:

@@ -17,7 +17,7 @@ import outcome
 from tremula.lazy_imports import trio
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.tasks.callables import NotRun, call_blocking
-from tremula.workflows.pending import finish
+from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows.runtimes.base import Request, RunningStep, Runtime
 from tremula.workflows.runtimes.step_thread import StepThread, start_thread
 

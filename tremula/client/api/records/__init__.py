@@ -1,1 +1,1 @@
-"""Scans, tuple keys and indexed collections, built on ranges and transactions."""
+"""Scans and indexed collections, built on ranges and transactions."""

@@ -10,7 +10,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from tremula.client.api.records.indexes import (
+from tremula.client.api.records.optimistic import Transaction, read_keys, read_page, transact
+from tremula.client.api.requesting import Requesting
+from tremula.client.api.results import Entry
+from tremula.effects import delete, put
+from tremula.errors import partly_applied_if
+from tremula.records.indexes import (
     BUILDING,
     DROPPING,
     READY,
@@ -19,11 +24,6 @@ from tremula.client.api.records.indexes import (
     UniqueViolation,
     Violation,
 )
-from tremula.client.api.records.optimistic import Transaction, read_keys, read_page, transact
-from tremula.client.api.requesting import Requesting
-from tremula.client.api.results import Entry
-from tremula.effects import delete, put
-from tremula.errors import partly_applied_if
 
 STEP_KEYS: Final = 100  # records and entries per transaction; a node accepts 1,000 operations
 BACKFILL_VIOLATIONS_MAX: Final = 1_000  # a backfill stops after the step that reaches this

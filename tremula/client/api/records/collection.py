@@ -13,8 +13,13 @@ from typing import Any, Final
 
 from tremula.client.api import effects
 from tremula.client.api.records.backfill import Backfill, drop
-from tremula.client.api.records.indexes import (
-    READY,
+from tremula.client.api.records.optimistic import Transaction, read_keys, transact
+from tremula.client.api.records.scans import Scan
+from tremula.client.api.requesting import Requesting
+from tremula.client.api.results import Entry, Page
+from tremula.client.connection.drivers import CALLING_BACK
+from tremula.errors import Rejected
+from tremula.records.indexes import (
     Index,
     Layout,
     Record,
@@ -22,14 +27,7 @@ from tremula.client.api.records.indexes import (
     UniqueViolation,
     Violation,
 )
-from tremula.client.api.records.optimistic import Transaction, read_keys, transact
-from tremula.client.api.records.scans import Scan
-from tremula.client.api.records.tuples import END, Key, Subspace
-from tremula.client.api.requesting import Requesting, raises_malformed
-from tremula.client.api.results import Entry, Page
-from tremula.client.connection.drivers import CALLING_BACK
-from tremula.errors import Rejected
-from tremula.protocol import prefix_range
+from tremula.records.tuples import Key, Subspace
 
 PAGE_RECORDS: Final = 100
 
@@ -42,7 +40,7 @@ class Collection:
     def __init__(self, client: Requesting, layout: Layout) -> None:
         self._client = client
         self._layout = layout
-        self._reported: set[str] = set()  # the unique indexes that were found not to be enforced
+        self._reported: set[str] = set()  # the warnings about unique indexes
         self._damaged: set[str] = set()  # the indexes that were found not to match a record
 
     @property
@@ -62,7 +60,7 @@ class Collection:
         With `expected_revision`, the record must be at that revision; 0 means that it must not
         exist.
         """
-        data = self._encode(value)
+        data = self._layout.encode(value)
         return (await self._write(record_id, lambda _: data, expected_revision))[1]
 
     async def delete(self, record_id: Key, *, expected_revision: int | None = None) -> int:
@@ -79,12 +77,9 @@ class Collection:
         def change(old: Entry | None) -> bytes | None:
             previous = CALLING_BACK.set(self._client.driver)
             try:
-                value = function(None if old is None else self._layout.record(old).value)
+                return self._layout.updated(old, function)
             finally:
                 CALLING_BACK.reset(previous)
-            if value is None and old is not None:
-                raise TypeError("the function of update must return the new value, got None")
-            return None if value is None else self._encode(value)
 
         data, revision = await self._write(record_id, change, None)
         if data is None:
@@ -93,9 +88,8 @@ class Collection:
 
     async def lookup(self, index: str, value: Key) -> list[Record]:
         """Return the records that have exactly this value in an index, ordered by id."""
-        prefix = self._layout.space["index", index].pack(value) + END
         # No record can move within one value.
-        scan = Scan(self._client, prefix_range(prefix), is_checked=False)
+        scan = Scan(self._client, self._layout.value_range(index, value), is_checked=False)
         return [record async for record in self._scan(index, scan)]
 
     def scan(
@@ -107,8 +101,8 @@ class Collection:
         `end`. Records are read page by page. If concurrent writes make the pages inconsistent,
         it logs a warning.
         """
-        space = self.records if index is None else self._layout.space["index", index]
-        return self._scan(index, Scan(self._client, space[prefix].range(start, end)))
+        bounds = self._layout.order(index)[prefix].range(start, end)
+        return self._scan(index, Scan(self._client, bounds))
 
     async def backfill(self, index: str) -> None:
         """Add an index to the existing records, or resume doing so. Raises UniqueViolation.
@@ -120,11 +114,6 @@ class Collection:
     async def drop_index(self, index: str) -> None:
         """Remove an index and its entries, if it exists. It need not be declared."""
         await drop(self._client, self._layout, index)
-
-    @raises_malformed
-    def _encode(self, value: Any) -> bytes:
-        data = self._layout.codec.dumps(value)
-        return data.encode() if isinstance(data, str) else data
 
     async def _write(
         self, record_id: Key, change: Callable[[Entry | None], bytes | None], expected: int | None
@@ -140,7 +129,7 @@ class Collection:
                 detail = f'key "{key}" is at revision {txn.reads[key]}, expected {expected}'
                 raise Rejected("revision_mismatch", detail)
             data = change(old)
-            violations, damaged = await self._prepare_entries(txn, schema, key, old, data)
+            violations, damaged = await layout.prepare_entries(txn, schema, key, old, data)
             txn.writes.append(effects.delete(key) if data is None else effects.put(key, data))
             if violations:
                 txn.writes.clear()
@@ -154,17 +143,10 @@ class Collection:
         return data, revisions[-1]
 
     def _report_unenforced(self, schema: Schema) -> None:
-        """Warn only, because writers must be able to declare an index before its backfill."""
-        for name, index in self._layout.indexes.items():
-            is_ready = name in schema and schema[name]["state"] == READY
-            if index.unique and not is_ready and name not in self._reported:
-                self._reported.add(name)
-                log.warning(
-                    'the unique index "%s" of %s allows duplicates until backfill("%s") is done',
-                    name,
-                    self._layout.space.prefix,
-                    name,
-                )
+        for warning in self._layout.unenforced(schema):
+            if warning not in self._reported:
+                self._reported.add(warning)
+                log.warning(warning)
 
     def _report_damage(self, index: str, key: str) -> None:
         if index not in self._damaged:
@@ -175,40 +157,6 @@ class Collection:
                 index,
                 key,
             )
-
-    async def _prepare_entries(
-        self, txn: Transaction, schema: Schema, key: str, old: Entry | None, data: bytes | None
-    ) -> tuple[list[Violation], list[str]]:
-        """Add the changes of a record's index entries to a transaction.
-
-        Return the violations, and the ready indexes that lack an entry for the old value.
-        """
-        layout, owner = self._layout, self._layout.owner(key)
-        before: dict[str, str] = {}  # the name of each entry's index
-        after: dict[str, Index] = {}
-        for index in layout.maintained(schema):
-            try:
-                keys = [] if old is None else layout.entry_keys(key, old.value or b"", index)
-                before |= dict.fromkeys(keys, index.name)
-            except Exception:
-                # A record that stops the backfill has no entries, and must remain correctable.
-                if schema[index.name]["state"] == READY:
-                    raise
-            if data is not None:
-                after |= dict.fromkeys(layout.entry_keys(key, data, index), index)
-        # Until a backfill is complete, an old entry may be missing or belong to another record.
-        obsolete = [each for each in before if each not in after]
-        entries = await txn.get(*obsolete, *after)
-        owned = {each for each, entry in entries.items() if entry.value == owner}
-        txn.writes += [effects.delete(each) for each in obsolete if each in owned]
-        txn.writes += [effects.put(each, owner) for each in after if each not in entries]
-        violations = [
-            layout.violation(index, key, entries[each])
-            for each, index in after.items()
-            if each in entries and each not in owned
-        ]
-        lacking = [name for each, name in before.items() if each not in owned]
-        return violations, [name for name in lacking if schema[name]["state"] == READY]
 
     async def _scan(self, name: str | None, scan: Scan) -> AsyncGenerator[Record, None]:
         index = None if name is None else await self._ready_index(name)
@@ -236,12 +184,4 @@ class Collection:
         return found
 
     async def _ready_index(self, name: str) -> Index:
-        index = self._layout.index(name)
-        stored = (await self._layout.read_schema(Transaction(self._client))).get(name)
-        if stored is None or stored["state"] != READY:
-            raise Rejected(
-                "index_not_ready",
-                f'the index "{name}" does not cover all records; run backfill("{name}") first',
-            )
-        self._layout.maintained({name: stored})
-        return index
+        return await self._layout.ready_index(Transaction(self._client), name)

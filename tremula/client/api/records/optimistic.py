@@ -9,7 +9,7 @@ from tremula.client.api import effects
 from tremula.client.api.requesting import Requesting
 from tremula.client.api.results import Entry, Page, entry_from_wire
 from tremula.effects import Effect, compare
-from tremula.errors import Rejected, TremulaError
+from tremula.errors import Rejected
 from tremula.protocol import LINEARIZABLE
 
 CONFLICT_ATTEMPTS: Final = 50  # with the default backoff, about 11 s
@@ -32,6 +32,10 @@ class Transaction:
         for key in keys:
             self.reads.setdefault(key, found[key].mod_revision if key in found else 0)
         return found
+
+    async def is_empty(self, bounds: tuple[str, str]) -> bool:
+        """Return whether a range has no keys. The commit does not depend on that."""
+        return not (await read_page(self.client, bounds, 1)).entries
 
 
 async def transact(
@@ -59,24 +63,9 @@ async def transact(
     )
 
 
-async def request_all(client: Requesting, name: str, arguments: list[list[Any]]) -> list[Any]:
-    """Send one read per list of arguments, concurrently. Return the results in that order."""
-    if not arguments:
-        return []
-    if client._barrier is not None:
-        await client._barrier.wait(client.driver.request)
-    results = await client.driver.request_all(
-        [(name, args, None, None, None) for args in arguments]
-    )
-    for result in results:
-        if isinstance(result, TremulaError):
-            raise result
-    return results
-
-
 async def read_keys(client: Requesting, keys: Iterable[str]) -> dict[str, Entry]:
     """Read keys concurrently, and return those that exist."""
-    rows = await request_all(client, "get", [[key, LINEARIZABLE] for key in keys])
+    rows = await client._request_all("get", [[key, LINEARIZABLE] for key in keys])
     return {entry.key: entry for entry in map(entry_from_wire, filter(None, rows))}
 
 

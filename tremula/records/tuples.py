@@ -16,8 +16,7 @@ from typing import Final
 from urllib.parse import unquote
 from uuid import UUID
 
-from tremula.client.api.requesting import raises_malformed
-from tremula.protocol import prefix_range
+from tremula.protocol import prefix_range, raises_malformed
 
 Element = str | int | bytes | UUID | bool
 Key = Element | tuple[Element, ...]

@@ -13,16 +13,15 @@ different lengths apart, and sorts a value before its extensions. This is a stor
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
-from tremula.client.api.records.optimistic import Transaction, read_page
-from tremula.client.api.records.tuples import END, Element, Key, Subspace, unpack
-from tremula.client.api.results import Entry
-from tremula.effects import put
+from tremula.effects import Effect, delete, put
 from tremula.errors import Malformed, Rejected
 from tremula.limits.keys import KEY_BYTES_MAX
+from tremula.protocol import prefix_range, raises_malformed
+from tremula.records.tuples import END, Element, Key, Subspace, unpack
 
 BUILDING: Final = "building"  # maintained by writers, but older records may be missing
 READY: Final = "ready"
@@ -51,7 +50,7 @@ class Record(NamedTuple):
 
     id: tuple[Element, ...]  # its primary key
     value: Any  # the decoded value
-    revision: int  # the revision of its last write
+    revision: int  # the revision of its last write; 0 in a store, which compares values
 
 
 class Violation(NamedTuple):
@@ -86,6 +85,29 @@ class Codec(Protocol):
     def loads(self, data: bytes, /) -> Any: ...
 
 
+class Entry(Protocol):
+    """A stored key."""
+
+    @property
+    def key(self) -> str: ...
+    @property
+    def value(self) -> bytes | None: ...
+    @property
+    def mod_revision(self) -> int: ...
+
+
+class Transaction(Protocol):
+    """The reads and the writes of one operation on a collection."""
+
+    writes: list[Effect]
+
+    async def get(self, *keys: str) -> Mapping[str, Entry]:
+        """Return those of the keys that exist, and make the commit depend on all of them."""
+
+    async def is_empty(self, bounds: tuple[str, str]) -> bool:
+        """Return whether a range has no keys."""
+
+
 class Layout:
     """Maps the records and indexes of one collection to keys."""
 
@@ -112,7 +134,7 @@ class Layout:
         """Read the schema, or add its creation to the transaction."""
         found = await txn.get(self.schema_key)
         schema: Schema = {}
-        if not found and not (await read_page(txn.client, self.records.range(), 1)).entries:
+        if not found and await txn.is_empty(self.records.range()):
             for index in self.indexes.values():  # without records there is nothing to backfill
                 schema[index.name] = {"unique": index.unique, "state": READY}
         elif found := found or await txn.get(self.schema_key):  # the first record may be new
@@ -136,6 +158,82 @@ class Layout:
                     f"{is_unique}; declare it that way, or remove it with drop_index",
                 )
         return [self.indexes[name] for name in names]
+
+    async def ready_index(self, txn: Transaction, name: str) -> Index:
+        """Return an index that covers all records. Raises Rejected."""
+        index = self.index(name)
+        stored = (await self.read_schema(txn)).get(name)
+        if stored is None or stored["state"] != READY:
+            raise Rejected(
+                "index_not_ready",
+                f'the index "{name}" does not cover all records; run backfill("{name}") first',
+            )
+        self.maintained({name: stored})
+        return index
+
+    def unenforced(self, schema: Schema) -> Iterator[str]:
+        """Yield warnings and no error, because writers declare an index before its backfill."""
+        for name, index in self.indexes.items():
+            if index.unique and not (name in schema and schema[name]["state"] == READY):
+                yield (
+                    f'the unique index "{name}" of {self.space.prefix} allows duplicates until'
+                    f' backfill("{name}") is done'
+                )
+
+    def order(self, index: str | None) -> Subspace:
+        """Return the subspace of an index's entries, or else that of the records."""
+        return self.records if index is None else self.space["index", index]
+
+    def value_range(self, index: str, value: Key) -> tuple[str, str]:
+        """Return the bounds of the entries that have exactly this value."""
+        return prefix_range(self.space["index", index].pack(value) + END)
+
+    async def prepare_entries(
+        self, txn: Transaction, schema: Schema, key: str, old: Entry | None, data: bytes | None
+    ) -> tuple[list[Violation], list[str]]:
+        """Add the changes of a record's index entries to a transaction.
+
+        Return the violations, and the ready indexes that lack an entry for the old value.
+        """
+        owner = self.owner(key)
+        before: dict[str, str] = {}  # the name of each entry's index
+        after: dict[str, Index] = {}
+        for index in self.maintained(schema):
+            try:
+                keys = [] if old is None else self.entry_keys(key, old.value or b"", index)
+                before |= dict.fromkeys(keys, index.name)
+            except Exception:
+                # A record that stops the backfill has no entries, and must remain correctable.
+                if schema[index.name]["state"] == READY:
+                    raise
+            if data is not None:
+                after |= dict.fromkeys(self.entry_keys(key, data, index), index)
+        # Until a backfill is complete, an old entry may be missing or belong to another record.
+        obsolete = [each for each in before if each not in after]
+        entries = await txn.get(*obsolete, *after)
+        owned = {each for each, entry in entries.items() if entry.value == owner}
+        txn.writes += [delete(each) for each in obsolete if each in owned]
+        txn.writes += [put(each, owner) for each in after if each not in entries]
+        violations = [
+            self.violation(index, key, entries[each])
+            for each, index in after.items()
+            if each in entries and each not in owned
+        ]
+        lacking = [name for each, name in before.items() if each not in owned]
+        return violations, [name for name in lacking if schema[name]["state"] == READY]
+
+    @raises_malformed
+    def encode(self, value: Any) -> bytes:
+        """Return the stored form of a record's value."""
+        data = self.codec.dumps(value)
+        return data.encode() if isinstance(data, str) else data
+
+    def updated(self, old: Entry | None, function: Callable[[Any], Any]) -> bytes | None:
+        """Call the function of `update`, and encode its result. None leaves a record missing."""
+        value = function(None if old is None else self.record(old).value)
+        if value is None and old is not None:
+            raise TypeError("the function of update must return the new value, got None")
+        return None if value is None else self.encode(value)
 
     def record(self, entry: Entry) -> Record:
         """Decode a stored record."""

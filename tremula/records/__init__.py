@@ -1,0 +1,1 @@
+"""Tuple keys and the layout of collections, which clients and `context.store` share."""

@@ -1,0 +1,88 @@
+"""The types that a store and its collections have in an async function."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Protocol, SupportsIndex, TypeVar, overload
+
+if TYPE_CHECKING:
+    from tremula.records.indexes import Codec, Index, Record
+    from tremula.records.tuples import Key, Subspace
+    from tremula.values.units import Duration
+
+T = TypeVar("T")
+
+
+class AsyncStore(Protocol):
+    """The type of a `Store` in an async function. Its reads must be awaited, and writes may be."""
+
+    @overload
+    async def get(self, key: str, type: type[T]) -> T | None: ...
+    @overload
+    async def get(self, key: str, type: object = ...) -> Any | None: ...
+    @overload
+    async def range(
+        self,
+        start: str = "",
+        end: str = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        type: type[T],
+    ) -> dict[str, T]: ...
+    @overload
+    async def range(
+        self,
+        start: str = "",
+        end: str = "",
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
+        type: object = ...,
+    ) -> dict[str, Any]: ...
+    async def count(self, start: str = "", end: str = "", *, prefix: str | None = None) -> int: ...
+    def collection(
+        self, space: Subspace | Key, indexes: Iterable[Index] = (), *, codec: Codec = json
+    ) -> AsyncStoreCollection: ...
+    def put(
+        self,
+        key: str,
+        value: object,
+        *,
+        ttl: Duration | None = None,
+        lease: SupportsIndex | str | None = None,
+        keep_ttl: bool = False,
+    ) -> Awaitable[None]: ...
+    def delete(self, key: str) -> Awaitable[None]: ...
+    def increment(
+        self,
+        key: str,
+        amount: int = 1,
+        *,
+        ttl: Duration | None = None,
+        lease: SupportsIndex | str | None = None,
+    ) -> Awaitable[None]: ...
+
+
+class AsyncStoreCollection(Protocol):
+    """The type of a `StoreCollection` in an async function. Its writes read, so await them too."""
+
+    @property
+    def records(self) -> Subspace: ...
+    async def get(self, record_id: Key) -> Record | None: ...
+    async def put(self, record_id: Key, value: Any) -> None: ...
+    async def delete(self, record_id: Key) -> None: ...
+    async def update(self, record_id: Key, function: Callable[[Any], Any]) -> Record | None: ...
+    async def lookup(self, index: str, value: Key) -> list[Record]: ...
+    async def scan(
+        self,
+        index: str | None = None,
+        *,
+        prefix: Key = (),
+        start: Key = (),
+        end: Key = (),
+        limit: int | None = None,
+    ) -> list[Record]: ...

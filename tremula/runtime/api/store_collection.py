@@ -1,0 +1,144 @@
+"""`store.collection`: records and their indexes, inside the transaction of one attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from tremula import effects
+from tremula.effects import Effect
+from tremula.records.indexes import Entry, Layout, Record, UniqueViolation
+from tremula.records.tuples import Key, Subspace
+from tremula.values.typed_json.changes import warn_once
+
+T = TypeVar("T")
+
+
+class _Store(Protocol):
+    def _run(self, read: Coroutine[Any, Any, T]) -> T: ...
+    def _write(self, effect: Effect) -> None: ...
+    async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]: ...
+    async def _read_range(
+        self, start: str, end: str, limit: int | None, *, keys_only: bool = False
+    ) -> dict[str, bytes]: ...
+
+
+class _Entry(NamedTuple):
+    key: str
+    value: bytes
+    mod_revision: int = 0
+
+
+class _Operation:
+    """The `Transaction` of one method. Its writes reach the store only if that succeeds."""
+
+    def __init__(self, store: _Store) -> None:
+        self._store = store
+        self.writes: list[Effect] = []
+
+    async def get(self, *keys: str) -> dict[str, _Entry]:
+        values = await self._store._read_keys(keys)
+        return {key: _Entry(key, value) for key, value in values.items()}
+
+    async def is_empty(self, bounds: tuple[str, str]) -> bool:
+        return not await self._store._read_range(*bounds, 1, keys_only=True)
+
+
+class StoreCollection:
+    """A collection whose reads and writes belong to a store. In an async function, await them."""
+
+    def __init__(self, store: _Store, layout: Layout) -> None:
+        self._store = store
+        self._layout = layout
+
+    @property
+    def records(self) -> Subspace:
+        """The subspace of the records without the indexes."""
+        return self._layout.records
+
+    def get(self, record_id: Key) -> Record | None:
+        """Return a record, or None."""
+        return self._store._run(self._get(record_id))
+
+    def put(self, record_id: Key, value: Any) -> None:
+        """Write a record. Raises UniqueViolation, and then writes nothing."""
+        data = self._layout.encode(value)
+        return self._store._run(self._write(record_id, lambda _: data))
+
+    def delete(self, record_id: Key) -> None:
+        """Delete a record, if it exists."""
+        return self._store._run(self._write(record_id, lambda _: None))
+
+    def update(self, record_id: Key, function: Callable[[Any], Any]) -> Record | None:
+        """Replace a record's value, or None, with `function(value)`. Return the new record."""
+
+        async def update() -> Record | None:
+            await self._write(record_id, lambda old: self._layout.updated(old, function))
+            return await self._get(record_id)
+
+        return self._store._run(update())
+
+    def lookup(self, index: str, value: Key) -> list[Record]:
+        """Return the records that have exactly this value in an index, ordered by id."""
+        return self._store._run(self._scan(index, self._layout.value_range(index, value), None))
+
+    def scan(
+        self,
+        index: str | None = None,
+        *,
+        prefix: Key = (),
+        start: Key = (),
+        end: Key = (),
+        limit: int | None = None,
+    ) -> list[Record]:
+        """Return the first `limit` records in the order of an index, or else of their ids.
+
+        `prefix` fixes the leading elements. The remaining ones run from `start` up to but excluding
+        `end`.
+        """
+        bounds = self._layout.order(index)[prefix].range(start, end)
+        return self._store._run(self._scan(index, bounds, limit))
+
+    async def _get(self, record_id: Key) -> Record | None:
+        key = self.records.pack(record_id)
+        found = await _Operation(self._store).get(key)
+        return self._layout.record(found[key]) if found else None
+
+    async def _write(self, record_id: Key, change: Callable[[Entry | None], bytes | None]) -> None:
+        layout = self._layout
+        key = self.records.pack(record_id)
+        while True:
+            operation = _Operation(self._store)
+            before = await operation.get(layout.schema_key, key)
+            schema = await layout.read_schema(operation)
+            old = before.get(key)
+            data = change(old)
+            violations, _ = await layout.prepare_entries(operation, schema, key, old, data)
+            # Another task of this attempt may have written them meanwhile.
+            if before == await operation.get(layout.schema_key, key):
+                break
+        for warning in layout.unenforced(schema):
+            warn_once(warning)
+        if violations:
+            raise UniqueViolation.listing(violations)
+        for effect in operation.writes:
+            self._store._write(effect)
+        self._store._write(effects.delete(key) if data is None else effects.put(key, data))
+
+    async def _scan(
+        self, name: str | None, bounds: tuple[str, str], limit: int | None
+    ) -> list[Record]:
+        layout = self._layout
+        operation = _Operation(self._store)
+        index = None if name is None else await layout.ready_index(operation, name)
+        rows = await self._store._read_range(*bounds, limit)
+        entries = [_Entry(key, value) for key, value in rows.items()]
+        if index is None:
+            return [layout.record(entry) for entry in entries]
+        records = await operation.get(*map(layout.record_key, entries))
+        found = []
+        for entry in entries:
+            record = records.get(layout.record_key(entry))
+            if record and entry.key in layout.entry_keys(record.key, record.value, index):
+                found.append(layout.record(record))
+        return found
