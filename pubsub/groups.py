@@ -18,6 +18,7 @@ from pubsub.group_state import (
     backoff,
     call_table,
     competing_tables,
+    contention,
     dead_letter_copies,
     deadlines,
     event_jobs,
@@ -29,6 +30,7 @@ from pubsub.group_state import (
     job_tables,
     leasing_groups,
     rates,
+    released_reservations,
     reservations,
     timer_table,
     worker_losses,
@@ -63,7 +65,9 @@ SCHEMA: Final = (
     + replays.SCHEMA
     + losses.SCHEMA
     + inheritance.SCHEMA
+    + released_reservations.SCHEMA
     + reservations.SCHEMA
+    + contention.SCHEMA
     + sleeping.SCHEMA
     + job_tables.SCHEMA
     + backoff.SCHEMA

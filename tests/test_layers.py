@@ -80,7 +80,7 @@ IO_MODULES = {
     "tremula/private_names": "of_asyncio of_trio",
     "tremula/runtime/calls": "context deadlines logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
-    " interruption signal_handlers",
+    " clock interruption signal_handlers",
 }
 # Folders whose purpose is I/O, and the modules in them that must stay pure.
 IO_FOLDERS = (

@@ -18,6 +18,7 @@ _HOLD_REASONS = {
     HoldReason.BATCH: "batch_wait: its batch waits for more",
     HoldReason.AFTER: "after: another handler is not done with it",
     HoldReason.COMMIT: "the effects of an earlier event of its key are being committed",
+    HoldReason.STUCK: "it takes turns with other events that keep conflicting",
     HoldReason.RATE: "rate is used up",
     HoldReason.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }

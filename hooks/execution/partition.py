@@ -49,6 +49,7 @@ class HoldReason(StrEnum):
     BATCH = "batch"  # waiting for more events
     AFTER = "after"  # another handler has not finished it
     COMMIT = "commit"  # the effects of an earlier event of its key are not committed yet
+    STUCK = "stuck"  # other events that keep conflicting have their turn
     RATE = "rate_limit"  # this and BREAKER hold the whole handler
     BREAKER = "breaker"
 
@@ -102,6 +103,9 @@ class Item:
     is_stale = False  # it is running, but an earlier event of its key must run again
     conflict: str | None = None  # why it last had to run again
     conflicts = 0  # how often its reads were changed
+    run_ms = 0  # the duration of its last run as a transaction
+    stuck_runs = 0  # see `Reruns`
+    is_isolated = False  # it reads only committed values, and only the cluster validates them
     waits = 0  # how often a key that it writes was reserved
     conditions: dict[str, int] | None = None  # the expected revisions that failed last
     repeated_after = 0  # the newest revision at that time

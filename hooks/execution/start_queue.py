@@ -31,6 +31,8 @@ class StartQueue:
         self.is_full = False  # reading has stopped until an event finishes
         self.backlog_to = 0  # reading continues at once, up to this revision; 0 if it does not
         self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
+        self.has_snoozed = False  # at any time; the key of a stuck event counts too
+        self.recheck_ms = 0  # when the handler stops waiting for its starving events
         self._uncommitted: list[Item] = []  # waiting for the next checkpoint
         self._filling: dict[PartitionWork, list[Item]] = {}  # their ready events
         self._limits = limits
@@ -78,6 +80,17 @@ class StartQueue:
             self.ready.appendleft(item)
         else:
             self.ready.append(item)
+
+    def hold(self, item: Item, reason: HoldReason) -> None:
+        """Take an event out of the ready queue, until the caller makes it ready again."""
+        item.state, item.held, item.due_ms, item.timer_id = State.HELD, reason, 0, 0
+        while item in self.ready:
+            self.ready.remove(item)
+
+    def snooze(self, item: Item) -> None:
+        """Count an event's key toward the limit of snoozed events only (docs/adr/0084)."""
+        self.has_snoozed = True
+        item.partition.snooze(item.key)
 
     def release_committed(self) -> None:
         """Check the events again that wait for a commit."""
@@ -152,6 +165,8 @@ class StartQueue:
             closed = self.shaping.handler_hold(now_ms)
             if closed is not None and closed[1] is not None:
                 due_ms = closed[1] if due_ms is None else min(due_ms, closed[1])
+        if self.recheck_ms > now_ms:
+            due_ms = self.recheck_ms if due_ms is None else min(due_ms, self.recheck_ms)
         # One turn reads only one slice, and checks only some of the blocked events.
         if self._filling or len(self._blocked) > self._limits.after_checks_max:
             turn_ms = now_ms + self._limits.after_turn_ms

@@ -3,11 +3,7 @@
 An attempt *conflicts* if a value that it read differs from an uncommitted write on this node, or
 from the cluster's when it is committed. The later events of its key then do not count either: those
 that have finished return to the queue behind it, and the outcomes of running ones are *stale*. No
-attempt is used up. This module does no I/O.
-
-An event that keeps losing *starves*. The handler then starts nothing else on this node until that
-event has run alone, on committed values. Against all other writers, it has a reservation
-(pubsub/group_state/reservations.py).
+attempt is used up. `reruns` decides when they start. This module does no I/O.
 """
 
 from collections import deque
@@ -17,6 +13,7 @@ from typing import Any, Final
 
 from hooks.execution import conditional_writes
 from hooks.execution.partition import Item, PartitionWork, State
+from hooks.execution.reruns import STARVING_FROM, STUCK_FROM, Reruns, is_slow, is_stuck
 from hooks.execution.start_queue import StartQueue
 from hooks.execution.uncommitted import Uncommitted, read_set
 from hooks.ports import Keys
@@ -25,8 +22,6 @@ from tremula.runtime.calls.outcomes import Failed, Succeeded
 from tremula.values import read_sets
 from tremula.values.read_sets import Read
 
-STARVING_FROM: Final = 3  # conflicts of one event
-_BACKOFF_FROM: Final = 12  # conflicts; only a writer outside of transactions causes so many
 _BACKOFF_FIRST_MS: Final = 4
 _BACKOFF_MS_MAX: Final = 250  # a reservation must outlast it
 _FAILURES_REPEATED_MAX: Final = 10  # a function may always fail, while its keys keep changing
@@ -64,7 +59,7 @@ class Transactions:
         self.losers: dict[Item, int] = {}
         self._starts = starts
         self._finished = finished
-        self._alone: Item | None = None  # the starving event that was started last
+        self._reruns = Reruns(starts)
         self._holding_left = 0
 
     def update(self) -> None:
@@ -83,20 +78,10 @@ class Transactions:
 
     # --- starting ---
 
-    def may_start(self, running: int) -> bool:
-        """Return whether an attempt may start. If an event starves, the oldest loser goes first."""
-        if self._alone is not None and self._alone.state is State.RUNNING:
-            return False
-        ready = [item for item in self.losers if item.state is State.READY]
-        if all(item.conflicts < STARVING_FROM for item in ready):
-            return True
-        if running or self.uncommitted.chains:
-            return False
-        ready.sort(key=_revision_of)
-        self._alone = ready[0]
-        if not self._starts.ready or self._starts.ready[0] is not self._alone:
-            self._starts.ready.extendleft(reversed(ready))
-        return True
+    def may_start(self, running: int, now_ms: int) -> bool:
+        """Return whether an attempt may start, and put the losers in their order."""
+        has_uncommitted = bool(self.uncommitted.chains)
+        return self._reruns.may_start(self.losers, running, now_ms, has_uncommitted=has_uncommitted)
 
     def hold_keys(self) -> None:
         """Let events wait here for the effects before them, instead of inside their function."""
@@ -134,11 +119,14 @@ class Transactions:
         return conditional_writes.with_conditions(effects, took_ms)
 
     def repeats_success(
-        self, items: Sequence[Item], effects: Sequence[Effect], now_ms: int
+        self, items: Sequence[Item], effects: Sequence[Effect], now_ms: int, took_ms: int
     ) -> bool:
         """Put an attempt's events back if an uncommitted write has changed its reads. Hot path."""
         reads = read_set(effects)
-        if reads is None or all(type(expected) is int for _, expected in reads):
+        if reads is None:
+            return False
+        _note_run(items, took_ms)
+        if items[0].is_isolated or all(type(expected) is int for _, expected in reads):
             return False
         self._remember(items[-1], reads)
         key = self.uncommitted.changed_key(reads)
@@ -148,9 +136,12 @@ class Transactions:
             )
         return key is not None
 
-    def repeats_failure(self, items: Sequence[Item], failure: Failed, now_ms: int) -> bool:
+    def repeats_failure(
+        self, items: Sequence[Item], failure: Failed, now_ms: int, took_ms: int
+    ) -> bool:
         """Put an event back instead of giving up on it, unless what it read is committed."""
         (item,) = items
+        _note_run(items, took_ms)
         repeats = self.losers.get(item, 0)
         if repeats >= _FAILURES_REPEATED_MAX or not read_sets.are_reads(failure.reads):
             return False
@@ -213,9 +204,9 @@ class Transactions:
         self.uncommitted.rebuild(self._finished)
         self.update()
         self._starts.release_committed()
-        if self.losers:
-            losers = self.losers.items()
-            self.losers = {item: count for item, count in losers if item.state is not State.GONE}
+        for item in [each for each in self.losers if each.state is State.GONE]:
+            del self.losers[item]
+            self._reruns.on_gone(item)
 
     # --- running again ---
 
@@ -230,7 +221,9 @@ class Transactions:
             loser.waits += 1
         else:
             loser.conflicts += 1
-        backoffs = loser.waits if is_reserved else loser.conflicts - _BACKOFF_FROM
+        backoffs = loser.waits if is_reserved else loser.conflicts - STUCK_FROM
+        if is_slow(loser):  # its runs are far enough apart
+            backoffs = 0
         for item in items:
             item.state = State.QUEUED
         firsts = []
@@ -247,7 +240,16 @@ class Transactions:
             first.conflicts = max(first.conflicts, loser.conflicts)
             self.losers.setdefault(first, 0)
             if first.state is not State.GONE:
+                self._set_aside(first)
                 self._resume(first)
+
+    def _set_aside(self, item: Item) -> None:
+        """Keep an event that is slow or stuck from holding other keys."""
+        item.is_isolated = is_slow(item) or is_stuck(item)
+        if is_stuck(item):
+            item.alone |= item.conflicts >= STARVING_FROM  # the rest of its batch may commit
+            self._starts.snooze(item)
+            self._reruns.end_turn(item)
 
     def put_back_stale(self, item: Item) -> None:
         """Queue an event whose attempt did not count, because one before it runs again."""
@@ -266,6 +268,13 @@ class Transactions:
             self._starts.make_ready(first)
         else:
             self._starts.delay(first, State.WAITING, first.due_ms)
+
+
+def _note_run(items: Sequence[Item], took_ms: int) -> None:
+    """Hot path: a quick event gets no instance dictionary."""
+    for item in items:
+        if item.run_ms != took_ms:
+            item.run_ms = took_ms
 
 
 def _backoff_ms(count: int) -> int:

@@ -147,7 +147,7 @@ class Uncommitted:
     def earlier(self, items: Sequence[Item]) -> Earlier:
         """Describe what precedes an attempt or a series. Hot path."""
         follows = self.follows(items[0])
-        if not self.has_values:
+        if not self.has_values or items[0].is_isolated:
             return Earlier(follows) if follows else NOTHING_EARLIER
         last_reads = set(next(reversed(self._last_reads.values()), ()))  # all keys may share these
         written: set[str] = set()

@@ -80,7 +80,6 @@ class HandlerWork:
         self.pace = series.Pace()
         self.key_changes = KeyChanges()
         self.retry_times = retry.RetryTimes()
-        self.has_snoozed = False  # at any time
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
@@ -275,7 +274,7 @@ class HandlerWork:
             self.running >= self.definition.concurrency
             or len(self.finished) + self._following >= self._limits.unsettled_events_max
             or self.effects_bytes >= 2 * self._limits.checkpoint_bytes_max
-            or (self.transactions.losers and not self.transactions.may_start(self.running))
+            or (self.transactions.losers and not self.transactions.may_start(self.running, now_ms))
         ):
             return ()
         ready = self._starts.ready
@@ -366,7 +365,7 @@ class HandlerWork:
             if due_ms < newest.deadline_ms:
                 self._starts.retry(items, due_ms, is_probe)
                 return
-        if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms):
+        if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms, took_ms):
             return
         retry.record_failure(newest, self.definition, outcome.error)
         self._finish(items, now_ms)
@@ -378,7 +377,7 @@ class HandlerWork:
         if newest.guard is not None:
             effects = newest.guard.protect(effects)
         if effects:
-            if self.transactions.repeats_success(items, effects, now_ms):
+            if self.transactions.repeats_success(items, effects, now_ms, took_ms):
                 return
             newest.effects = effects
             newest.effects_bytes = sum([effect.size_bytes for effect in effects])
@@ -442,6 +441,11 @@ class HandlerWork:
     def is_full(self) -> bool:
         """Whether all reading has stopped until an event finishes."""
         return self._starts.is_full
+
+    @property
+    def has_snoozed(self) -> bool:
+        """Whether a key was snoozed or stuck at any time."""
+        return self._starts.has_snoozed
 
     @property
     def has_ready(self) -> bool:
@@ -565,13 +569,12 @@ class HandlerWork:
 
     def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
         """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
-        self.has_snoozed = True
         items[0].was_snoozed = True
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
         if items[-1].state is not State.GONE:
             for item in items:
-                item.partition.snooze(item.key)
+                self._starts.snooze(item)
             self._starts.wait(items, min(due_ms, items[0].deadline_ms))
 
     def _finish(self, items: Sequence[Item], now_ms: int) -> None:

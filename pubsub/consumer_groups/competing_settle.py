@@ -15,7 +15,7 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.consumer_groups.competing_leases import active_lease_rows
 from pubsub.group_state import competing_tables as tables
-from pubsub.group_state import leasing_groups, reservations
+from pubsub.group_state import contention, leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
 from pubsub.group_state.job_tables import result_bytes_max
@@ -37,7 +37,6 @@ from tremula.values.rejection import Rejection
 
 _CANCELLED: Final = "the job was cancelled: stop working on it"
 _NACKED: Final = "nacked"
-_TURN_DELAY_MS: Final = 50  # before a transaction runs again, unless this is its first conflict
 
 
 def settle(
@@ -138,9 +137,7 @@ def _apply_verdicts(
                 continue
             refused.append([revision, result.code, result.detail])
             if result.code in read_sets.RETRIED:
-                is_conflict = result.code == read_sets.CONFLICT
-                is_first = is_conflict and reservations.is_first_conflict(apply, revision)
-                row.postpone(event, 0 if is_first else _TURN_DELAY_MS)
+                row.postpone(event, contention.rerun_delay_ms(apply, revision, result.code))
             else:
                 row.dead_letter(event, f"{EFFECTS_REFUSED_PREFIX}{result.code}: {result.detail}")
         elif verdict == "nack":

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pubsub import chains, released_loops
 from pubsub.apply import Apply
-from pubsub.group_state import reservations
+from pubsub.group_state import contention
 from pubsub.lookup import batch_bytes
 from tremula.events import sources
 from tremula.events.event import Meta, compress_meta, expand_meta
@@ -156,25 +156,8 @@ def _run_unit(apply: Apply, revision: int, operations: Any, others: Sequence[int
 def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> Any:
     """Apply writes if the reads before them hold. A conflict changes only reservations."""
     check, *writes = operations
-    revision = min(events)  # a batch that runs again may have newer events
-    if problem := _reads_problem(apply, check):
-        return problem
-    has_reservations = reservations.exist(apply)
-    if has_reservations:
-        written = read_sets.written_keys(writes) or ()
-        if problem := reservations.reject_reserved(apply, revision, written):
-            return problem
-    result = apply.run(*check)
-    if isinstance(result, Rejection) and result.code == read_sets.CONFLICT:
-        reads = check[1][0]
-        reserve_ms, read_only = [*check[1], None, None][1:3]
-        if reserve_ms:
-            keys = [key for at, (key, _) in enumerate(reads) if at not in (read_only or ())]
-            reservations.reserve(apply, revision, keys, reserve_ms)
-        return result
-    if has_reservations:
-        reservations.release(apply, events)
-    return result or (run_atomically(apply, writes) if writes else None)
+    problem = _reads_problem(apply, check) or contention.validate(apply, events, check, writes)
+    return problem or (run_atomically(apply, writes) if writes else None)
 
 
 def _reads_problem(apply: Apply, check: Any) -> Rejection | None:

@@ -1,97 +1,206 @@
-"""Reserve keys for a transaction that has lost a conflict, so that it is not starved.
+"""Reserve what a transaction has read, for a few runs after a conflict (docs/adr/0101).
 
-A reservation stops the transactions of newer events, so the oldest always makes progress. After
-several conflicts it also delays all other writes for a while (cluster/core/server/write_delays.py).
-It ends when its transaction commits, or after a time limit. Keys are stored as digests, which need
-no erasure.
+A reservation stops the transactions of newer events, so the oldest makes progress. The first
+conflict reserves what has changed, the second everything that was read, and the third also delays
+all other writes (cluster/core/server/write_delays.py). A reservation that ends without a commit has
+a *cooldown*, during which the same function reserves nothing if it loses on that key.
 """
 
 from collections.abc import Iterable
-from hashlib import sha256
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 
 from pubsub.apply import Apply
-from tremula.limits.keys import RESERVATION_MS_MAX, WRITE_DELAY_CONFLICTS, WRITE_DELAY_MS_MAX
-from tremula.values.read_sets import reservation_ms
-from tremula.values.rejection import Rejection
+from tremula.limits.keys import (
+    EXPIRED_KEYS_MAX,
+    RESERVATION_COOLDOWN_MS_MAX,
+    RESERVATION_MS_MAX,
+    RESERVED_RANGES_MAX,
+    WRITE_DELAY_CONFLICTS,
+    WRITE_DELAY_MS_MAX,
+)
+from tremula.values import read_sets
 
+SINCE: Final = 14  # entry version
 SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS key_reservations(
-    key_digest BLOB PRIMARY KEY,
-    revision INTEGER NOT NULL,       -- of the event or job that holds it
-    until_ms INTEGER NOT NULL,       -- on the elapsed clock
-    conflicts INTEGER NOT NULL,      -- since it last delayed writes
-    delay_until_ms INTEGER NOT NULL  -- other writes wait until then; 0 if they never had to
+CREATE TABLE IF NOT EXISTS reservations(
+    is_range INTEGER NOT NULL,
+    start TEXT NOT NULL,
+    stop TEXT NOT NULL,               -- '' for a key, or for a range without an end
+    source TEXT NOT NULL,
+    is_slow INTEGER NOT NULL,         -- so that slow events cause no cooldown for quick ones
+    revision INTEGER NOT NULL,        -- of the event or job that holds it
+    conflicts INTEGER NOT NULL,
+    since_ms INTEGER NOT NULL,        -- on the elapsed clock
+    until_ms INTEGER NOT NULL,
+    delay_until_ms INTEGER NOT NULL,  -- other writes wait until then, or 0
+    cooldown_ms INTEGER NOT NULL,     -- follows `until_ms`
+    PRIMARY KEY(is_range, start, stop, source, is_slow)
 ) STRICT, WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS key_reservations_by_revision ON key_reservations(revision);
-CREATE INDEX IF NOT EXISTS key_reservations_by_end ON key_reservations(until_ms);
-CREATE INDEX IF NOT EXISTS key_reservations_by_delay ON key_reservations(delay_until_ms);
+CREATE INDEX IF NOT EXISTS reservations_by_revision ON reservations(revision);
+CREATE INDEX IF NOT EXISTS reservations_by_end ON reservations(is_range, until_ms);
+CREATE INDEX IF NOT EXISTS reservations_by_delay ON reservations(delay_until_ms);
 """
+_ONE: Final = "is_range = ? AND start = ? AND stop = ? AND source = ? AND is_slow = ?"
+_COVERING: Final = (
+    "SELECT revision, source, delay_until_ms FROM reservations"
+    " WHERE is_range = 0 AND start = ?1 AND +until_ms > ?2 UNION ALL"
+    " SELECT revision, source, delay_until_ms FROM reservations INDEXED BY reservations_by_end"
+    " WHERE is_range = 1 AND until_ms > ?2 AND start <= ?1 AND (stop = '' OR ?1 < stop)"
+)
+_COOLDOWN_GROWTH: Final = 4
 
 
-def exist(apply: Apply) -> bool:
-    """Return whether any key is reserved, after removing expired reservations. Hot path."""
-    execute = apply.connection.execute
-    until_ms = execute("SELECT min(until_ms) FROM key_reservations").get
-    if until_ms is not None and until_ms <= apply.elapsed_ms:
-        execute("DELETE FROM key_reservations WHERE until_ms <= ?", (apply.elapsed_ms,))
-    return until_ms is not None
+class Span(NamedTuple):
+    """A key or a range."""
+
+    is_range: bool
+    start: str
+    stop: str
 
 
-def reject_reserved(apply: Apply, revision: int, keys: Iterable[str]) -> Rejection | None:
-    """Reject writes to keys that an older event has reserved."""
-    query = "SELECT 1 FROM key_reservations WHERE key_digest = ? AND revision < ?"
-    for key in keys:
-        if apply.connection.execute(query, (_digest(key), revision)).get:
-            return Rejection(
-                "key_reserved", f'the key "{key}" is reserved for an older transaction'
-            )
-    return None
+class Conflict(NamedTuple):
+    """A run of a transaction that could not commit."""
+
+    source: str
+    revision: int
+    reserve_ms: int
+    writable: set[Span]  # what it has read, and its token may write
+    changed: set[Span]
+
+    @property
+    def run_ms(self) -> int:
+        """How long its function took. This reverses `reservation_ms`."""
+        return (self.reserve_ms - read_sets.reservation_ms(0)) // 2
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether its function takes longer than other writes can wait."""
+        return self.run_ms > WRITE_DELAY_MS_MAX
 
 
-def reserve(apply: Apply, revision: int, keys: Iterable[str], duration_ms: int) -> None:
-    """Reserve those of the keys that no older event has."""
-    now_ms = apply.elapsed_ms
-    until_ms = now_ms + min(duration_ms, RESERVATION_MS_MAX)
-    apply.connection.executemany(
-        "INSERT INTO key_reservations VALUES(?1, ?2, ?3, 1, 0) ON CONFLICT DO UPDATE"
-        " SET revision = ?2, until_ms = ?3, conflicts = conflicts + (delay_until_ms <= ?4)"
-        " WHERE ?2 <= revision",
-        [(_digest(key), revision, until_ms, now_ms) for key in dict.fromkeys(keys)],
-    )
-    if duration_ms <= reservation_ms(WRITE_DELAY_MS_MAX):  # a slower function would gain nothing
-        # A delay is never extended, so all nodes end it together, and writers get their turn.
-        apply.connection.execute(
-            "UPDATE key_reservations SET conflicts = 0, delay_until_ms = ?"
-            " WHERE revision = ? AND conflicts >= ?",
-            (min(until_ms, now_ms + WRITE_DELAY_MS_MAX), revision, WRITE_DELAY_CONFLICTS),
-        )
+class Holder(NamedTuple):
+    """A transaction that has reserved a key."""
+
+    revision: int
+    source: str
+    delay_until_ms: int
+
+
+class _Row(NamedTuple):
+    revision: int
+    conflicts: int
+    since_ms: int
+    until_ms: int
+    delay_until_ms: int
+    cooldown_ms: int
+
+
+def holders(connection: apsw.Connection, key: str, now_ms: int) -> list[Holder]:
+    """Return the transactions that have reserved a key, in any order."""
+    return [*map(Holder._make, connection.execute(_COVERING, (key, now_ms)))]
 
 
 def last_delay_ms(connection: apsw.Connection) -> int:
     """Return until when the writes to any key wait, on the elapsed clock, or 0. Hot path."""
-    return int(connection.execute("SELECT max(delay_until_ms) FROM key_reservations").get or 0)
+    return int(connection.execute("SELECT max(delay_until_ms) FROM reservations").get or 0)
 
 
-def delay_ms(connection: apsw.Connection, key: str) -> int:
-    """Return until when a write to a key waits, on the elapsed clock, or 0."""
-    query = "SELECT delay_until_ms FROM key_reservations WHERE key_digest = ?"
-    return int(connection.execute(query, (_digest(key),)).get or 0)
+def reserve(apply: Apply, conflict: Conflict) -> bool:
+    """Protect the next run of a transaction. Return False if no reservation can help it now."""
+    now_ms, changed = apply.elapsed_ms, conflict.changed
+    _forget_old(apply)
+    rows = _load(apply, conflict)
+    active = {span: row for span, row in rows.items() if row.until_ms > now_ms}
+    ended = {span: row for span, row in rows.items() if span not in active}
+    cooling = {span for span, row in ended.items() if now_ms < row.until_ms + row.cooldown_ms}
+    taken = {span for span, row in active.items() if row.revision < conflict.revision}
+    held = {span for span, row in active.items() if row.revision == conflict.revision}
+    available = conflict.writable - cooling - taken
+    if not changed <= available:
+        _delete(apply, conflict, held)
+        return changed - available <= taken  # its turn follows that of an older event
+    if not held:  # a key that is known to be busy must hold first
+        _store(apply, conflict, changed.intersection(rows) or changed, rows, conflicts=1)
+        return True
+    last = max(rows[span] for span in held)
+    if conflict.is_slow:
+        if now_ms - last.since_ms < conflict.run_ms:
+            return True  # a parallel step, which began before the reservation
+        has_failed = last.conflicts > 1 or not held.isdisjoint(changed)
+    else:
+        if now_ms < last.delay_until_ms:
+            return True  # a delay is never extended, so all nodes end it together
+        has_failed = last.delay_until_ms > 0
+    if has_failed:
+        lost = held & changed or held
+        _delete(apply, conflict, held - lost)
+        ends = [(now_ms, *key) for key in _primary_keys(conflict, lost)]
+        apply.connection.executemany(f"UPDATE reservations SET until_ms = ? WHERE {_ONE}", ends)
+        return False
+    _store(apply, conflict, available, rows, conflicts=last.conflicts + 1)
+    return True
 
 
-def is_first_conflict(apply: Apply, revision: int) -> bool:
-    """Return whether an event has reserved a key with its latest conflict, and not before."""
-    query = "SELECT 1 FROM key_reservations WHERE revision = ? AND conflicts = 1 LIMIT 1"
-    return bool(apply.connection.execute(query, (revision,)).get)
+def release(apply: Apply, source: str, revisions: Iterable[int]) -> None:
+    """End the reservations of these events, and the cooldowns that they have caused."""
+    query = "DELETE FROM reservations WHERE revision = ? AND source = ?"
+    apply.connection.executemany(query, [(revision, source) for revision in revisions])
 
 
-def release(apply: Apply, revisions: Iterable[int]) -> None:
-    """End the reservations of these events."""
-    rows = [(revision,) for revision in revisions]
-    apply.connection.executemany("DELETE FROM key_reservations WHERE revision = ?", rows)
+def clear(apply: Apply) -> None:
+    """Forget all reservations. The bounds of a range may contain a value that is being erased."""
+    apply.connection.execute("DELETE FROM reservations")
 
 
-def _digest(key: str) -> bytes:
-    return sha256(key.encode()).digest()[:16]
+def _primary_keys(conflict: Conflict, spans: Iterable[Span]) -> list[tuple[Any, ...]]:
+    return [(*span, conflict.source, conflict.is_slow) for span in sorted(spans)]
+
+
+def _load(apply: Apply, conflict: Conflict) -> dict[Span, _Row]:
+    keys = _primary_keys(conflict, conflict.writable)
+    found = apply.connection.executemany(f"SELECT * FROM reservations WHERE {_ONE}", keys)
+    return {Span._make(row[:3]): _Row._make(row[5:]) for row in found}
+
+
+def _delete(apply: Apply, conflict: Conflict, spans: set[Span]) -> None:
+    keys = _primary_keys(conflict, spans)
+    apply.connection.executemany(f"DELETE FROM reservations WHERE {_ONE}", keys)
+
+
+def _store(
+    apply: Apply, conflict: Conflict, spans: set[Span], rows: dict[Span, _Row], *, conflicts: int
+) -> None:
+    execute, now_ms = apply.connection.execute, apply.elapsed_ms
+    until_ms = now_ms + conflict.reserve_ms
+    delay_until_ms = 0
+    if conflicts >= WRITE_DELAY_CONFLICTS:
+        delay_until_ms = min(until_ms, now_ms + WRITE_DELAY_MS_MAX)
+    query = "SELECT count(*) FROM reservations WHERE is_range = 1 AND until_ms > ?"
+    ranges = execute(query, (now_ms,)).get
+    for span in sorted(spans):
+        previous = rows.get(span)
+        if previous is not None and previous.until_ms > now_ms:
+            cooldown_ms = previous.cooldown_ms
+        elif span.is_range and ranges >= RESERVED_RANGES_MAX:
+            continue
+        else:
+            ranges += span.is_range
+            shorter_ms = conflict.reserve_ms if previous is None else previous.cooldown_ms
+            cooldown_ms = min(_COOLDOWN_GROWTH * shorter_ms, RESERVATION_COOLDOWN_MS_MAX)
+        row = _Row(conflict.revision, conflicts, now_ms, until_ms, delay_until_ms, cooldown_ms)
+        execute(
+            "INSERT OR REPLACE INTO reservations VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (*span, conflict.source, conflict.is_slow, *row),
+        )
+
+
+def _forget_old(apply: Apply) -> None:
+    key = "is_range, start, stop, source, is_slow"
+    apply.connection.execute(
+        f"DELETE FROM reservations WHERE ({key}) IN (SELECT {key} FROM reservations"
+        " WHERE is_range IN (0, 1) AND until_ms < ?"
+        " ORDER BY is_range, until_ms, start, stop, source, is_slow LIMIT ?)",
+        (apply.elapsed_ms - RESERVATION_COOLDOWN_MS_MAX - RESERVATION_MS_MAX, EXPIRED_KEYS_MAX),
+    )

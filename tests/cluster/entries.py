@@ -65,6 +65,8 @@ TABLES = (
     "key_feeds",
     "held_keys",
     "key_reservations",
+    "reservations",
+    "contenders",
     "removed_groups",
     "replays",
     "replay_state",

@@ -165,6 +165,8 @@ TRANSACTION_RANGE_BYTES_MAX: Final = 4 * MIB  # the values in those ranges
 TRANSACTION_RANGE_KEY_BYTES: Final = 3 * KIB // 2  # what each counts as towards REPLACED_BYTES_MAX
 TRANSACTION_EXPIRED_KEYS_MAX: Final = 1_000  # expired keys that its commit skips, or it runs again
 RESERVATION_MS_MAX: Final = 60_000  # for which a transaction reserves its keys after a conflict
+RESERVED_RANGES_MAX: Final = 256  # at one time; each write of a transaction is compared with them
+RESERVATION_COOLDOWN_MS_MAX: Final = 600_000  # after a function has reserved a key in vain
 WRITE_DELAY_CONFLICTS: Final = 3  # of a transaction, after which other writes to its keys wait
 WRITE_DELAY_MS_MAX: Final = 2_000  # for which they wait; a client leaves a node silent for 2.5 s
 

@@ -21,7 +21,7 @@ from tremula.values.encoding import shorten
 from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
 from tremula.workflows.calls import Call
-from tremula.workflows.entries import COMPLETED, FAILED, Entry
+from tremula.workflows.entries import COMPLETED, FAILED, WAITING, Entry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
 from tremula.workflows.step_store import StepTransaction
@@ -238,7 +238,9 @@ class StepCall(Call):
             error,
             retry_ms,
         )
-        entry.attempts = 1 if earlier is None else earlier.attempts + 1
+        entry.attempts = 0 if earlier is None else earlier.attempts
+        if error is not None or entry.state != WAITING:  # otherwise it pauses after conflicts
+            entry.attempts += 1
         entry.result = result
         entry.error = error
         self.running = None

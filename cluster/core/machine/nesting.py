@@ -25,6 +25,10 @@ def contents(row: Request, args: list[Any]) -> Iterable[Call]:
     return nesting_of(row).contents(args) if row.nests else ()
 
 
+class Unapplied(list[Any]):
+    """The result of a request that has succeeded without its effects, so no quota pays for it."""
+
+
 def inner_lists(values: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the non-empty lists inside the lists among `values`."""
     for value in values:

@@ -79,7 +79,9 @@ FORGOTTEN: Final = Rejection(
 """Stands for a result that is not stored. Its text is replicated, and cannot change."""
 
 
-def _pack_rejection(value: Any) -> msgpack.ExtType:
+def _pack_special(value: Any) -> object:
+    if isinstance(value, list):  # a subclass
+        return list(value)
     if isinstance(value, Rejection):
         return msgpack.ExtType(_REJECTION, msgpack.packb(list(value)))
     raise TypeError(f"a result of type {type(value).__name__} cannot be remembered")
@@ -165,7 +167,7 @@ class Sessions:
         self._execute: Callable[..., Any] = connection.execute
         self._cursor = connection.cursor()  # for `flush`; creating one each time is slower
         # strict_types: without it a Rejection would be packed as the tuple that it also is.
-        packer = msgpack.Packer(default=_pack_rejection, strict_types=True)
+        packer = msgpack.Packer(default=_pack_special, strict_types=True)
         self._pack: Callable[[object], bytes] = packer.pack
         self._windows: dict[int, _Window] = {}
         self._touched: dict[int, _Window] = {}  # by the entry in progress

@@ -11,6 +11,7 @@ from cluster.core.access.author_findings import orphan_findings
 from cluster.core.node.clocks import Clocks
 from cluster.core.node.group_findings import group_findings
 from cluster.core.node.token_findings import expiry_findings
+from cluster.core.node.transaction_findings import transaction_findings
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
 from cluster.core.system.findings import Finding, not_checked
@@ -18,12 +19,13 @@ from tremula.errors import Overloaded
 
 
 async def leader_findings(node: ServedNode, clocks: Clocks) -> list[Finding]:
-    """On the leader, check the groups and the tokens, each in a thread."""
+    """On the leader, check the groups, transactions and tokens, each in a thread."""
     if (stamps := clocks.stamps()) is None:  # the machine's clock advances only with writes
         return []
     steady_ms, wall_ms = stamps[0], node.machine.to_wall_ms(stamps[0])
     checks: dict[str, Callable[[apsw.Connection], list[Finding]]] = {
         "groups": partial(group_findings, node.open_index, steady_ms, wall_ms),
+        "transactions": partial(transaction_findings, stamps[1]),
         "tokens": lambda reader: [*orphan_findings(reader), *expiry_findings(reader, steady_ms)],
     }
     found: list[Finding] = []

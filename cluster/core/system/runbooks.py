@@ -22,7 +22,7 @@ _CHECKS: Final = {
     "damaged-state": "damage digest scan",
     "disk-full": "disk retention state",
     "erase-secret": "erasure",
-    "failing-handler": "handlers",
+    "failing-handler": "handlers transactions",
     "host-problems": "connections descriptors gateway log packages permissions software",
     "node-down": "cluster leader members node",
     "quorum-lost": "quorum",

@@ -16,6 +16,7 @@ from cluster.features.erasure.table import DELAYED, EVENT, KEY, Erasure
 from cluster.features.etcd import kept_values
 from cluster.features.vetoes.operations import RuleCache
 from pubsub import log
+from pubsub.group_state import reservations
 from pubsub.publishing import delayed
 from tremula.events.addressing import CARRIERS, original_revision
 from tremula.events.event import AUDIT_CHANGED
@@ -49,6 +50,7 @@ def start(
     audit = (None, "erasure.start", f"{erasure.kind}:{erasure.target}")
     erasure.id = apply.emit(AUDIT_CHANGED, None, audit, apply.meta)
     table.store(apply.connection, erasure)
+    reservations.clear(apply)
     apply.wakeups.leader_work += 1
     execute(
         "DELETE FROM erasures WHERE id IN"

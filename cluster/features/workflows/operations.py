@@ -8,13 +8,14 @@ from typing import Any, Final
 import msgpack
 
 from cluster.core.machine.apply_context import ApplyContext
+from cluster.core.machine.nesting import Unapplied
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import deadlocks, details, journal, origins, retries, table
 from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
-from pubsub.group_state import deadlines, job_definitions, job_tables, rates
+from pubsub.group_state import contention, deadlines, job_definitions, job_tables, rates
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.queue import Queue
@@ -32,6 +33,7 @@ from tremula.limits.workflows import (
     WARNING_BYTES_MAX,
 )
 from tremula.values.arguments import is_count, malformed
+from tremula.values.read_sets import CONFLICT
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import CANCELLED, COMPLETED, FAILED, READY, RESTART_ENTRY, WAITING
 
@@ -108,7 +110,7 @@ def step(
     elif error is None:
         refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects)
         if refusal:
-            return refusal
+            return _pause_step(apply, run, name, call, refusal)
         state = COMPLETED
     elif retry_ms is None:
         state = FAILED
@@ -265,6 +267,20 @@ def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
         case [[_, operations, *rest] as unit] if not rest or is_traced(apply, unit, 3):
             return validate_operations(operations)
     return malformed("effects: expected a list with at most one [run, operations]")
+
+
+def _pause_step(
+    apply: ApplyContext, run: table.Run, name: str, call: details.CallDetails, refusal: Rejection
+) -> list[Any] | Rejection:
+    """Let a step that cannot commit wait as for a retry, so that its run needs no worker."""
+    pause_ms = contention.pause_ms(apply, run.id) if refusal.code == CONFLICT else 0
+    if not pause_ms:
+        return refusal
+    entry = journal.open_entry(apply, run, name, "step", will_wait=True)
+    if isinstance(entry, Rejection):
+        return refusal
+    entry.due_ms = apply.steady_ms + pause_ms
+    return Unapplied(journal.save(apply, run, entry, WAITING, call))
 
 
 def _apply_effects(apply: ApplyContext, run_id: int, units: Any) -> Rejection | None:

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups
+from pubsub.group_state import reservations
 from tests.hooks.transactions.fleet import GROUP, Cluster
 from tremula.limits.keys import RESERVATION_MS_MAX, TRANSACTION_READS_MAX
 from tremula.values.read_sets import CHECK, CONFLICT, RESERVED, fingerprint
@@ -71,9 +72,10 @@ def test_a_read_holds_only_for_its_value(size: int) -> None:
     assert dict.fromkeys(owner.sent[:3], CONFLICT) == owner.checkpoint(units)
 
 
-def test_a_reservation_stops_only_newer_transactions() -> None:
+@pytest.mark.parametrize("version", [13, 14])
+def test_a_reservation_stops_only_newer_transactions(version: int) -> None:
     """It ends with the commit of its event."""
-    owner = Owner()
+    owner = Owner(version=version)
     older, holder, newer, blind = owner.sent
     rewrite = ["put", ["total", b"1"]]
     assert {holder: CONFLICT} == owner.checkpoint({holder: [STALE]})
@@ -92,6 +94,51 @@ def test_a_reservation_expires(reserve_ms: int) -> None:
     assert {newer: RESERVED} == owner.checkpoint({newer: [CURRENT, WRITE]})
     owner.elapsed_ms += 1
     assert owner.checkpoint({newer: [CURRENT, WRITE]}) == {}
+
+
+def lose(owner: Owner, revision: int, changed: str, read_only: Any = None) -> str:
+    """Let a run of 3 s that has read a, b and c conflict. Return the keys that are reserved."""
+    owner.elapsed_ms += 3_000
+    reads = [[key, b"stale" if key in changed else None] for key in "abc"]
+    result = owner.checkpoint({revision: [[CHECK, [reads, 7_000, read_only]]]})
+    assert {revision: CONFLICT} == result
+    return reserved(owner)
+
+
+def reserved(owner: Owner) -> str:
+    return "".join(k for k in "abc" if reservations.holders(owner.connection, k, owner.elapsed_ms))
+
+
+def test_a_reservation_grows_while_it_holds() -> None:
+    """Losing to an older transaction only starts it again."""
+    owner = Owner()
+    older, holder = owner.sent[:2]
+    assert [lose(owner, holder, key) for key in "ab"] == ["a", "abc"]
+    assert owner.checkpoint({older: [CURRENT, ["put", ["c", b""]]]}) == {}
+    assert lose(owner, holder, "c") == "c"
+
+
+def test_a_reservation_that_does_not_help_becomes_rare() -> None:
+    """Only its first trial holds the quiet key, and further events get no trials of their own."""
+    owner = Owner()
+    first, second = owner.sent[:2]
+    assert [lose(owner, first, keys) for keys in ("ab", "b")] == ["ab", ""]
+    trials = {run: keys for run in range(100) if (keys := lose(owner, second, "ab"))}
+    assert trials == {9: "b", 48: "b"}
+
+
+def test_a_conflict_on_a_read_only_key_reserves_nothing() -> None:
+    """The other keys would be held in vain."""
+    owner = Owner()
+    assert not lose(owner, owner.sent[0], "ab", read_only=[1])
+
+
+def test_an_erasure_ends_reservations() -> None:
+    """Their keys may be made of values."""
+    owner = Owner()
+    assert lose(owner, owner.sent[0], "a")
+    owner.do("erasure.start", "total")
+    assert not reserved(owner)
 
 
 def test_malformed_chains_reject_the_checkpoint() -> None:

@@ -54,7 +54,7 @@ def test_a_batch_that_grows_keeps_its_reservation() -> None:
     member.run_attempts()
     member.commit()
     assert revisions == committed(cluster)
-    assert not cluster.connection.execute("SELECT * FROM key_reservations").fetchall()
+    assert not cluster.connection.execute("SELECT * FROM reservations").fetchall()
 
 
 def test_batches_can_be_enabled_before_a_conflict() -> None:

@@ -116,14 +116,45 @@ def test_a_busy_writer_does_not_starve_a_transaction(place: str, writer: str) ->
     SimulatedCluster(1).run(scenario, hooks=functions, nodes=3 if writer == "batch" else 1)
 
 
+@hook("guests.*", start="earliest", max_attempts=1)
+async def guests(context: HookContext) -> None:
+    if context.topic == "guests.count":
+        context.store.put("count", await context.store.count(prefix="guests/"))
+        await trio.sleep(float(context.content()))  # sleep: a slow transaction, in virtual time
+    elif await context.store.get(context.key) is None:
+        context.store.put(context.key, "")
+
+
+@pytest.mark.parametrize(("is_plain", "run_s"), [(True, 0.5), (False, 3)])
+def test_new_keys_do_not_starve_a_range(is_plain: bool, run_s: float) -> None:
+    """Against transactions, even of its own handler, it may take longer than a write can wait."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            await client.publish("guests.count", run_s)
+            for number in range(20):
+                key = f"guests/{number}"
+                await (
+                    client.put(key, "") if is_plain else client.publish("guests.new", "", key=key)
+                )
+                assert await seconds(client.put("hosts", "")) < 0.2
+                await cluster.sleep(run_s / 3)
+                if await client.get("count"):
+                    return
+        raise AssertionError("the transaction has not committed")
+
+    SimulatedCluster(1).run(scenario, hooks=[guests], nodes=1)
+
+
 async def seconds(request: Awaitable[object]) -> float:
     start = trio.current_time()
     await request
     return trio.current_time() - start
 
 
-def stale_reads(*keys: str, reserve_ms: int = 4_000) -> Effect:
-    return Effect(CHECK, ([[key, b"stale"] for key in keys], reserve_ms, []))
+def stale_reads(key: str, *missing: str, reserve_ms: int = 4_000) -> Effect:
+    return Effect(CHECK, ([[key, b"stale"], *([each, None] for each in missing)], reserve_ms, []))
 
 
 async def lose(client: Client, check: Effect) -> None:
@@ -168,7 +199,7 @@ async def test_a_function_that_outlasts_the_delay_causes_none(teams: Teams) -> N
 async def test_a_job_reserves_only_keys_that_its_token_may_write(teams: Teams) -> None:
     """The node decides which those are, whatever the client has sent."""
     grants = "jobs.submit:q", "jobs.work:q", "keys.read:", "keys.write:own"
-    await lose(await teams.connect(await teams.token("team", *grants)), stale_reads("read", "own"))
+    await lose(await teams.connect(await teams.token("team", *grants)), stale_reads("own", "read"))
     assert await seconds(teams.admin.put("read", "")) < 0.2
     assert await seconds(teams.admin.put("own", "")) > 1
 
@@ -179,11 +210,11 @@ async def test_a_worker_s_hook_reserves_only_keys_that_it_may_write(teams: Teams
 
     async def handle(*_: object) -> Outcome:
         await trio.sleep(0.1)  # sleep: a slow handler, in virtual time
-        return Succeeded((stale_reads("read", "shop/own"),))
+        return Succeeded((stale_reads("shop/own", "read"),))
 
     token = await teams.token("shop", *SHOP, "keys.read:read")
     worker = await teams.start(token, PACK, handle=handle)
     await teams.order()
     await teams.eventually(lambda: len(worker.revisions) > WRITE_DELAY_CONFLICTS)
-    assert await seconds(teams.admin.put("read", "")) < 0.2
+    assert await seconds(teams.admin.delete("read")) < 0.2  # a change would end the reservation
     assert await seconds(teams.admin.put("shop/own", "")) > 1

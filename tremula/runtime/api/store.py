@@ -18,6 +18,7 @@ from tremula.protocol import LINEARIZABLE, prefix_range
 from tremula.runtime.api.earlier import LocalValues
 from tremula.runtime.api.stored_values import StoredValues
 from tremula.runtime.tasks import causes
+from tremula.runtime.tasks.clock import loop_clock
 from tremula.runtime.tasks.coroutines import finish
 from tremula.values import read_sets
 from tremula.values.arguments import is_count
@@ -70,7 +71,8 @@ class Store:
         self._client = client
         self._known = known
         self._is_async = is_async
-        self._began = time.monotonic()
+        self._clock = loop_clock() if is_async else time.monotonic
+        self._began = self._clock()
         self._reads: dict[str, bytes | None] = {}
         self._ranges: dict[tuple[str, Range], None] = {}  # with their starts
         self._in_ranges: dict[str, bytes] = {}  # the values that those validate
@@ -369,7 +371,7 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     is_serializable = not writes and store._fetches == 1 and not store._has_known_read
     if is_serializable or not (store._reads or store._ranges):  # one response is consistent
         return writes
-    took_ms = int(1000 * (time.monotonic() - store._began))
+    took_ms = int(1000 * (store._clock() - store._began))
     check = Effect(read_sets.CHECK, (reads_of(store), read_sets.reservation_ms(took_ms)))
     return (check, *writes)
 

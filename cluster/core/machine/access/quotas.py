@@ -13,7 +13,7 @@ from typing import Any
 from cluster.core.machine.access import quota_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.growth import added_bytes
-from cluster.core.machine.nesting import nesting_of
+from cluster.core.machine.nesting import Unapplied, nesting_of
 from cluster.core.machine.registry import Operation
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
@@ -59,7 +59,7 @@ def _run_and_charge(
     apply.payer, apply.is_prepaid = account.principal, bool(row.nests)
     result = run()
     apply.payer, apply.is_prepaid = outer
-    is_rejected = isinstance(result, Rejection)
+    is_rejected = isinstance(result, Rejection | Unapplied)
     if not is_rejected and (applied := nesting_of(row).applied):
         size = _size(apply, name, applied(args, result))
     emitted = sum(map(len, apply.packed_events[first_event:]))
