@@ -339,3 +339,20 @@ async def test_team_memory_in_discord(tmp_path: Path) -> None:
         assert await ask(3, "recall", "milk") == "I know nothing about that."
         with pytest.raises(urllib.error.HTTPError, match="401"):
             command(4, "recall", "KEY", Ed25519PrivateKey.generate())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_box_office(tmp_path: Path) -> None:
+    """A seat is held and sold once. The example's own tests pass too."""
+    office = Application("box_office", tmp_path)
+    post = "curl -X POST 'localhost:8471/seats/A-1"
+    async with office.running():
+        await office.shows("Uvicorn running")
+        assert await office.run_documented(f"{post}/hold?guest=ann'") == ""
+        assert "is taken" in await office.run_documented(f"{post}/hold?guest=bob'")
+        assert "A-1" in await office.run_documented("cluster hook timers seats")
+        pay = f"{post}/ticket?guest=ann' -H 'Idempotency-Key: order-1'"
+        assert json.loads(await office.run_documented(pay)) == {"guest": "ann", "cents": 2_000}
+        assert "A-1" not in await office.do("cluster hook timers seats")
+    assert "3 passed" in await office.do("python3 -m pytest --tremula-seeds 1")
