@@ -1,19 +1,21 @@
-"""Compare an exact total for each key with Restate's virtual objects.
+"""Compare an exact total for each key, and calls, with Restate's virtual objects.
 
     ./dev bench totals --server PATH --python /tmp/restate/bin/python
 
 Each rate is timed from the first event until all totals are complete, with 64 single events in
-flight. README.md says how to install Restate.
+flight. Callers wait for each result, and use 1,000 keys.
+README.md says how to install Restate.
 """
 
 import asyncio
 import os
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import aiohttp
@@ -22,19 +24,24 @@ import trio
 import typer
 
 from benchmarks.peers.peer_cluster import HOST, free_ports
-from benchmarks.workers import ON_NODES, compare, open_cluster
+from benchmarks.workers import ON_NODES, compare
 from tests.cleanup import kill_at_exit, scratch_folder
+from tests.real.processes import RealCluster
 from tests.waiting import until, until_sync
-from tremula import TrioClient
+from tremula import TrioClient, open_asyncio_client
 
 HOOK = """
 from tremula import hook
 @hook("deposits", start="earliest")
-def add(context, cents: int):
-    context.store.put(context.key, cents + (context.store.get(context.key, int) or 0))
+def add(context, cents: int) -> int:
+    total = cents + (context.store.get(context.key, int) or 0)
+    context.store.put(context.key, total)
+    return total
 """
 IN_FLIGHT = 64
 TARGETS = {1_000: 5, 1: 10}  # the least ratio, by the number of keys
+CALL_TARGETS = {1: 1, 64: 3}  # by the number of callers
+CALLED_KEYS = 1_000
 
 
 def new_keys(count: int, events: int) -> list[str]:
@@ -82,6 +89,41 @@ async def restate_rate(ingress: str, count: int, events: int) -> float:
         return (events + count) / (time.monotonic() - began)
 
 
+async def call_rate(call: Callable[[str], Awaitable[int]], callers: int) -> float:
+    keys = new_keys(CALLED_KEYS, 300 if callers == 1 else 2 * CALLED_KEYS)
+    unsent = iter(keys)
+    totals: set[tuple[str, int]] = set()
+
+    async def call_in_turn() -> None:
+        for key in unsent:
+            totals.add((key, await call(key)))
+
+    await call("first")  # connects
+    began = time.monotonic()
+    await asyncio.gather(*(call_in_turn() for _ in range(callers)))
+    assert len(totals) == len(keys)
+    return len(keys) / (time.monotonic() - began)
+
+
+async def tremula_call_rate(endpoints: str, callers: int) -> float:
+    async with open_asyncio_client(endpoints) as client:
+        return await call_rate(lambda key: client.call("add", 1, key=key), callers)
+
+
+async def restate_call_rate(ingress: str, callers: int) -> float:
+    async with aiohttp.ClientSession(ingress, raise_for_status=True) as http:
+
+        async def call(key: str) -> int:
+            async with http.post(f"/totals/{key}/add", json=1) as response:
+                return await response.json()
+
+        return await call_rate(call, callers)
+
+
+async def on_asyncio(rate: Callable[..., Coroutine[Any, Any, float]], *arguments: object) -> float:
+    return await trio.to_thread.run_sync(asyncio.run, rate(*arguments))
+
+
 @contextmanager
 def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
     """Run one server and the service, and yield the URL of the ingress."""
@@ -118,24 +160,37 @@ def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
         yield f"http://{ingress}"
 
 
-async def measure(folder: Path, ingress: str, rounds: int) -> None:
-    async with open_cluster(folder, HOOK, settings=ON_NODES) as client:
+async def compare_calls(endpoints: str, ingress: str, rounds: int) -> None:
+    for callers, target in CALL_TARGETS.items():
+        ours = partial(on_asyncio, tremula_call_rate, endpoints, callers)
+        theirs = partial(on_asyncio, restate_call_rate, ingress, callers)
+        await compare(f"{callers} callers: nodes, Restate (target {target})", ours, theirs, rounds)
+
+
+async def compare_totals(client: TrioClient, ingress: str, rounds: int) -> None:
+    for count, target in TARGETS.items():
+        events = 4_000 if count > 1 else 1_000
+        ours = partial(tremula_rate, client, count, events)
+        theirs = partial(on_asyncio, restate_rate, ingress, count, events)
+        await compare(f"{count} keys: nodes, Restate (target {target})", ours, theirs, rounds)
+
+
+async def measure(folder: Path, ingress: str, rounds: int, only: str) -> None:
+    await trio.Path(folder / "bench_code.py").write_text(HOOK)
+    async with RealCluster(folder, settings=ON_NODES) as cluster, cluster.client() as client:
         await until(client.hooks.list)
         await tremula_rate(client, 10, 1_000)
-        for count, target in TARGETS.items():
-            events = 4_000 if count > 1 else 1_000
-
-            async def theirs(count: int = count, events: int = events) -> float:
-                rate = restate_rate(ingress, count, events)
-                return await trio.to_thread.run_sync(asyncio.run, rate)
-
-            ours = partial(tremula_rate, client, count, events)
-            await compare(f"{count} keys: nodes, Restate (target {target})", ours, theirs, rounds)
+        if only in "calls":
+            await compare_calls(str(cluster.endpoint(await cluster.leader())), ingress, rounds)
+        if only in "totals":
+            await compare_totals(client, ingress, rounds)
 
 
-def main(server: str = "restate-server", python: str = "python", rounds: int = 3) -> None:
+def main(
+    server: str = "restate-server", python: str = "python", rounds: int = 3, only: str = ""
+) -> None:
     with scratch_folder("totals-") as folder, running_restate(server, python, folder) as ingress:
-        trio.run(measure, folder, ingress, rounds)
+        trio.run(measure, folder, ingress, rounds, only)
 
 
 if __name__ == "__main__":

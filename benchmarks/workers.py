@@ -93,12 +93,13 @@ async def open_cluster(
     *workers: list[str],
     settings: str = "",
     release: dict[str, str] | None = None,
+    names: tuple[str, ...] = ("a", "b", "c"),
 ) -> AsyncIterator[TrioClient]:
-    """Run three nodes and the workers, from this checkout unless `release` is given."""
+    """Run the nodes and the workers, from this checkout unless `release` is given."""
     folder = Path(tempfile.mkdtemp(dir=folder))
     await trio.Path(folder / "bench_code.py").write_text(code)
     async with (
-        RealCluster(folder, settings=settings, environment=release) as cluster,
+        RealCluster(folder, names=names, settings=settings, environment=release) as cluster,
         cluster.client() as client,
     ):
         # The leader comes first, so that an election does not decide which side has the extra hop.
