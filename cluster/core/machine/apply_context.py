@@ -57,30 +57,10 @@ class ApplyContext(Apply):
     """
 
     __slots__ = (
-        "alarms",
-        "capture",
-        "compared_keys",
-        "deferred",
-        "execute",
-        "gate",
-        "history",
-        "is_prepaid",
-        "is_published",
-        "is_result_needed",
-        "key_changes",
-        "key_event_bytes",
-        "last_check",
-        "members",
-        "next_client_id",
-        "operation",
-        "own_leases_only",
-        "payer",
-        "quotas",
-        "rows",
-        "run_request",
-        "sessions",
-        "states",
-        "term",
+        "alarms", "capture", "compared_keys", "deferred", "execute", "gate", "history",
+        "is_prepaid", "is_published", "is_result_needed", "key_changes", "key_event_bytes",
+        "last_check", "members", "next_client_id", "operation", "own_leases_only", "payer",
+        "quotas", "rows", "run_request", "sessions", "states", "term",
     )  # fmt: skip
 
     def __init__(

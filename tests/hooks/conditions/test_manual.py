@@ -241,9 +241,9 @@ def test_the_readme_mirrors_its_totals(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(tmp_path)
     bank = program("README.md", tmp_path, "def mirror")
     with FakeCluster() as cluster:
-        for key, cents in [("a", 5), ("a", 7), ("b", 0), ("c", 1)]:
-            cluster.client.publish("deposits.made", cents, key=key)
-        cluster.run_hooks(bank["add_deposit"], bank["mirror"])
+        for key, cents in [("a", 5), ("a", 12), ("b", 0), ("c", 1)]:
+            cluster.client.put(f"totals/{key}", cents)
+        cluster.run_hooks(bank["mirror"])
         cluster.client.delete("totals/c")
         cluster.run_hooks(bank["mirror"])
     with closing(sqlite3.connect("report.db")) as database:
