@@ -52,6 +52,7 @@ class EventReader:
         self._index: PatternIndex[HandlerWork] = PatternIndex()
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
+        self._addressed: dict[str, list[HandlerWork]] = {}  # `_addressees`, during one pass
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
         self._shared = SharedPosition()
         self._pace = ReadPace(port.revision)
@@ -150,6 +151,7 @@ class EventReader:
         woken_before = len(self._woken)
         if has_gap(found, position + 1) and found[-1].revision > shared.revision:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
+        self._addressed.clear()
         time, offers = self._filters.time_slice, 0
         for event in self._wanted(found):
             offers += self._route(event)
@@ -218,7 +220,10 @@ class EventReader:
 
         Other handlers receive `notice` itself as an ordinary event.
         """
-        addressees = self._addressees(str(recipient(notice)))
+        group = str(recipient(notice))
+        if group not in self._addressed:
+            self._addressed[group] = self._addressees(group)
+        addressees = self._addressed[group]
         others = [work for work in self._route_of(notice.topic, False) if work not in addressees]
         self._wake(others, notice)
         for work in others:
@@ -228,10 +233,14 @@ class EventReader:
             if addressee.definition.keys is not None or notice.topic == KEY_CHANGED:
                 self._offer_change(addressee, notice)
                 continue
+            key, count = notice.key, addressee.partition_count
+            if key is not None and partition_of(key, count) not in addressee.partitions:
+                addressee.matched_to = max(addressee.matched_to, notice.revision)
+                continue
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
-            elif self._takes(addressee, str(recipient(notice)), delivery.topic):
+            elif self._takes(addressee, group, delivery.topic):
                 addressee.offer(delivery, Guard.of(self._port, notice))
         return len(others) + 1
 
