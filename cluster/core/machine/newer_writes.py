@@ -48,6 +48,8 @@ def _feature(name: Any, args: Any) -> str | None:
             return "keep_ttl"
         case "increment", [_, _, _, *_]:
             return "an increment with a TTL or lease"
+        case (("timer.set" | "timer.cancel"), _):
+            return "a timer"
         case read_sets.CHECK, [reads, *_]:
             if not read_sets.are_reads(reads, SINCE - 1) and read_sets.are_reads(reads):
                 return f"a transaction with ranges or over {OLDER_TRANSACTION_READS_MAX} reads"

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from cluster.core.machine import newer_writes
 from cluster.features.handlers.timers import next_purge
 from pubsub import groups
 from pubsub.group_state import call_table, timer_table
@@ -70,9 +71,11 @@ def test_a_late_result_is_discarded_and_nothing_remains(driver: Driver) -> None:
     assert driver.connection.execute("SELECT calls, bytes FROM call_totals").get == (0, 0)
 
 
-def test_an_older_cluster_refuses_calls() -> None:
+def test_an_older_cluster_refuses_calls_and_timers() -> None:
     """The message names the upgrade."""
     assert "upgraded" in Driver(version=13).do(*CALL).detail
+    for effect in (timer("a"), cancel_timer("n", key="a")):
+        assert "upgraded" in str(newer_writes.refusal(*effect))
 
 
 def test_timers_follow_a_rename_and_its_rollback(driver: Driver) -> None:
