@@ -164,6 +164,16 @@ async def test_results_agree_with_the_state_after_a_crash(
 
 
 @simulated
+async def test_a_slow_commit_leaves_no_unknown_outcome(
+    cluster: Cluster, client: TrioClient
+) -> None:
+    """The call is still on its way into the log when its timeout ends."""
+    await total(client)
+    cluster.freeze(cluster.leader, 2)
+    assert await client.call(desk, Step(1), key="a", timeout="1s") == Total(1)
+
+
+@simulated
 async def test_a_timer_is_replaced_and_can_set_itself(cluster: Cluster, client: TrioClient) -> None:
     """Timers are listed in pages, and can be cancelled by their id."""
     await total(client, timer_s=1, timer={"add": 100})

@@ -28,6 +28,7 @@ from tremula.errors import (
     Unreachable,
     Vetoed,
 )
+from tremula.events.calls import CALL
 from tremula.protocol import IDEMPOTENT
 from tremula.requests import MUTATIONS, READS, URGENT
 
@@ -41,6 +42,8 @@ RETRY_WINDOW_REASONS = frozenset((SESSION_EXPIRED, REQUEST_TOO_OLD, RESULT_FORGO
 _TEMPORARY = (
     OutcomeUnknown, NoLeader, NotLeader, NoMajority, Overloaded, Stopping, Unreachable, DiskFull,
 )  # fmt: skip
+
+EXTENSION_MS = 10_000  # see `Call.extend`
 
 Done = Callable[[Any], None]
 
@@ -73,7 +76,7 @@ class Call:
     """A request and the state of its attempts."""
 
     __slots__ = (
-        "args", "attempts", "client_id", "deadline", "done", "kind", "last_error",
+        "args", "attempts", "client_id", "deadline", "done", "is_extended", "kind", "last_error",
         "maybe_happened", "name", "seq", "timeout_ms", "trace",
     )  # fmt: skip
 
@@ -97,14 +100,27 @@ class Call:
         self.seq = 0
         self.attempts = 0  # failed attempts
         self.maybe_happened = False  # an attempt with an unknown outcome was sent
+        self.is_extended = False
         self.last_error: TremulaError | None = None
 
     @property
     def is_urgent(self) -> bool:
         """Whether it passes the client's other writes, with or without an idempotency key."""
-        if self.name != IDEMPOTENT or len(self.args) < 2:
-            return self.name in URGENT
-        return str(self.args[-2]) in URGENT
+        return self._operation in URGENT
+
+    @property
+    def _operation(self) -> str:
+        return self.name if self.name != IDEMPOTENT or len(self.args) < 2 else str(self.args[-2])
+
+    def extend(self) -> None:
+        """Give a hook's call that may have been applied more time, once.
+
+        Its outcome must be unknown only after lost contact, and not because it was sent late.
+        """
+        if self._operation == CALL and not self.is_extended:
+            self.is_extended = True
+            self.timeout_ms += EXTENSION_MS
+            self.deadline += EXTENSION_MS / 1000
 
     def give_up(self) -> None:
         """Keep a call whose caller was cancelled from being sent, or sent again."""

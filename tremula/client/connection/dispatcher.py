@@ -294,6 +294,7 @@ class Dispatcher:
         for call in again:
             call.attempts += 1
             call.maybe_happened = True
+            call.extend()
         self._queues.requeue(again)
         for call in calls:
             if call.kind is OTHER:
@@ -349,6 +350,8 @@ class Dispatcher:
         elif then is NextStep.RETRY:
             call.last_error = error
             call.maybe_happened |= isinstance(error, OutcomeUnknown)
+            if call.maybe_happened:
+                call.extend()
             self._schedule_retry(call)
             self._maybe_switch_endpoint(error)
         else:
@@ -509,6 +512,9 @@ class Dispatcher:
         if self.link is not None:
             pending = self.link.pending
             for request_id in [key for key, call in pending.items() if call.deadline <= now]:
+                pending[request_id].extend()
+                if pending[request_id].deadline > now:
+                    continue
                 call = pending.pop(request_id)
                 self.link.forget(request_id)
                 if call.kind is READ:
