@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, RootModel, computed_field, model_validator
 
-from tremula import HookContext, Store, hook
+from tremula import Effect, HookContext, Store, hook, put
 from tremula.testing import FakeCluster
+from tremula.values.typed_json.changes import warn_once
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,8 @@ def test_unknown_data_keeps_its_notation() -> None:
         (lambda a, b: [b, Line("c")], "B-"),
         (lambda a, b: [a, Line("c")], "A-"),
         (lambda a, b: [replace(b), replace(a)], "BA"),
-        (lambda a, b: [replace(a, count=2), replace(b, count=3), Line("c")], "AB-"),
+        (lambda a, b: [replace(a, count=2), replace(b, count=3), Line("c")], "---"),
+        (lambda a, b: [Line("c", a.count), b], "-B"),
         (lambda a, b: [replace(b, count=9)], "-"),
     ],
 )
@@ -155,3 +157,18 @@ def test_each_field_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
     for stored in ({"a": "secret"}, {"a": 1}, {"a": 1, "b": 2}):
         transact(stored, lambda store: store.get("k", kind))
     assert [caplog.text.count(each) for each in ("'a' in Empty", "'b' in", "secret")] == [1, 1, 0]
+
+
+def test_a_returned_put_warns_that_it_drops_fields(caplog: pytest.LogCaptureFixture) -> None:
+    """The effect has only bytes, and no class."""
+
+    @hook("go")
+    def run(context: HookContext) -> Effect:
+        return put("k", context.store.get("k", Line))
+
+    warn_once.cache_clear()
+    with FakeCluster() as cluster:
+        cluster.client.put("k", A)
+        cluster.client.publish("go", b"")
+        cluster.run_hooks(run)
+    assert "use store.put" in caplog.text

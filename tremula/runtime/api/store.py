@@ -367,6 +367,7 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     store._is_closed = True
     if store._writes and store._on_writes is not None:
         store._on_writes()
+    store._values.check_returned(returned)
     writes = (*store._writes, *returned)
     is_serializable = not writes and store._fetches == 1 and not store._has_known_read
     if is_serializable or not (store._reads or store._ranges):  # one response is consistent

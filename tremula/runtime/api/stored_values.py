@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
+from tremula.effects import Effect
 from tremula.jobs.payloads import encode_value
 from tremula.runtime.api.value_types import decode_value
 from tremula.values import typed_json, zoned_json
 from tremula.values.exact_json import Number
 from tremula.values.typed_json import unknown_fields
-from tremula.values.typed_json.changes import log
+from tremula.values.typed_json.changes import log, warn_once
 from tremula.values.typed_json.unknown_fields import FieldName, Original
 
 _WITHOUT_CLASSES: Final = (int, Any, str, bytes, float, bool, dict, list)
@@ -58,6 +59,12 @@ class StoredValues:
     def forget(self, key: str) -> None:
         """Drop the unknown fields of a key that is deleted."""
         self._reads.pop(key, None)
+
+    def check_returned(self, effects: Iterable[Effect]) -> None:
+        """Warn of a returned `put` that drops the unknown fields which were read. Hot path."""
+        for name, arguments in effects if self._reads else ():
+            if name == "put" and self._reads.get(str(arguments[0])):
+                warn_once("a returned put drops the unknown fields of its key: use store.put")
 
     def _remember(self, key: str, body: bytes, hint: Any, value: object) -> list[FieldName]:
         if b"{" not in body:

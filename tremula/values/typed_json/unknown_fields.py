@@ -6,7 +6,7 @@ gets those of the object that it replaces.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,7 +20,6 @@ from tremula.values.typed_json.records import fields_of, is_record
 from tremula.values.zoned_json import dumps, loads
 
 FieldName = tuple[type, str]  # a class, and a stored name that it does not declare
-_Content = frozenset[tuple[object, str]]  # the parts of an item, each with its repr
 
 
 @dataclass(slots=True)
@@ -31,7 +30,7 @@ class Original:
     unknown: dict[str, Any]
     parts: dict[Any, Original]  # by field name, key or index
     has_unknown: bool  # here or in a part
-    contents: dict[int, _Content] = field(default_factory=dict)  # of the items of a collection
+    contents: dict[int, str] = field(default_factory=dict)  # the repr of each item of a collection
 
     def walk(self) -> Iterator[Original]:
         yield self
@@ -61,7 +60,7 @@ def find(value: Any, data: Any) -> Original:
     has_unknown = bool(unknown) or any(part.has_unknown for part in parts.values())
     original = Original(value, unknown, parts, has_unknown)
     if has_unknown and isinstance(value, COLLECTIONS):
-        original.contents = {index: _content(part.value) for index, part in parts.items()}
+        original.contents = {index: repr(part.value) for index, part in parts.items()}
     return original
 
 
@@ -90,26 +89,16 @@ def restore(value: Any, data: Any, reads: list[Original], names: Set[FieldName])
 
 
 def _match_items(new: dict[int, Any], old: Original, present: Set[int]) -> dict[int, Original]:
-    """Return the item that each new one replaces. An index alone would not survive a removal."""
+    """Return the item that each new one is a copy of. Its index would not survive a removal."""
     gone = {index for index, part in old.parts.items() if id(part.value) not in present}
-    by_content: dict[_Content, deque[int]] = defaultdict(deque)
-    by_part: dict[object, list[int]] = defaultdict(list)
+    by_content: dict[str, deque[int]] = defaultdict(deque)
     for index in sorted(gone):
         by_content[old.contents[index]].append(index)
-        for part in old.contents[index]:
-            by_part[part].append(index)
-    contents = {index: _content(item) for index, item in new.items()}
     sources = {}
-    for index, content in contents.items():  # equal copies, at any index
-        if by_content[content]:
-            sources[index] = by_content[content].popleft()
+    for index, item in new.items():
+        if equal := by_content[repr(item)]:
+            sources[index] = equal.popleft()
     gone -= set(sources.values())
-    for index in gone & (new.keys() - sources.keys()):  # changed copies, at the same index
-        content = contents[index]
-        likeness = Counter(by_part[part][0] for part in content if len(by_part[part]) == 1)
-        if content & old.contents[index] and likeness[index] == max(likeness.values(), default=0):
-            sources[index] = index
-            gone.remove(index)
     lost = [name for index in sorted(gone) for name in old.parts[index].names()]
     if lost and len(sources) < len(new):
         kind, _ = lost[0]
@@ -118,14 +107,6 @@ def _match_items(new: dict[int, Any], old: Original, present: Set[int]) -> dict[
             " without them: if that is a changed copy, change the original instead"
         )
     return {index: old.parts[source] for index, source in sources.items()}
-
-
-def _content(item: Any) -> _Content:
-    if is_record(item):
-        item = fields_of(item)
-    elif not isinstance(item, Mapping):
-        item = dict(enumerate(item if isinstance(item, COLLECTIONS) else [item]))
-    return frozenset((step, repr(part)) for step, part in item.items())
 
 
 def _identities(value: Any, data: Any) -> Iterator[int]:
