@@ -197,6 +197,13 @@ def publish_later(
     arguments = (*arguments, _options(None, None, schema_version), wait_ms)
     if name is None:
         return Effect("publish_later", arguments)
+    if key is None:
+        from tremula.values.typed_json.changes import warn_once  # slow to import
+
+        warn_once(
+            "a timer without a key is replaced by the events of all keys: pass key=context.key, or"
+            " a constant key to share it"
+        )
     return Effect("timer.set", (*arguments, _text("name", name)))
 
 

@@ -80,9 +80,9 @@ class MachinePlugin:
     # --- keys with a value in the `lease` column; a plain put calls none of these ---
 
     check_attach: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
-    # The same before a write that keeps the key's lease
-    check_kept: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
     """`(apply, lease, row id or None, size of the value)`: may reject a put before it writes."""
+    check_kept: tuple[Callable[[ApplyContext, int, int | None, int], Rejection | None], ...] = ()
+    """The same, for a write that keeps the key's lease."""
     on_key_attached: tuple[Callable[[ApplyContext, str, int, bytes, int], None], ...] = ()
     """`(apply, key, lease, value, revision)`, after the put's event."""
     on_key_detached: tuple[Callable[[ApplyContext, str, int, int, str], None], ...] = ()

@@ -12,13 +12,18 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.calls import desk as module
 from tests.hooks.calls.desk import Step, Total, batched, desk, picky
 from tremula import (
+    AsyncHookContext,
     CallExpired,
     CallFailed,
     Decline,
+    Effect,
     OutcomeUnknown,
     Rejected,
     TrioClient,
+    hook,
+    publish_later,
 )
+from tremula.values.typed_json.changes import warn_once
 
 
 def simulated(
@@ -235,3 +240,22 @@ def test_a_hook_at_the_limit_of_dead_letters_is_reported(monkeypatch: pytest.Mon
         assert "stopped at the limit of 5 dead letters" in row["problem"]
 
     simulated(scenario)()
+
+
+def test_forgotten_keys_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """A call from a hook needs an idempotency key, and a timer needs the key of its event."""
+
+    @hook("outer")
+    async def outer(context: AsyncHookContext, key: str | None) -> Effect:
+        await context.client.call(desk, Step(1), key="a", idempotency_key=key)
+        return publish_later("outer", b"", key=key, delay="1d", name="n")
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            for key, warnings in (("given", 0), (None, 1), (None, 1)):
+                await client.call(outer, key)
+                assert caplog.text.count("without an idempotency_key") == warnings
+                assert caplog.text.count("a timer without a key") == warnings
+
+    warn_once.cache_clear()
+    SimulatedCluster(1).run(scenario, hooks=[outer, desk], nodes=1)

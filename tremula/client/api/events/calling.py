@@ -22,6 +22,7 @@ from tremula.errors import ConnectionLost, DefiniteError, Malformed
 from tremula.events import calls
 from tremula.protocol import LINEARIZABLE
 from tremula.runtime.api.exceptions import Decline
+from tremula.runtime.tasks import causes
 from tremula.values import zoned_json
 
 _OPTIONS: Final = CallOptions.__optional_keys__
@@ -69,6 +70,13 @@ class Calling(Requesting):
         )
         args = [options.get("topic"), *event.arguments[1:], handler, timeout_ms]
         key = options.get("idempotency_key")
+        if key is None and causes.CURRENT.get() is not None:
+            from tremula.values.typed_json.changes import warn_once  # slow to import
+
+            warn_once(
+                "a hook or a job makes a call without an idempotency_key. The call commits"
+                " separately, and again with each retry or conflict: derive a key from context.event_id"
+            )
         sender = self if key is None else self._with_key(key, b"")
         send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)
         outcome = await sender.request(calls.CALL, args, timeout_ms=send_ms)
