@@ -60,12 +60,14 @@ class Keys(Protocol):
     def revision(self) -> int:
         """The revision of the newest event that this node has applied."""
 
-    @property
-    def connection(self) -> apsw.Connection:
-        """The node's applied state, only for reading."""
-
     def read_key(self, key: str) -> StoredKey | None:
         """Read a key from the applied state, without waiting."""
+
+    def read_range(
+        self, start: str, end: str, limit: int, keys_only: bool
+    ) -> tuple[Sequence[Sequence[Any]], bool] | None:
+        """Like `read_key`: return rows that begin with a key and its value, and whether more
+        follow. Return None unless the handlers may read the whole range."""
 
     def may_read_key(self, key: str) -> bool:
         """Return whether the handlers may learn the value of a key."""
@@ -112,6 +114,10 @@ class ClusterPort(Keys, Protocol):
     @property
     def cluster_id(self) -> str:
         """The cluster's id: the first half of every event's id."""
+
+    @property
+    def connection(self) -> apsw.Connection:
+        """The node's applied state, only for reading, through `pubsub.groups` and `pubsub.log`."""
 
     @property
     def log(self) -> Log: ...

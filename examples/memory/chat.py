@@ -25,7 +25,7 @@ def obey(context: HookContext, command: str, text: str, name: str) -> tuple[str,
         return "I will remember that.", [put(f"notes/{name}", text)]
     if command == "recall" and text:
         entries = context.client.every_key("notes/")
-        notes = [entry.value.decode(errors="replace") for entry in entries]
+        notes = [(entry.value or b"").decode(errors="replace") for entry in entries]
         found = [note for note in notes if text.lower() in note.lower()]
         return "\n".join(found)[:2000] or "I know nothing about that.", []  # Discord's limit
     return "Say /remember TEXT or /recall WORD.", []

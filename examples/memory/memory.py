@@ -86,7 +86,7 @@ def notes(context: HookContext) -> list[tuple[str, str]]:
     """Read all current notes."""
     entries = context.client.every_key("notes/")
     return [
-        (entry.key.removeprefix("notes/"), entry.value.decode(errors="replace"))
+        (entry.key.removeprefix("notes/"), (entry.value or b"").decode(errors="replace"))
         for entry in entries
     ]
 

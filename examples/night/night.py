@@ -7,7 +7,7 @@ import smtplib
 from email.message import EmailMessage
 from pathlib import Path
 
-from tremula import GiveUp, HookContext, hook, job
+from tremula import AsyncHookContext, GiveUp, HookContext, hook, job
 
 FOLDER = Path(__file__).with_name("exports")  # must be shared: any node may run the job
 HOST, PORT = os.environ.get("SMTP", "127.0.0.1:7402").split(":")
@@ -15,7 +15,7 @@ COLUMNS = ("id", "item", "price")
 
 
 @job("night", timeout="1h")
-async def export(context: HookContext) -> dict[str, object]:
+async def export(context: AsyncHookContext) -> dict[str, object]:
     """Write the export. Exceptions are retried, because errors such as a full disk can pass."""
     if not FOLDER.is_dir():
         raise GiveUp(f"there is no folder {FOLDER}")  # a retry would not help
@@ -27,7 +27,7 @@ async def export(context: HookContext) -> dict[str, object]:
         async for entry in context.client.every_key("orders/"):
             number = entry.key.removeprefix("orders/")
             try:
-                table.writerow({"id": number, **json.loads(entry.value)})
+                table.writerow({"id": number, **json.loads(entry.value or b"")})
             except (TypeError, ValueError) as error:
                 raise GiveUp(f"{entry.key} is no order: {error}") from error
             rows += 1

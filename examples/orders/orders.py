@@ -4,7 +4,7 @@ Each step is a job, so it is retried if it fails. Its effects are committed with
 so a node crash neither loses an order nor packs one twice.
 """
 
-from tremula import Effect, GiveUp, HookContext, hook, job, publish, put, submit
+from tremula import AsyncHookContext, Effect, GiveUp, HookContext, hook, job, publish, put, submit
 
 
 @hook("shop.orders-create", start="earliest")  # including earlier events
@@ -15,11 +15,11 @@ def take_order(context: HookContext) -> list[Effect]:
 
 
 @job("payments")
-async def charge(context: HookContext) -> list[Effect]:
+async def charge(context: AsyncHookContext) -> list[Effect]:
     """Charge the order. Call your provider here, with context.event_id as the idempotency key."""
     order = context.content()
     newer = await context.client.get(f"cards/{order['id']}")
-    card = newer.value.decode() if newer else order["card"]
+    card = (newer.value or b"").decode() if newer else order["card"]
     if card == "expired":
         raise GiveUp(f"the card of order {order['id']} has expired")  # do not retry
     return [put(f"orders/{order['id']}", "paid"), submit("packing", "pack", order)]

@@ -9,7 +9,7 @@ attempt is used up. `reruns` decides when they start. This module does no I/O.
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from hooks.execution import conditional_writes
 from hooks.execution.partition import Item, PartitionWork, State
@@ -38,9 +38,11 @@ _revision_of: Final = attrgetter("revision")
 class _NoKeys:
     has_transactions = False
     revision = 0
-    connection: Any = None
 
     def read_key(self, key: str) -> None:
+        return None
+
+    def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> None:
         return None
 
     def may_read_key(self, key: str) -> bool:

@@ -7,7 +7,6 @@ does no I/O.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from hooks import key_ranges
 from hooks.execution.partition import Item, PartitionWork
 from hooks.ports import Keys
 from tremula.effects import Effect
@@ -118,14 +117,16 @@ class Uncommitted:
 
     def _range_differs(self, start: str, found: Range, written: Mapping[str, bytes | None]) -> bool:
         """Compare a range with the applied state plus `written`. False if that is not possible."""
-        if not key_ranges.may_read(self._keys, start, found.end):
-            return False
         keys_only = found.size_bytes is None
         limit = found.key_count + len(written) + 1
-        rows, more = key_ranges.read(self._keys, start, found.end, limit, keys_only)
-        if more and len(rows) < limit:  # `written` may have made it smaller
+        page = self._keys.read_range(start, found.end, limit, keys_only)
+        if page is None:
             return False
-        current = read_sets.overlaid(dict(rows), written, start, found.end)
+        rows, more = page
+        if more and len(rows) < limit:  # it does not fit into a page
+            return False
+        stored = {row[0]: row[1] or b"" for row in rows}
+        current = read_sets.overlaid(stored, written, start, found.end)
         return Range.of(found.end, current, keys_only=keys_only) != found
 
     def remember_reads(self, item: Item, reads: Sequence[Read]) -> None:

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import trio
 
-from hooks import key_ranges
 from hooks.attempts.attempt import Attempt, JobOutput, Series
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import BUILT_IN
@@ -205,7 +204,7 @@ class _LocalValues(LocalValues):
         return None if stored is None else stored.value
 
     def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
-        return key_ranges.read(self._keys, start, end, limit, keys_only)
+        return self._keys.read_range(start, end, limit, keys_only)
 
 
 class _InlineJobChannel:

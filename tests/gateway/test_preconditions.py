@@ -85,3 +85,11 @@ def test_pages_and_lists_take_preconditions_too(live: LiveGateway) -> None:
     assert live.api("GET", "/docs", If_Match='"x"').status == 412
     assert live.exchange(head("GET", "/docs", 'If-Match: "x"', f"If-Match: {tag}")).status == 200
     assert [live.api("GET", "/kv", If_Match=each).status for each in ("*", '"1"')] == [200, 412]
+
+
+def test_a_conditional_write_keeps_the_ttl_of_a_counter(live: LiveGateway) -> None:
+    """Only the increment that creates the key sets it."""
+    assert live.api("POST", "/increment", {"key": "window", "ttl_ms": 600_000}).status == 200
+    assert live.api("PUT", "/kv/window?keep_ttl", If_Match="*").status == 200
+    entry = live.client.get("window")
+    assert (entry.version, entry.expires_ms is None) == (2, False)

@@ -206,6 +206,8 @@ def reads_its_store(context: HookContext) -> None:
     print(day.year)  # type: ignore[union-attr]
     print(day and day.yeer)  # type: ignore[attr-defined]
     assert_type(context.store.range(prefix="days/", type=list[date]), dict[str, list[date]])
+    print(context.client.get("day").value)  # type: ignore[union-attr]
+    context.client.gett("day")  # type: ignore[attr-defined]
     context.store.collection("days").put(1, {})
 
 
@@ -213,6 +215,8 @@ async def awaits_its_store(context: AsyncHookContext, job: AsyncJobContext) -> N
     assert_type(await context.store.get("day", date), date | None)
     assert_type(await job.store.count(prefix=job.queue), int)
     assert_type(await current_step().async_store.get("day", date), date | None)
+    assert_type(await job.client.count(), int)
     print(context.store.get("day", date).year)  # type: ignore[attr-defined]
     context.store.put("day", 1)
     context.store.collection("days").put(1, {})  # type: ignore[unused-coroutine]
+    context.client.put("day", 1)  # type: ignore[unused-coroutine]

@@ -82,6 +82,11 @@ class WorkerPort:
     def may_read_key(self, key: str) -> bool:
         return self._allows([Need("keys.read", key)])
 
+    def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
+        if not self._allows([Need("keys.read", start, end)]):
+            return None
+        return self._node.hooks.read_range(start, end, limit, keys_only)
+
     def _allows(self, needs: Needs) -> bool:
         return self._grants is None or first_missing(self._grants, needs) is None
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hooks import key_ranges
+from cluster.core.machine import kv
 from hooks.attempts.attempt import Attempt, Follower
 from hooks.execution.checkpoints import _split_rejections
 from hooks.execution.partition import Item
@@ -50,6 +50,12 @@ class Cluster(Driver):
     def read_key(self, key: str) -> Any:
         return self.machine.get(key)
 
+    def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
+        expired_ms = self.machine.expired_until_ms
+        return kv.range_(
+            self.connection, start, end, limit, keys_only=keys_only, expired_until_ms=expired_ms
+        )
+
     def may_read_key(self, key: str) -> bool:
         return True
 
@@ -81,7 +87,7 @@ class Context:
     async def request(self, name: str, args: list[Any]) -> Any:
         """Read a range, in pages of three keys."""
         start, end, limit, _, keys_only = args
-        return *key_ranges.read(self._cluster, start, end, min(limit, 3), keys_only), 0
+        return *self._cluster.read_range(start, end, min(limit, 3), keys_only), 0
 
     def call(self, deliveries: Sequence[Any]) -> Outcome:
         events = [Event._make(delivery.event) for delivery in deliveries]

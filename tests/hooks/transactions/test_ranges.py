@@ -1,7 +1,6 @@
 """Ranges in a store, and their validation by the state machine."""
 
 import inspect
-from functools import partial
 from typing import Any
 
 import pytest
@@ -10,7 +9,6 @@ from hypothesis import strategies as st
 
 from cluster.core.machine import indexed_records
 from cluster.core.machine.compared_values import with_digests
-from hooks import key_ranges
 from hooks.execution.uncommitted import Chain, Uncommitted
 from tests.hooks.transactions.fleet import Cluster, Context
 from tests.hooks.transactions.test_apply import WRITE, Owner
@@ -35,7 +33,7 @@ def write(cluster: Cluster, changes: dict[str, bytes | None]) -> None:
 
 def store_of(cluster: Cluster) -> Store:
     values = LocalValues()
-    values.read_range = partial(key_ranges.read, cluster)
+    values.read_range = cluster.read_range
     return Store(lambda: None, values, is_async=False)
 
 
@@ -150,9 +148,6 @@ def test_the_node_compares_ranges_before_the_commit() -> None:
     assert uncommitted.stale_key(reads_of(store)) is None
     cluster.do("put", "a/2", b"1")
     assert uncommitted.stale_key(reads_of(store)) == "a/"
-    cluster.may_read_key = lambda key: key.startswith("a/")
-    ends = ["a/2", "a0", "a00", "a1", "b", ""]
-    assert [end for end in ends if key_ranges.may_read(cluster, "a/1", end)] == ends[:2]
 
 
 def test_a_record_that_a_store_writes_bypasses_no_index(monkeypatch: pytest.MonkeyPatch) -> None:

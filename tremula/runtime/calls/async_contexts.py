@@ -15,7 +15,7 @@ if TYPE_CHECKING:
         @property
         def store(self) -> AsyncStore: ...  # type: ignore[override]
         @property
-        def client(self) -> AsyncClient: ...
+        def client(self) -> AsyncClient: ...  # type: ignore[override]
 
     class AsyncJobContext(AsyncHookContext, JobContext):  # type: ignore[misc]
         """A `JobContext` whose store and client are awaited."""

@@ -246,6 +246,15 @@ class HookPort:
     def read_key(self, key: str) -> kv.Row | None:
         return self._replica.machine.get(key)
 
+    def read_range(
+        self, start: str, end: str, limit: int, keys_only: bool
+    ) -> tuple[list[kv.Row], bool]:
+        machine = self._replica.machine
+        return kv.range_(
+            machine.connection, start, end, limit, keys_only=keys_only,
+            expired_until_ms=machine.expired_until_ms,
+        )  # fmt: skip
+
     def may_read_key(self, key: str) -> bool:
         return True
 
