@@ -6,6 +6,9 @@ attach to it. Its row and its keys stay until `kv.expire_leases` deletes them to
 
 from __future__ import annotations
 
+from tremula.limits.events.py
+tremula.limits.keys.py
+tremula.protocol import INTEGER_MAX
 from typing import Final, NamedTuple
 
 import apsw
@@ -160,7 +163,7 @@ def growth_problem(
     apply: ApplyContext, lease_id: int, key_id: int | None, size: int
 ) -> Rejection | None:
     """Check that a lease can take a new value of one of its keys."""
-    if apply.version < newer_writes.SINCE:
+    if size <= len(str(-INTEGER_MAX)):  # a counter may always grow
         return None
     others = apply.connection.execute(
         "SELECT size_bytes - (SELECT size_bytes FROM lease_keys WHERE key_id = ?)"

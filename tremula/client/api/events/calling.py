@@ -75,7 +75,8 @@ class Calling(Requesting):
 
             warn_once(
                 "a hook or a job makes a call without an idempotency_key. The call commits"
-                " separately, and again with each retry or conflict: derive a key from context.event_id"
+                " separately, and again with each retry or conflict: derive a key from"
+                " context.event_id"
             )
         sender = self if key is None else self._with_key(key, b"")
         send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)
