@@ -53,6 +53,9 @@ SERIES_NAMES: Final = tuple(sorted(name for name, row in REQUESTS.items() if row
 # A mutation that is wrapped with an idempotency key (ADR 0053).
 IDEMPOTENT: Final = "idempotent"
 
+# The mutation that calls a hook (ADR 0098).
+CALL: Final = "hook.call"
+
 # A request with this id gets no response. A response with it concerns the whole connection.
 NO_REQUEST: Final = 0
 

@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
 from tremula.client.api.client import Client
-from tremula.client.api.events.call_types import AsyncCallTypes
+from tremula.client.api.events.request_reply import AsyncCallTypes
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.jobs import Input, JobHandle, Result_co, T
 from tremula.client.api.jobs.consumer import Jobs

@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
 
 from tremula.client.api.client import Client
-from tremula.client.api.events.call_types import BlockingCallTypes
+from tremula.client.api.events.request_reply import BlockingCallTypes
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.jobs import Input, JobHandle, Result_co, T
 from tremula.client.api.jobs.options import Functions, Working

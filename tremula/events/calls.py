@@ -3,10 +3,10 @@
 from typing import Final
 
 from tremula.errors import Rejected
+from tremula.protocol import CALL as CALL
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 14  # entry version
-CALL: Final = "hook.call"
 FINISH_CALL: Final = "call.finish"
 SET_TIMER: Final = "timer.set"
 CANCEL_TIMER: Final = "timer.cancel"

@@ -16,7 +16,6 @@ from typing import Any, Final, Literal, NamedTuple
 from tremula.requests import (
     access,
     backups,
-    calls,
     erasure,
     etcd,
     events,
@@ -61,7 +60,6 @@ FEATURES: Final = (
     Feature("Workflows", workflows, "cluster.features.workflows"),
     Feature("Schedules", schedules, "cluster.features.schedules"),
     Feature("Handlers", handlers, "cluster.features.handlers"),
-    Feature("Calls and timers", calls),  # a part of the handlers' package
     Feature("Webhooks", webhooks, "cluster.features.webhooks"),
     Feature("Veto rules", vetoes, "cluster.features.vetoes"),
     Feature("Access control", access),

@@ -23,7 +23,7 @@ from pubsub.group_state import call_table, timer_table
 from pubsub.wall_clock import OFFSET
 from tremula.errors import NoLeader
 from tremula.events.topics import validate_topic
-from tremula.requests.types.calls import Timer
+from tremula.requests.types.handlers import Timer
 from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 

@@ -29,11 +29,9 @@ from tremula.client.api.admin.schedules import Schedules
 from tremula.client.api.admin.tokens import Tokens
 from tremula.client.api.admin.vetoes import Vetoes
 from tremula.client.api.admin.webhooks import Webhooks
-from tremula.client.api.events.call_types import AsyncCallTypes
-from tremula.client.api.events.calling import Calling
 from tremula.client.api.events.event_store import EventStore
 from tremula.client.api.events.publishing import Meta, Publishing, trace_of, with_defaults
-from tremula.client.api.events.request_reply import RequestReply
+from tremula.client.api.events.request_reply import AsyncCallTypes, Calling, RequestReply
 from tremula.client.api.events.subscription import Start, Subscription
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.groups.group import Group

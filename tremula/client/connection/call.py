@@ -28,8 +28,7 @@ from tremula.errors import (
     Unreachable,
     Vetoed,
 )
-from tremula.events.calls import CALL
-from tremula.protocol import IDEMPOTENT
+from tremula.protocol import CALL, IDEMPOTENT
 from tremula.requests import MUTATIONS, READS, URGENT
 
 SESSION_OPEN = "session.open"

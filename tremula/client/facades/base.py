@@ -324,7 +324,7 @@ class ClientFacade(Facade[Client], Generic[G, U, A, Q, W]):
     publish_batch = SharedMethod(Client.publish_batch)
     publish_all = SharedMethod(Client.publish_all)
     publish_later = SharedMethod(Client.publish_later)
-    if not TYPE_CHECKING:  # see call_types.py
+    if not TYPE_CHECKING:  # `AsyncCallTypes` and `BlockingCallTypes` have its overloads
         call = SharedMethod(Client.call)
     timers = SharedMethod(Client.timers)
     emit = SharedMethod(Client.emit)

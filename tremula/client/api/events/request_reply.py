@@ -1,4 +1,4 @@
-"""Request and reply.
+"""Request and reply, and the calls and timers of hooks.
 
     reply = await client.emit_and_wait("prices.get", "apples", timeout="2s")
     if reply is not None:
@@ -14,16 +14,27 @@ change or a node failure.
 
 from __future__ import annotations
 
-from typing import Any, Final, Unpack
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 from tremula.client.api import effects
 from tremula.client.api.events.publishing import trace_of, with_defaults
-from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms, wait_for
-from tremula.client.api.results import Event, Reply
+from tremula.client.api.requesting import (
+    FIRST_POLL_MS_MIN,
+    Requesting,
+    TimeoutOptions,
+    in_ms,
+    raises_malformed,
+    wait_for,
+)
+from tremula.client.api.results import Event, Reply, Timer, TimerPage
 from tremula.client.connection.connector import log
-from tremula.errors import Malformed, partly_applied_if
+from tremula.effects import Effects, WithEffects
+from tremula.errors import ConnectionLost, DefiniteError, Malformed, partly_applied_if
 from tremula.limits.events import REPLY_MS_MAX
-from tremula.runtime.tasks import tracing
+from tremula.protocol import CALL, LINEARIZABLE
+from tremula.runtime.tasks import causes, tracing
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
@@ -134,3 +145,178 @@ class RequestReply(Requesting):
         traceparent = tracing.current() or normalized(getattr(request, "traceparent", None))
         trace = with_defaults(self._trace, trace_of(traceparent=traceparent))
         return bool(await self.request(*effect, trace=trace, **wait))
+
+
+P = TypeVar("P")
+R = TypeVar("R")
+Hook = Callable[[Any, P], R] | Callable[[Any], R]
+
+
+class CallOptions(TimeoutOptions, total=False):
+    """Options of a call, in addition to `TimeoutOptions`."""
+
+    key: str | None  # the calls and events of one key are handled in order
+    topic: str | None  # required unless the function or the handler has exactly one
+    idempotency_key: str | None  # a call that repeats it gets the first one's result or refusal
+    content_type: str | None  # the media type of the payload
+    headers: dict[str, str] | None  # metadata for the hook
+
+
+class AsyncCallTypes:
+    """The overloads of `call` for asyncio and trio, from which type checkers get its result."""
+
+    if TYPE_CHECKING:
+
+        @overload
+        async def call(
+            self, hook: str, payload: object = ..., **options: Unpack[CallOptions]
+        ) -> Any: ...
+        @overload
+        async def call(
+            self,
+            hook: Hook[P, Effects | Awaitable[Effects | None] | None],
+            payload: P = ...,
+            **options: Unpack[CallOptions],
+        ) -> None: ...
+        @overload
+        async def call(
+            self,
+            hook: Hook[P, WithEffects[R] | Awaitable[WithEffects[R]]],
+            payload: P = ...,
+            **options: Unpack[CallOptions],
+        ) -> R: ...
+        @overload
+        async def call(
+            self, hook: Hook[P, Awaitable[R]], payload: P = ..., **options: Unpack[CallOptions]
+        ) -> R: ...
+        @overload
+        async def call(
+            self, hook: Hook[P, R], payload: P = ..., **options: Unpack[CallOptions]
+        ) -> R: ...
+        async def call(self, *args: Any, **options: Any) -> Any: ...
+
+
+class BlockingCallTypes:
+    """The overloads for blocking code."""
+
+    if TYPE_CHECKING:
+
+        @overload
+        def call(self, hook: str, payload: object = ..., **options: Unpack[CallOptions]) -> Any: ...
+        @overload
+        def call(
+            self,
+            hook: Hook[P, Effects | Awaitable[Effects | None] | None],
+            payload: P = ...,
+            **options: Unpack[CallOptions],
+        ) -> None: ...
+        @overload
+        def call(
+            self,
+            hook: Hook[P, WithEffects[R] | Awaitable[WithEffects[R]]],
+            payload: P = ...,
+            **options: Unpack[CallOptions],
+        ) -> R: ...
+        @overload
+        def call(
+            self, hook: Hook[P, Awaitable[R]], payload: P = ..., **options: Unpack[CallOptions]
+        ) -> R: ...
+        @overload
+        def call(self, hook: Hook[P, R], payload: P = ..., **options: Unpack[CallOptions]) -> R: ...
+        def call(self, *args: Any, **options: Any) -> Any: ...
+
+
+class Calling(Requesting):
+    """The client's methods for calls and timers."""
+
+    @abstractmethod
+    def _with_key(self, key: str, context: bytes) -> Calling: ...
+
+    async def call(
+        self, hook: Callable[..., Any] | str, payload: object = None, **options: Unpack[CallOptions]
+    ) -> Any:
+        """Call a hook, given as its function or as its handler's name, and return its result.
+
+        The result commits together with the hook's writes, and has the type of the function's
+        annotation. `Decline`, `CallFailed` and `CallExpired` mean that nothing was changed. After
+        `OutcomeUnknown`, repeat the call with the same `idempotency_key`.
+        """
+        if isinstance(hook, str):
+            from tremula.values import zoned_json
+
+            body, content_type = await self._call_raw(hook, payload, **options)
+            return body if content_type is None else zoned_json.loads(body)
+        from tremula.runtime.calls.hook_results import decode_result, target_of  # slow to import
+
+        handler, topic, hint = raises_malformed(target_of)(hook, options.get("topic"))
+        options["topic"] = topic
+        body, content_type = await self._call_raw(handler, payload, **options)
+        return body if content_type is None else decode_result(body, hint)
+
+    async def _call_raw(
+        self, handler: str, payload: object, **options: Unpack[CallOptions]
+    ) -> tuple[bytes, str | None]:
+        """Like `call`, but return the result as it is stored, with its content type."""
+        if unknown := options.keys() - CallOptions.__optional_keys__:
+            raise Malformed(f"a call has no option {', '.join(sorted(unknown))}")
+        given = in_ms("timeout", options.get("timeout"), options.get("timeout_ms"))
+        timeout_ms = int(self.dispatcher.options.timeout_ms if given is None else given)
+        event = effects.publish(
+            "",
+            payload,
+            key=options.get("key"),
+            content_type=options.get("content_type"),
+            headers=options.get("headers"),
+        )
+        args = [options.get("topic"), *event.arguments[1:], handler, timeout_ms]
+        key = options.get("idempotency_key")
+        if key is None and causes.CURRENT.get() is not None:
+            from tremula.values.typed_json.changes import warn_once  # slow to import
+
+            warn_once(
+                "a hook or a job makes a call without an idempotency_key. The call commits"
+                " separately, and again with each retry or conflict: derive a key from"
+                " context.event_id"
+            )
+        sender = self if key is None else self._with_key(key, b"")
+        send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)
+        outcome = await sender.request(CALL, args, timeout_ms=send_ms)
+        if not _has_ended(outcome):
+            wait = TimeoutOptions(timeout_ms=timeout_ms + REPLY_MARGIN_MS)
+            try:
+                outcome = await wait_for(self, "call.wait", outcome, _has_ended, wait)
+            except DefiniteError as error:  # only for the wait: the call itself is committed
+                raise ConnectionLost(error.message()) from error
+        return _result_of(*outcome[1:4])
+
+    async def timers(
+        self,
+        handler: str,
+        *,
+        key: str | None = None,
+        after: int | None = None,
+        limit: int | None = None,
+        level: str = LINEARIZABLE,
+        **wait: Unpack[TimeoutOptions],
+    ) -> TimerPage:
+        """Return one page of a handler's timers, or of those of one key, in ID order."""
+        rows, more = await self.request("timers.list", [handler, key, after, limit, level], **wait)
+        return TimerPage([Timer._make(map(row.get, Timer._fields)) for row in rows], more)
+
+
+def _has_ended(outcome: list[Any]) -> bool:
+    return len(outcome) > 1
+
+
+def _result_of(status: str, body: bytes, content_type: str | None) -> tuple[bytes, str | None]:
+    from tremula.events import calls  # most programs make no call
+
+    if status == calls.RETURNED:
+        return body, content_type
+    if status == calls.DECLINED:
+        from tremula.runtime.api.exceptions import Decline
+        from tremula.values import zoned_json
+
+        raise Decline(*zoned_json.loads(body))
+    error = calls.CallExpired if status == calls.EXPIRED else calls.CallFailed
+    raise error(status, body.decode(errors="replace"))
