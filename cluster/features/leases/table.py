@@ -6,16 +6,12 @@ attach to it. Its row and its keys stay until `kv.expire_leases` deletes them to
 
 from __future__ import annotations
 
-from tremula.limits.events.py
-tremula.limits.keys.py
-tremula.protocol import INTEGER_MAX
 from typing import Final, NamedTuple
 
 import apsw
 
-from cluster.core.machine import newer_writes
 from cluster.core.machine.apply_context import ApplyContext
-from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX
+from tremula.limits.keys import INTEGER_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from tremula.protocol import prefix_range
 from tremula.values.lease_ids import format_lease_id
 from tremula.values.rejection import Rejection
