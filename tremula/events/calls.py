@@ -3,7 +3,6 @@
 from typing import Final
 
 from tremula.errors import Rejected
-from tremula.protocol import CALL as CALL
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 14  # entry version

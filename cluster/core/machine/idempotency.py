@@ -23,13 +23,14 @@ from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.machine.sessions import FORGOTTEN, NEW
 from pubsub.group_state import call_table
 from pubsub.publishing import delayed, message_ids
-from tremula.events.calls import CALL, STATUSES
+from tremula.events.calls import STATUSES
 from tremula.limits.keys import (
     IDEMPOTENCY_EXPIRED_BYTES_MAX,
     IDEMPOTENCY_EXPIRED_MAX,
     IDEMPOTENCY_RECORD_BYTES,
     TTL_MS_MAX,
 )
+from tremula.protocol import CALL
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 

@@ -36,9 +36,9 @@ from tremula.errors import (
     TremulaError,
     UnknownRequest,
 )
-from tremula.events.calls import CALL
 from tremula.jobs.validation import NO_DEFAULTS_SINCE
 from tremula.protocol import (
+    CALL,
     ERROR,
     IDEMPOTENT,
     NO_REQUEST,

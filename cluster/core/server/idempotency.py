@@ -17,9 +17,8 @@ from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.server.arguments import check_structure
 from cluster.core.server.caller import Caller, pack
 from tremula.errors import Malformed
-from tremula.events.calls import CALL
 from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
-from tremula.protocol import IDEMPOTENT
+from tremula.protocol import CALL, IDEMPOTENT
 from tremula.requests import PROPOSED
 
 _DIGEST_BYTES: Final = 16

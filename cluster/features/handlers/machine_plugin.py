@@ -18,7 +18,8 @@ from hooks.replicated import (
     registrations,
     worker_hooks,
 )
-from tremula.events.calls import CALL, HOOK_EFFECTS
+from tremula.events.calls import HOOK_EFFECTS
+from tremula.protocol import CALL
 
 
 def _handler_view(connection: apsw.Connection, name: str) -> Values:

@@ -15,7 +15,7 @@ from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
 from cluster.features.handlers.workers import WorkerSessions
 from pubsub.group_state import call_table
-from tremula.events.calls import CALL
+from tremula.protocol import CALL
 
 
 def _install(node: Node) -> None:
