@@ -23,7 +23,8 @@ Later formats add:
   a reserved key, a result above 64 KiB, a debounced job behind its running version, a timer
   of that run, and a function's schedule
 - 14: a chain of events with a source and a raised hop limit, a compared digest, a job that
-  takes no options from its definition, and an event whose worker was lost
+  takes no options from its definition, an event whose worker was lost, and a group of hooks with
+  a timer, a finished call and a waiting one
 """
 
 from __future__ import annotations
@@ -46,9 +47,11 @@ from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
+from tremula.effects import publish_later
 from tremula.errors import Rejected, Vetoed
-from tremula.runtime.calls.outcomes import DONE, Outcome
+from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.tasks.causes import Cause
+from tremula.values.read_sets import Range
 
 ALARM_MEMBER_ID = 2**64 - 1
 INITIAL_TOKEN = generate_token(bytes)  # all zeros
@@ -144,6 +147,7 @@ async def make(target: Path) -> None:
                 await make_chain(client)
                 await make_older_job(client)
                 await make_lost_worker(cluster, client)
+                await make_calls(client)
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
@@ -369,6 +373,23 @@ async def make_lost_worker(cluster: RealCluster, client: Client) -> None:
     async with connect(cluster, INITIAL_TOKEN) as own:
         await worker.run(own)
     await until(has_left)
+
+
+async def make_calls(client: Client) -> None:
+    """Format 14: call a group, which reads a range and sets a timer. Leave another call waiting."""
+
+    async def hold(*attempt: object) -> Outcome:
+        check = Effect("kv.check", ([["seats/", Range.of("seats0", {}, keys_only=True)]],))
+        return Succeeded((check, publish_later("seats.free", b"", key="1", delay="300d", name="t")))
+
+    functions = [["seats.free", "free"], ["seats.hold", "hold"]]
+    worker = HookWorker([{"name": "seats", "functions": functions}], hold)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.run, client)
+        await until(lambda: worker.is_ready, "the worker has joined")
+        await client.call("seats", topic="seats.hold", key="1")
+        worker.drain()
+    await client.request("hook.call", ["seats.hold", "2", b"", None, None, "seats", 86_400_000])
 
 
 async def make_older_job(client: Client) -> None:

@@ -18,7 +18,7 @@ from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.storage import Storage
 from cluster.features.vetoes.operations import RuleCache
 from cluster.features.workflows.wait_index import WaitIndex
-from hooks.replicated import attempt_log, registrations, settings, worker_hooks
+from hooks.replicated import attempt_log, callable_hooks, registrations, settings, worker_hooks
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.webhooks import failure_state
@@ -49,7 +49,7 @@ CLUSTER_IDS = {
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
-    "format-14": "2ca5b6259b5f325f9f4378ba390aa630",
+    "format-14": "f8cc8c81b75dd4bf86547c540e145f0b",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -120,6 +120,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     check_key_failures(machine)
     if machine.entry_version >= 14:
         check_chain_and_older_job(machine, events)
+        check_calls_and_timers(machine)
         assert machine.connection.execute("SELECT losses FROM worker_losses").get == 1
     storage.close()
     raft_log.close()
@@ -181,6 +182,16 @@ def check_groups(machine: Machine) -> None:
     assert "jobs.>" in [rule["pattern"] for rule in retention_rules.listing(connection)]
 
 
+def check_calls_and_timers(machine: Machine) -> None:
+    """Check the group of hooks, its timer and its two calls."""
+    execute = machine.connection.execute
+    group = callable_hooks.find(machine.connection, "seats", None)
+    assert group is not None
+    assert group.function_of("seats.free") == "free"
+    assert execute("SELECT key, name, topic FROM timers").get == ("1", "t", "seats.free")
+    assert execute("SELECT status FROM calls ORDER BY id").get == ["returned", None]
+
+
 def check_switches(machine: Machine) -> None:
     """Check the handler that was triggered, disabled and paused."""
     connection = machine.connection
@@ -240,11 +251,12 @@ def check_job_versions(machine: Machine) -> None:
 def check_key_failures(machine: Machine) -> None:
     """Format 13 has a hook on keys with a failing key, a failed change and a reserved key."""
     execute = machine.connection.execute
+    reservations = "reservations" if machine.entry_version >= 14 else "key_reservations"
     found = [
         execute("SELECT prefix FROM key_feeds").fetchall(),
         execute("SELECT key FROM held_keys").fetchall(),
         execute("SELECT key FROM failed_changes").fetchall(),
-        execute("SELECT until_ms > 0 FROM key_reservations").fetchall(),
+        execute(f"SELECT until_ms > 0 FROM {reservations}").fetchall(),
     ]
     expected = [[("key/19",)], [("key/19",)], [("key/18",)], [(1,)]]
     assert found == (expected if machine.entry_version >= 13 else [[], [], [], []])
