@@ -8,6 +8,7 @@ commit, or the batches that are filling.
 from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
+from typing import Final
 
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
@@ -17,6 +18,7 @@ from hooks.execution.shaping import Shaping, shaping
 from hooks.limits import HookLimits
 
 Blocked = Callable[[Item], bool]
+_CANCEL_POLL_MS: Final = 2_000  # for a timer whose function is snoozed, or waits for a retry
 
 
 class StartQueue:
@@ -103,7 +105,8 @@ class StartQueue:
         """Delay an event until `due_ms`."""
         self._last_timer_id += 1
         item.state, item.due_ms, item.timer_id = state, due_ms, self._last_timer_id
-        heappush(self._timers, (due_ms, self._last_timer_id, item))
+        is_cancellable = item.guard is not None and not item.is_call  # `wake` checks it meanwhile
+        heappush(self._timers, (0 if is_cancellable else due_ms, self._last_timer_id, item))
         if len(self._timers) > 2 * max(self._limits.handler_events_max, self._timers_kept):
             self.sweep()
 
@@ -140,8 +143,13 @@ class StartQueue:
         woken: list[Item] = []
         while self._timers and self._timers[0][0] <= now_ms:
             entry = heappop(self._timers)
-            if _is_live_timer(entry):
-                woken.append(entry[2])
+            if not _is_live_timer(entry):
+                continue
+            _, timer_id, item = entry
+            if item.guard is None or item.due_ms <= now_ms or item.is_obsolete:
+                woken.append(item)
+            else:
+                heappush(self._timers, (min(item.due_ms, now_ms + _CANCEL_POLL_MS), timer_id, item))
         for _ in range(min(len(self._blocked), self._limits.after_checks_max)):
             item = self._blocked.popleft()
             if item.state is State.HELD:

@@ -210,6 +210,19 @@ async def test_a_timer_can_be_cancelled_after_it_has_fired(
 
 
 @simulated
+async def test_a_cancelled_timer_ends_its_snooze(cluster: Cluster, client: TrioClient) -> None:
+    """Until then it holds its key."""
+    await total(client, timer_s=1, timer={"then": "snooze"})
+    await cluster.sleep(2)
+    await client.publish("desk.work", Step(1), key="a")
+    await cluster.sleep(10)
+    assert await client.get("a", int) == 0
+    (timer,), _ = await client.timers("desk")
+    await client.cancel_delayed(timer.id)
+    assert await total(client) == 1
+
+
+@simulated
 async def test_a_redrive_does_not_revive_a_cancelled_timer(
     cluster: Cluster, client: TrioClient
 ) -> None:
