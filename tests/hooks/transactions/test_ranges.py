@@ -12,7 +12,7 @@ from cluster.core.machine.compared_values import with_digests
 from hooks.execution.uncommitted import Chain, Uncommitted
 from tests.hooks.transactions.fleet import Cluster, Context
 from tests.hooks.transactions.test_apply import WRITE, Owner
-from tremula import AsyncStore, Store, delete, put
+from tremula import AsyncStore, Index, Store, delete, put
 from tremula.limits.keys import MIB, TRANSACTION_RANGE_KEYS_MAX
 from tremula.runtime.api.async_store import AsyncStoreCollection
 from tremula.runtime.api.earlier import Earlier, LocalValues
@@ -160,3 +160,13 @@ def test_a_record_that_a_store_writes_bypasses_no_index(monkeypatch: pytest.Monk
     check = [CHECK, [[["c#schema#", b'{"n": 1}']]]]
     assert owner.checkpoint({owner.sent[0]: [check, record], owner.sent[1]: [record]}) == {}
     assert warned == ["c#"]
+
+
+def test_a_collection_that_is_created_between_two_reads_is_a_conflict() -> None:
+    """Its index does not seem to need a backfill."""
+    cluster = Cluster()
+    store = Context(cluster, Earlier(1, {}), 1).store
+    assert finish(store.get("c#schema#")) is None
+    write(cluster, {"c#schema#": b"{}", "c#records#a#": b"1"})
+    assert finish(store.collection("c", [Index("number", int)]).lookup("number", 2)) == []
+    assert cluster.do(CHECK, reads_of(store)).code == CONFLICT

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tremula import effects
 from tremula.effects import Effect
 from tremula.records.indexes import Entry, Layout, Record, UniqueViolation
 from tremula.records.tuples import Key, Subspace
+from tremula.values.read_sets import successor
 from tremula.values.typed_json.changes import warn_once
 
 T = TypeVar("T")
@@ -32,8 +34,9 @@ class _Entry(NamedTuple):
 class _Operation:
     """The `Transaction` of one method. Its writes reach the store only if that succeeds."""
 
-    def __init__(self, store: _Store) -> None:
+    def __init__(self, store: _Store, layout: Layout) -> None:
         self._store = store
+        self._schema_key = layout.schema_key
         self.writes: list[Effect] = []
 
     async def get(self, *keys: str) -> dict[str, _Entry]:
@@ -41,7 +44,12 @@ class _Operation:
         return {key: _Entry(key, value) for key, value in values.items()}
 
     async def is_empty(self, bounds: tuple[str, str]) -> bool:
-        return not await self._store._read_range(*bounds, 1, keys_only=True)
+        """Return whether the records were missing when the schema was found to be missing."""
+        has_keys = partial(self._store._read_range, limit=1, keys_only=True)
+        if not await has_keys(*bounds):
+            return True
+        # If both were created since then, the commit conflicts. An error would use an attempt.
+        return bool(await has_keys(self._schema_key, successor(self._schema_key)))
 
 
 class StoreCollection:
@@ -101,14 +109,14 @@ class StoreCollection:
 
     async def _get(self, record_id: Key) -> Record | None:
         key = self.records.pack(record_id)
-        found = await _Operation(self._store).get(key)
+        found = await _Operation(self._store, self._layout).get(key)
         return self._layout.record(found[key]) if found else None
 
     async def _write(self, record_id: Key, change: Callable[[Entry | None], bytes | None]) -> None:
         layout = self._layout
         key = self.records.pack(record_id)
         while True:
-            operation = _Operation(self._store)
+            operation = _Operation(self._store, self._layout)
             before = await operation.get(layout.schema_key, key)
             schema = await layout.read_schema(operation)
             old = before.get(key)
@@ -129,7 +137,7 @@ class StoreCollection:
         self, name: str | None, bounds: tuple[str, str], limit: int | None
     ) -> list[Record]:
         layout = self._layout
-        operation = _Operation(self._store)
+        operation = _Operation(self._store, self._layout)
         index = None if name is None else await layout.ready_index(operation, name)
         rows = await self._store._read_range(*bounds, limit)
         entries = [_Entry(key, value) for key, value in rows.items()]
