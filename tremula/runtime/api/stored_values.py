@@ -73,6 +73,8 @@ class StoredValues:
             data = zoned_json.loads_exact(body, Number)
         except ValueError:  # it is text or bytes
             return []
+        if not unknown_fields.may_exist(value, data):
+            return []
         original = unknown_fields.find(value, data)
         if not original.has_unknown:
             return []

@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
+from functools import lru_cache
+from itertools import starmap
 from typing import Any
 
 from tremula.values.typed_json import models
 from tremula.values.typed_json.changes import warn_once
 from tremula.values.typed_json.decoding import decode
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.records import fields_of, is_record
+from tremula.values.typed_json.records import fields_of, is_model, is_record
 from tremula.values.zoned_json import dumps, loads
 
 FieldName = tuple[type, str]  # a class, and a stored name that it does not declare
@@ -47,6 +49,26 @@ class Original:
         if is_record(self.value):
             return models.origin(type(value)) is models.origin(type(self.value))
         return isinstance(value, Mapping if isinstance(self.value, Mapping) else COLLECTIONS)
+
+
+def may_exist(value: Any, data: Any) -> bool:
+    """Return False if `find` would find no unknown field. This is much quicker. Hot path."""
+    names = _field_names(value.__class__)
+    if names is None or type(data) is not dict:
+        return isinstance(value, Set) or any(starmap(may_exist, _parts(value, data).values()))
+    if not data.keys() <= names:
+        return True
+    for name, item in data.items():
+        if type(item) in (dict, list) and may_exist(getattr(value, name, None), item):
+            return True
+    return False
+
+
+@lru_cache(256)
+def _field_names(kind: Any) -> frozenset[str] | None:
+    if is_dataclass(kind):
+        return frozenset(each.name for each in fields(kind))
+    return frozenset(models.stored_names(kind)) if is_model(kind) else None
 
 
 def find(value: Any, data: Any) -> Original:
