@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
-from tremula.limits.keys import INTEGER_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX
+from tremula.limits.keys import LEASE_BYTES_MAX, LEASE_KEYS_MAX
 from tremula.protocol import prefix_range
+from tremula.values.counters import COUNTER_MIN
 from tremula.values.lease_ids import format_lease_id
 from tremula.values.rejection import Rejection
 
@@ -159,7 +160,7 @@ def growth_problem(
     apply: ApplyContext, lease_id: int, key_id: int | None, size: int
 ) -> Rejection | None:
     """Check that a lease can take a new value of one of its keys."""
-    if size <= len(str(-INTEGER_MAX)):  # a counter may always grow
+    if size <= len(str(COUNTER_MIN)):  # a counter may always grow
         return None
     others = apply.connection.execute(
         "SELECT size_bytes - (SELECT size_bytes FROM lease_keys WHERE key_id = ?)"
