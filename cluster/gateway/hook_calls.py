@@ -16,6 +16,7 @@ from tremula.requests.types.base import Count, Doc
 from tremula.runtime.api.exceptions import Decline
 
 _CURL_DEFAULT: Final = "application/x-www-form-urlencoded"  # the hook's annotation then decides
+_NULL_IF_EMPTY: Final = (None, _CURL_DEFAULT, "application/json")
 
 
 class CallQuery(TypedDict, total=False):
@@ -35,7 +36,7 @@ async def call_hook(call: Call) -> Response:
     try:
         result = await call.client.call(
             call.path["handler"],
-            call.body,
+            call.body if call.body or content_type not in _NULL_IF_EMPTY else None,
             topic=call.query.get("topic"),
             key=call.query.get("key"),
             content_type=None if content_type == _CURL_DEFAULT else content_type,
