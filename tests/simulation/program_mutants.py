@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from cluster.core.machine import read_sets
 from cluster.core.server.write_delays import WriteDelays
+from cluster.features.handlers import calls, timers
 from hooks.execution import conditional_writes
 from hooks.execution.progress import Progress
 from hooks.execution.transactions import Transactions
 from hooks.execution.uncommitted import Uncommitted
+from hooks.execution.work import HandlerWork
 from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
 from pubsub.consumer_groups.conflicts import Conflicts
+from pubsub.group_state import reservations
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
 from tremula.runtime.api import store
+from tremula.runtime.api.stored_values import StoredValues
+from tremula.runtime.calls.attempt import _without_writes
 
 PROGRAMS = {**QUIET, "workloads": ("programs",)}
 
@@ -44,5 +49,24 @@ PROGRAM_MUTANTS = [
          "source=apply.source", "source=None", "has the source"),
         ("writers_never_wait", WriteDelays.must_wait,
          "return self._left_s(write) > 0", "return False", "starves"),
+        ("each_function_has_its_own_order", HandlerWork.offer,
+         "else key", "else key + delivery.topic", "group: . out of order"),
+        ("effects_wait_for_a_timer", Progress._is_awaited,
+         "_is_costly(item) or ", "", "effects wait for a timer"),
+        ("an_expired_call_commits", calls.finish,
+         "is None:\n        return calls.OBSOLETE", "is None:\n        return None",
+         "which raised CallExpired"),
+        ("a_refusal_is_not_validated", _without_writes,
+         "each.name == CHECK", "False", "the reads of the declined call"),
+        ("a_refusal_keeps_its_writes", _without_writes,
+         "each.name == CHECK", "each is not refusal", "not committed exactly once"),
+        ("a_replaced_timer_commits", timers.finish,
+         "return OBSOLETE", "return None", "obsolete timer"),
+        ("a_range_may_get_new_keys", read_sets._RangeCheck.holds,
+         "return False", "return True", "no serial order"),
+        ("unknown_fields_are_dropped", StoredValues.to_put,
+         "if alike:", "if False:", "no serial order"),
+        ("a_reservation_never_fails", reservations.reserve,
+         "if has_failed:", "if False:", "cannot commit, and holds"),
     )
 ]  # fmt: skip

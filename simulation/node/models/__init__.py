@@ -37,6 +37,7 @@ class Step:
     correlation_id: int | str | None
     causation_id: int | str | None
     result: Any = None
+    revision: int = 0  # the last one before it
     nested: list[Step] = field(default_factory=list)
     events: Sequence[Event] = ()  # of an outermost step: its own and those of nested steps
     applied_s: float = 0.0  # of an outermost step: when a node first applied it
@@ -95,6 +96,7 @@ class Replica(Machine):
         clocks = (apply.steady_ms, apply.elapsed_ms, apply.wall_ms)
         modelled_name, modelled_args = as_settle(name, args)
         step = Step(modelled_name, modelled_args, *clocks, *expand_meta(apply.meta)[:3])
+        step.revision = revision
         self._running.append(step)
         step.result = super()._run(name, args)
         self._running.pop()

@@ -11,6 +11,7 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import asdict, dataclass, field
 from itertools import groupby
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
@@ -19,7 +20,7 @@ from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
 from tremula.events.event import Event
-from tremula.runtime.api.exceptions import GiveUp
+from tremula.runtime.api.exceptions import Decline, GiveUp
 
 T = TypeVar("T")
 Program = list[list[Any]]
@@ -33,47 +34,95 @@ PAIR: Final = (f"{PREFIX}debit", f"{PREFIX}credit")
 """Their sum is 0 in every committed state."""
 GUARDED: Final = (f"{PREFIX}x", f"{PREFIX}y")
 """These are read through the client, and written with `expected_revision`."""
+RECORD: Final = f"{PREFIX}record"
+"""Two classes read and write it, and each knows only some of its fields."""
+_RANGES_END: Final = f"{PREFIX}e"
 _WRITTEN: Final = "hooks.kv.write_committed"
 _DELETED: Final = "hooks.kv.delete_committed"
 _WEIGHTS: Final = {
     "read": 12, "write": 10, "delete": 2, "increment": 5, "move": 4, "audit": 4, "guard": 3,
-    "fail once": 1, "give up": 0.5,
+    "fail once": 1, "give up": 0.5, "range": 4, "first": 3, "count": 3, "edit": 3, "decline": 2,
 }  # fmt: skip
+_TIMER_WEIGHTS: Final = {"set timer": 10, "cancel timer": 4}
 
 
-def generate(random: Random, count: int) -> list[Program]:
+@dataclass
+class _Count:
+    count: int = 0
+
+
+@dataclass
+class _Total:
+    total: int = 0
+
+
+@dataclass
+class _Old:
+    inner: _Count = field(default_factory=_Count)
+
+
+@dataclass
+class _New:
+    inner: _Total = field(default_factory=_Total)
+    last: int = 0
+
+
+def generate(random: Random, count: int, *, with_timers: bool = False) -> list[Program]:
     """Return programs that share a random mix of steps."""
-    weights = [weight * random.random() ** 2 for weight in _WEIGHTS.values()]
+    steps = _WEIGHTS | _TIMER_WEIGHTS if with_timers else _WEIGHTS
+    weights = [weight * random.random() ** 2 for weight in steps.values()]
     return [
         [
-            [step, random.choice(GUARDED if step == "guard" else KEYS)]
-            for step in random.choices(list(_WEIGHTS), weights, k=random.randint(1, 4))
+            [step, _draw_argument(random, step)]
+            for step in random.choices(list(steps), weights, k=random.randint(1, 4))
         ]
         for _ in range(count)
     ]
 
 
+def _draw_argument(random: Random, step: str) -> object:
+    if step in _TIMER_WEIGHTS:  # its key, name and delay
+        return [random.choice("kl"), random.choice("st"), random.choice((0, 20, 300))]
+    if step == "edit":
+        return random.choice(("old", "new"))
+    return random.choice(GUARDED if step == "guard" else KEYS)
+
+
+def handler_of(event: Event) -> str:
+    """Return the handler that runs an event's program."""
+    return event.topic.removeprefix(TOPICS).partition(".")[0]
+
+
+def steps_of(event: Event) -> dict[str, Any]:
+    """Return the last argument of each kind of step in an event's program."""
+    return dict(json.loads(event.payload))
+
+
 def gives_up(event: Event) -> bool:
-    """Return whether an event's program must end as a dead letter."""
-    return any(step == "give up" for step, _ in json.loads(event.payload))
+    """Return whether an event's program must end as a dead letter, unless it is a call."""
+    return not steps_of(event).keys().isdisjoint(("give up", "decline"))
 
 
 async def run(events: Sequence[Event], context: Any) -> list[Effect]:
     """Run the programs of one attempt with the `store`, `client` and `attempt` of a context."""
     seen: list[object] = []
     guarded: Counter[str] = Counter()
+    returned = []
     for event in events:
         for step, key in json.loads(event.payload):
             if step == "guard":
                 guarded[key] += 1
             elif step == "give up":
                 raise GiveUp("planned")
+            elif step == "decline":
+                raise Decline("planned", seen)
+            elif step in _TIMER_WEIGHTS:
+                returned.append(_timer_effect(step, event, *key))
             elif step == "fail once":
                 if context.attempt == 1:
                     raise ValueError("a planned failure")
-            else:
+            elif step not in ("call", "timer"):  # these only identify a program
                 await _run_step(step, key, context.store, seen, event.revision)
-    returned = []
     for key, count in guarded.items():
         entry = await context.client.get(key)
         value, revision = (int(entry.value), entry.mod_revision) if entry else (0, 0)
@@ -82,9 +131,34 @@ async def run(events: Sequence[Event], context: Any) -> list[Effect]:
     return [*returned, effects.publish(RESULTS, result)]
 
 
+def _timer_effect(step: str, event: Event, key: str, name: str, delay_ms: int) -> Effect:
+    if step == "cancel timer":
+        return effects.cancel_timer(name, key=key)
+    program = [["timer", [name, event.revision]], ["read", KEYS[0]], ["write", KEYS[1]]]
+    return effects.publish_later(event.topic, program, key=key, delay_ms=delay_ms, name=name)
+
+
+async def _edit(store: Any, version: str, revision: int) -> None:
+    if version == "old":
+        record = await store.get(RECORD, _Old) or _Old()
+        record.inner.count += 1
+    else:
+        record = await store.get(RECORD, _New) or _New()
+        record.inner.total += revision
+        record.last = revision
+    store.put(RECORD, record)
+
+
 async def _run_step(step: str, key: str, store: Any, seen: list[object], revision: int) -> None:
     if step == "read":
         seen.append(await store.get(key, int))
+    elif step in ("range", "first"):
+        limit = 1 if step == "first" else None
+        seen.append(await store.range(key, _RANGES_END, limit=limit, type=int))
+    elif step == "count":
+        seen.append(await store.count(key, _RANGES_END))
+    elif step == "edit":
+        await _edit(store, key, revision)
     elif step == "write":
         store.put(key, zlib.crc32(repr((revision, seen)).encode()))
     elif step == "delete":
@@ -121,15 +195,29 @@ class _SerialContext:
 
     attempt = 2
 
-    def __init__(self, values: dict[str, int]) -> None:
+    def __init__(self, values: dict[str, Any]) -> None:
         self.values = dict(values)
         self.store = self.client = self
 
-    async def get(self, key: str, hint: object = None) -> int | _Entry | None:
+    async def get(self, key: str, hint: object = None) -> object:
         value = self.values.get(key)
+        if value and hint is _Old:
+            return _Old(_Count(value["inner"].get("count", 0)))
+        if value and hint is _New:
+            return _New(_Total(value["inner"].get("total", 0)), value.get("last", 0))
         return value if hint or value is None else _Entry(value, 1)
 
-    def put(self, key: str, value: int) -> None:
+    async def range(self, start: str, end: str, limit: int | None, type: object) -> dict[str, int]:
+        keys = sorted(key for key in self.values if start <= key < end)
+        return {key: self.values[key] for key in keys[:limit]}
+
+    async def count(self, start: str, end: str) -> int:
+        return sum(start <= key < end for key in self.values)
+
+    def put(self, key: str, value: Any) -> None:
+        if key == RECORD:
+            stored = self.values.get(key, {"inner": {}})
+            value = stored | asdict(value) | {"inner": stored["inner"] | asdict(value.inner)}
         self.values[key] = value
 
     def delete(self, key: str) -> None:
@@ -143,7 +231,7 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
     """Replay the programs of a log, and return their events in the order of their commits."""
     programs = {event.revision: event for event in log if event.topic.startswith(TOPICS)}
     changes = [event for event in log if event.topic == RESULTS or _is_change(event)]
-    values: dict[str, int] = {}
+    values: dict[str, Any] = {}
     committed: list[Event] = []
     for cause, group in groupby(changes, lambda event: event.causation_id):
         if cause not in programs:
@@ -154,10 +242,11 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
             raise Violation(f"the effects of program {cause} were not committed exactly once")
         events = [programs[revision] for revision in json.loads(result.payload)["revisions"]]
         serial = _SerialContext(values)
-        *guarded, expected = complete(run(events, serial))
-        for effect in guarded:
+        *returned, expected = complete(run(events, serial))
+        for effect in returned:
             arguments: Any = effect.arguments
-            serial.put(arguments[0], int(arguments[1]))
+            if effect.name == "put":
+                serial.put(arguments[0], int(arguments[1]))
         _apply(values, writes)
         if result.payload != expected.arguments[2] or values != serial.values:
             raise Violation(
@@ -168,13 +257,42 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
     return committed
 
 
+def refusal_at(log: Sequence[Event], revision: int, call: Event) -> object:
+    """Return the details with which a program declines if it runs alone after a revision."""
+    values: dict[str, Any] = {}
+    _apply(values, (each for each in log if each.revision <= revision and _is_change(each)))
+    try:
+        complete(run([call], _SerialContext(values)))
+    except Decline as refusal:
+        return refusal.details
+    return None
+
+
+def check_timers(committed: Iterable[Event]) -> None:
+    """A timer commits exactly if it is the last one that was set, and was not cancelled."""
+    setters: dict[tuple[str, str | None, str], int] = {}
+    for event in committed:
+        handler = handler_of(event)
+        for step, argument in json.loads(event.payload):
+            if step == "set timer":
+                setters[handler, argument[0], argument[1]] = event.revision
+            elif step == "cancel timer":
+                setters.pop((handler, argument[0], argument[1]), None)
+            elif step == "timer":
+                name, setter = argument
+                if setters.pop((handler, event.key, name), None) != setter:
+                    raise Violation(f"the obsolete timer {event.revision} has committed")
+    if setters:
+        raise Violation(f"timers were lost: {setters}")
+
+
 def _is_change(event: Event) -> bool:
     return event.topic in (_WRITTEN, _DELETED) and (event.key or "").startswith(PREFIX)
 
 
-def _apply(values: dict[str, int], changes: Iterable[Event]) -> None:
+def _apply(values: dict[str, Any], changes: Iterable[Event]) -> None:
     for event in changes:
         if event.topic == _WRITTEN:
-            values[event.key or ""] = int(event.data[0])
+            values[event.key or ""] = json.loads(event.data[0])
         else:
             del values[event.key or ""]

@@ -1,12 +1,18 @@
 """Hooks that run random programs as transactions, beside a client that writes the same keys.
 
 The commits have a serial order (`simulation.node.models.programs`), which keeps the order of each
-key. Each program commits once, and only one that gives up becomes a dead letter. After the
-faults, a slow *probe* must commit while the client keeps changing the key that it reads.
+key, also across the functions of a group. Each published program commits once, and only one that
+gives up becomes a dead letter. Programs are also called, and set timers.
+
+After the faults come three *probes*. A slow one must commit while the client keeps changing the key
+that it reads. The commit of a quick one must wait for no timer. And in some runs, one that is too
+slow to commit must not hold another that writes its key.
 """
 
 from __future__ import annotations
 
+import json
+from collections import Counter
 from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
@@ -20,13 +26,17 @@ from pubsub.lookup import EventLookup
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.models import programs
+from simulation.node.models.calls import CallsModel
+from simulation.node.models.deduplication import SHORT_WINDOWS
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import check_key_order, check_once
 from simulation.violation import Violation
-from tremula import effects
+from tremula import CallExpired, CallFailed, Decline, HookGroup, WithEffects, effects
 from tremula.client import Client
-from tremula.events import decoded, sources
+from tremula.errors import DefiniteError, TremulaError
+from tremula.events import addressing, decoded, sources
 from tremula.events.event import Event
+from tremula.limits.keys import WRITE_DELAY_MS_MAX
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
@@ -36,6 +46,10 @@ HANDLERS: Final[dict[str, dict[str, Any]]] = {
     "single": {"partitions": 4},
     "in_batches": {"partitions": 2, "batch_max": 4},
 }
+GROUP: Final = "group"
+FUNCTIONS: Final = ("group.a", "group.b")
+CALLS: Final = 4  # beside a burst
+CALL_TIMEOUTS_MS: Final = (50, 1_000, 1_000)
 BURST: Final = 12
 WRITES: Final = 4  # by the client, while the programs of a burst run
 WRITE_PAUSE_S: Final = 0.05
@@ -43,6 +57,11 @@ SLOW_PROBABILITY: Final = 0.1
 SLOW_S: Final = 0.1
 PROBE: Final = "probe"  # its event key
 PROBE_RUNS_MAX: Final = 25  # it takes about five, unless nodes are still recovering
+QUICK: Final = "quick"
+STUCK: Final = "stuck"
+STUCK_PROBABILITY: Final = 0.3
+STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000
+STUCK_RUNS_MAX: Final = 6  # its reservation ends with the second
 
 
 class Programs(ClientsWorkload):
@@ -50,49 +69,80 @@ class Programs(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Writer, [NUMBER])
-        self.probe_runs = 0
+        self.runs: Counter[str | None] = Counter()  # by event key
+        self.is_stuck = random.random() < STUCK_PROBABILITY  # until that probe has passed
+        self.calls = CallsModel()
+        self.models = [self.calls]
+        self._misrouted: list[int] = []
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
+        common: dict[str, Any] = {"start": "earliest", "retry_count": 10}
         for name, options in HANDLERS.items():
+            declare = hook(programs.TOPICS + name, name=name, **common, **options)
+            registry.add(declare(self._function(name)))
+        group = HookGroup(GROUP, partitions=2, **common)
+        functions = [group.hook(programs.TOPICS + name)(self._function(name)) for name in FUNCTIONS]
+        registry.add(functions[0])
 
-            @hook(programs.TOPICS + name, name=name, start="earliest", retry_count=10, **options)
-            async def handle(context: HookContext) -> list[effects.Effect]:
-                returned = await programs.run(context.events, context)
-                self.probe_runs += context.key == PROBE
-                if context.key == PROBE or self.random.random() < SLOW_PROBABILITY:
-                    await trio.sleep(SLOW_S)
-                return returned
+    def _function(self, name: str) -> Any:
+        async def handle(context: HookContext) -> Any:
+            if context.topic != programs.TOPICS + name:
+                self._misrouted.append(context.revision)
+            returned = await programs.run(context.events, context)
+            self.runs[context.key] += 1
+            if context.key == STUCK and self.is_stuck:
+                await trio.sleep(STUCK_S)
+            elif context.key == PROBE or self.random.random() < SLOW_PROBABILITY:
+                await trio.sleep(SLOW_S)
+            result: Any = returned[-1].arguments[2]
+            return WithEffects(json.loads(result), returned)
 
-            registry.add(handle)
+        handle.__name__ = name.replace(".", "_")
+        return handle
 
     def is_done(self) -> bool:
         """See `Workload`."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
-        return all(
-            groups.is_completed(node.machine.connection, group_name(name), e.key or "", e.revision)
-            for e in reversed(self.world.archive.events)
-            if (name := e.topic.removeprefix(programs.TOPICS)) in HANDLERS
+        connection = node.machine.connection
+        return not connection.execute("SELECT count(*) FROM timers").get and all(
+            groups.is_completed(
+                connection, group_name(programs.handler_of(e)), e.key or "", e.revision
+            )
+            for e in map(_carried, reversed(self.world.archive.events))
+            if e.topic.startswith(programs.TOPICS)
         )
 
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
-        committed = programs.check_serial_order([*map(decoded.Event._make, events)])
+        if self._misrouted:
+            raise Violation(f"events went to the wrong function: {self._misrouted}")
+        log = [decoded.Event._make(_carried(event)) for event in events]
+        committed = programs.check_serial_order(log)
+        published = [event for event in events if event.topic.startswith(programs.TOPICS)]
         connection = self.world.final_node().machine.connection
-        for name in HANDLERS:
-            topic = programs.TOPICS + name
-            done = [(event.key, event.revision) for event in committed if event.topic == topic]
+        for name in (*HANDLERS, GROUP):
+            done = [(e.key, e.revision) for e in committed if programs.handler_of(e) == name]
             check_key_order(name, done)
-            sent = [event for event in events if event.topic == topic]
-            letters = groups.dead_letters(connection, group_name(name), 0, len(sent))
+            sent = {e.revision: e for e in published if programs.handler_of(e) == name}
+            letters = groups.dead_letters(connection, group_name(name))
             dead = {letter["revision"]: letter["error"] for letter in letters}
-            for event in sent:
-                if event.revision in dead and not programs.gives_up(event):
-                    raise Violation(f"{name}: a needless dead letter: {dead[event.revision]}")
-            check_once(name, [*dead, *(each for _, each in done)], (e.revision for e in sent))
-            _check_sources(connection, name, {event.revision for event in sent}, events)
+            for revision, error in dead.items():
+                if revision not in sent or not programs.gives_up(sent[revision]):
+                    raise Violation(f"{name}: a needless dead letter: {error}")
+            check_once(name, [*dead, *(each for _, each in done)], sent)
+            _check_sources(connection, name, {each for _, each in done}, events)
+        self.calls.check(log)
+        programs.check_timers(committed)
+
+
+def _carried(event: Event) -> Event:
+    """Return the event inside a call or a timer, and any other event itself."""
+    if event.topic not in addressing.CARRIERS:
+        return event
+    return event._replace(topic=event.data[1], data=tuple(event.data[2]))
 
 
 def _check_sources(
@@ -106,39 +156,115 @@ def _check_sources(
 
 
 class Writer(RoundsClient[Programs]):
-    """Publishes bursts of programs, and writes their keys."""
+    """Publishes and calls bursts of programs, and writes their keys."""
 
     ROUNDS = 5
-    _probe: int | None = None  # its revision
 
     async def play_round(self, client: Client) -> None:
         """See `RoundsClient`."""
         random = self.random
         keys = random.choice(("k", "kl", "klmnop"))
+        drawn = programs.generate(random, BURST + CALLS, with_timers=True)
+        topics = [programs.TOPICS + name for name in (*HANDLERS, *FUNCTIONS)]
         events = [
-            effects.publish(
-                programs.TOPICS + random.choice(list(HANDLERS)), program, key=random.choice(keys)
-            )
-            for program in programs.generate(random, BURST)
+            effects.publish(random.choice(topics), program, key=random.choice(keys))
+            for program in drawn[:BURST]
         ]
         await self.send(client, "txn", [], effects.items(events), [])
-        for _ in range(WRITES):
-            await trio.sleep(random.random() * WRITE_PAUSE_S)
-            key, number = random.choice(programs.KEYS), random.randrange(100)
-            writes = effects.put(key, number), effects.increment(key, number), effects.delete(key)
-            await self.send(client, "txn", [], effects.items([random.choice(writes)]), [])
+        async with trio.open_nursery() as nursery:
+            for program in drawn[BURST:]:
+                timeout_ms = random.choice(CALL_TIMEOUTS_MS)
+                nursery.start_soon(self._call, client, program, random.choice(keys), timeout_ms)
+            for _ in range(WRITES):
+                await trio.sleep(random.random() * WRITE_PAUSE_S)
+                key, n = random.choice(programs.KEYS), random.randrange(100)
+                writes = effects.put(key, n), effects.increment(key, n), effects.delete(key)
+                await self.send(client, "txn", [], effects.items([random.choice(writes)]), [])
+
+    async def _call(
+        self, client: Client, program: programs.Program, key: str, timeout_ms: int
+    ) -> object:
+        """Call a program, and once more if the outcome is unknown. Return the outcome."""
+        outcomes = self.workload.calls.outcomes
+        number = len(outcomes)
+        outcomes[number] = None
+        name = self.random.choice(("single", *FUNCTIONS))
+        # The deduplication model expects only its own keys, and its window ends before a repeat.
+        has_key = SHORT_WINDOWS.keys().isdisjoint(self.world.options.limits)
+        for is_repeat in (False, True) if has_key else (False,):
+            try:
+                outcomes[number] = await client.call(
+                    name.partition(".")[0],
+                    [["call", number], *program],
+                    topic=programs.TOPICS + name,
+                    key=key,
+                    timeout_ms=timeout_ms,
+                    idempotency_key=f"program {number}" if has_key else None,
+                )
+            except (Decline, CallExpired, CallFailed) as error:
+                outcomes[number] = error
+            except DefiniteError as error:  # it says nothing about an earlier request
+                if not is_repeat:
+                    outcomes[number] = error
+            except TremulaError as error:
+                outcomes[number] = error
+                continue
+            break
+        self.record(f"call {number} of {name}: {outcomes[number]!r}")
+        return outcomes[number]
 
     async def finish(self, client: Client) -> bool:
-        """Publish the probe, and keep changing its key until it has committed."""
-        key, name = programs.KEYS[0], "single"
-        if self._probe is None:
-            event = effects.publish(programs.TOPICS + name, [["read", key]], key=PROBE)
-            self._probe = (await self.send(client, event.name, *event.arguments)).result
-        while self._probe is not None and (node := self.world.any_node()) is not None:
-            if groups.is_completed(node.machine.connection, group_name(name), PROBE, self._probe):
-                return True
-            if self.workload.probe_runs > PROBE_RUNS_MAX:
-                raise Violation(f"a writer starves the transaction of event {self._probe}")
-            await self.send(client, "increment", key, 1)
+        """Run the probes."""
+        read = [["read", programs.KEYS[0]]]
+        probe = await self._publish(client, PROBE, read)
+        while not self._is_completed(PROBE, probe):
+            if self.workload.runs[PROBE] > PROBE_RUNS_MAX:
+                raise Violation(f"a writer starves the transaction of event {probe}")
+            await self._change(client, WRITE_PAUSE_S)
+        await self._probe_latency(client)
+        if self.workload.is_stuck:
+            await self._probe_stuck(client)
+        return True
+
+    async def _probe_latency(self, client: Client) -> None:
+        """One of several calls takes no longer than the messages and disk writes of two commits."""
+        options = self.world.options
+        limit_s = 0.02 + 10 * sum(options.latency_s) + 4 * sum(options.fsync_s)
+        while self.workload.runs[QUICK] < PROBE_RUNS_MAX:
+            began = trio.current_time()
+            outcome = await self._call(client, [], QUICK, self.timeout_ms())
+            if not isinstance(outcome, Exception) and trio.current_time() - began <= limit_s:
+                return
             await trio.sleep(WRITE_PAUSE_S)
-        return False
+        raise Violation(f"effects wait for a timer: no call has returned within {limit_s:.3f} s")
+
+    async def _probe_stuck(self, client: Client) -> None:
+        key, runs = programs.KEYS[0], self.workload.runs
+        stuck = await self._publish(client, STUCK, [["read", key]])
+        while runs[STUCK] < 2 and not self._is_completed(STUCK, stuck):
+            await self._change(client, STUCK_S / 4)
+        other = await self._publish(client, QUICK, [["read", key], ["write", key]])
+        while not self._is_completed(QUICK, other):
+            if runs[STUCK] > STUCK_RUNS_MAX:
+                raise Violation(f"event {stuck} cannot commit, and holds event {other}")
+            await self._change(client, STUCK_S / 4)
+        self.workload.is_stuck = False
+
+    async def _publish(self, client: Client, key: str, program: programs.Program) -> int:
+        event = effects.publish(f"{programs.TOPICS}single", program, key=key)
+        while True:
+            response = await self.send(client, event.name, *event.arguments)
+            if response.is_ok:
+                return int(response.result)
+            await trio.sleep(WRITE_PAUSE_S)
+
+    async def _change(self, client: Client, pause_s: float) -> None:
+        await self.send(client, "increment", programs.KEYS[0], 1)
+        await trio.sleep(pause_s)
+
+    def _is_completed(self, key: str, revision: int) -> bool:
+        if (node := self.world.any_node()) is None:
+            return False
+        return bool(
+            groups.is_completed(node.machine.connection, group_name("single"), key, revision)
+        )

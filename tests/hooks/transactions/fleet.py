@@ -165,7 +165,7 @@ class Member:
             following = work.take_following(items[0])
             earlier = work.transactions.uncommitted.earlier([*items, *following])
             deliveries: Any = tuple(item.delivery for item in items)
-            context = Context(self.cluster, earlier, items[-1].attempt)
+            context = Context(self.cluster, earlier, items[-1].attempt + items[-1].failed_probes)
             outcome = items[-1].failure or context.call(deliveries)
             call = Call(items, outcome, items[-1].revision, SeriesState(earlier), None, deque())
             if following:

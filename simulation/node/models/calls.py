@@ -1,0 +1,51 @@
+"""The calls of `programs`: what a caller sees is what has happened in the cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+import apsw
+
+from simulation.node.models import Step, expect, programs
+from simulation.violation import Violation
+from tremula.errors import DefiniteError, TremulaError
+from tremula.events import calls
+from tremula.events.event import Event
+from tremula.runtime.api.exceptions import Decline
+
+
+class CallsModel:
+    """A call has a number, which is in its program and is its idempotency key."""
+
+    def __init__(self) -> None:
+        self.outcomes: dict[int, object] = {}  # by number: its caller's result or exception
+        self._declined_at: dict[int, int] = {}  # by call, the revision before its refusal
+
+    def apply(self, step: Step, connection: apsw.Connection) -> None:
+        """See `Model`. A refusal leaves no event, so only the operations show its position."""
+        if step.name == calls.FINISH_CALL and not step.code and step.args[1] == calls.DECLINED:
+            self._declined_at[step.args[0]] = step.revision
+        for inner in step.nested:
+            self.apply(inner, connection)
+
+    def check(self, log: Sequence[Event]) -> None:
+        """Compare each caller's outcome with the log."""
+        results = {e.causation_id: e.payload for e in log if e.topic == programs.RESULTS}
+        sent = [event for event in log if event.topic.startswith(programs.TOPICS)]
+        for number, outcome in self.outcomes.items():
+            events = [each for each in sent if programs.steps_of(each).get("call") == number]
+            found = [json.loads(results[e.revision]) for e in events if e.revision in results]
+            if isinstance(outcome, Decline | DefiniteError):
+                expect(f"the commits of call {number}, which raised {outcome!r}", found, [])
+            elif not isinstance(outcome, TremulaError):
+                expect(f"the commits of call {number}", found, [outcome])
+            elif len(found) > 1:
+                raise Violation(f"call {number} has committed more than once")
+            if isinstance(outcome, Decline):
+                serial = [
+                    programs.refusal_at(log, self._declined_at[each.revision], each)
+                    for each in events
+                    if each.revision in self._declined_at
+                ]
+                expect(f"the reads of the declined call {number}", [outcome.details], serial)
