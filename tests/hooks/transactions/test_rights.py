@@ -7,7 +7,7 @@ import pytest
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
 from tremula.effects import Effect, increment, put
-from tremula.errors import Forbidden, QuotaExceeded
+from tremula.errors import Forbidden, QuotaExceeded, Rejected
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
 from tremula.runtime.runner.protocol import Request
@@ -115,3 +115,20 @@ async def test_a_range_needs_a_grant_for_all_of_it(teams: Teams) -> None:
             await client.request(CHECK, [[["shop/", Range.of(end, {}, keys_only=True)]]])
     with pytest.raises(Forbidden):
         await client.increment("shop/1", lease=7)
+
+
+@simulated()
+async def test_a_paused_step_is_not_charged(teams: Teams) -> None:
+    """Its request succeeds, but its effects are not applied."""
+    grants = "jobs.submit:q", "jobs.work:q", "keys.read:", "keys.write:own"
+    client = await teams.connect(await teams.token("team", *grants))
+    await teams.admin.tokens.change("team", quota_bytes=100_000)
+    await client.submit("q", "run", b"")
+    async with client.jobs("q") as jobs:
+        run = await anext(jobs)
+        unit = [run.id, [[CHECK, [[["read", b"stale"]], 1_000]], put("own", KB).to_wire()]]
+        step = ["job.q", run.id, run.fencing_token, [unit], "step", False, 0]
+        with pytest.raises(Rejected, match="another writer"):
+            await client.request("workflow.step", step)
+        assert (await client.request("workflow.step", step))[1] == "waiting"
+    assert await used_kb(teams, "team") == 0

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from tremula import HookContext, Run, current_step, hook, job, workflow
+from tremula import HookContext, Run, current_step, hook, job, publish, workflow
 from tremula.client import Client
 from tremula.testing import Cluster, SimulatedCluster
 
@@ -104,3 +104,22 @@ def test_stuck_transactions_hold_neither_keys_nor_slots(source: str) -> None:
             assert await warnings(client) == []
 
     SimulatedCluster(1).run(scenario, hooks=[report_hook, report_job, report_run, update], nodes=1)
+
+
+@pytest.mark.full
+def test_a_stuck_key_does_not_stop_its_partition() -> None:
+    """Neither the events behind it nor the completions above it fill the partition's limits."""
+
+    @hook("report", start="earliest", partitions=1)
+    async def narrow(context: HookContext, is_slow: bool) -> None:
+        await report(context.store, is_slow)
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client, busy_key(cluster):
+            await client.batch([publish("report", True, key="slow")] * 200)
+            for _ in range(3):
+                await client.batch([publish("report", False, key=str(n)) for n in range(1_000)])
+            await cluster.sleep(4 * RUN_S)
+            assert int((await client.get("quick")).value) == 3_000
+
+    SimulatedCluster(1).run(scenario, hooks=[narrow], nodes=1)
