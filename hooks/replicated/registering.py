@@ -141,7 +141,9 @@ def remove_node(apply: Apply, node: str) -> None:
 
 def migrate(apply: Apply, old_version: int) -> None:
     """Carry out the deploys that older entries could not, in the first entry that can."""
-    if old_version < hook_groups.SINCE <= apply.version:
+    # A node that joins a new cluster migrates its empty state, which must stay like the founders'.
+    has_members = apply.connection.execute("SELECT 1 FROM hook_members LIMIT 1").get
+    if has_members and old_version < hook_groups.SINCE <= apply.version:
         record_change(apply.connection)  # the nodes can now register their groups
     if old_version < deploys.SINCE <= apply.version:
         names = resident_names(apply.connection)
