@@ -143,7 +143,7 @@ class Checkpoints:
                 self.on_given_up(handler, item.revision, item.error, fate)
             if item.replaced_by is not None:
                 self._history.record_coalesced(handler, item.revision, item.replaced_by)
-        progress.on_confirmed(len(refused))
+        progress.on_confirmed(len(refused), sum(revision in calls for revision, _ in refused))
 
     async def _submit(self, arguments: Sequence[object]) -> tuple[Any, bool]:
         """Submit a checkpoint. Return the result and whether it had to be retried."""

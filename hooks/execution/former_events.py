@@ -11,10 +11,12 @@ def is_passed_over(former: Sequence[FormerPattern], delivery: Delivery, is_wante
     """Return whether an event was completed earlier, or came after its function was removed."""
     revision = delivery.revision
     own = [each for each in former if each.includes(delivery.topic, revision)]
+    is_redelivery = delivery.fact is not None and not delivery.is_call
+    if is_redelivery and not own:  # the group fails these while their function is missing
+        own = [*former]
     if any(each.position.covers(delivery.order_key, revision) for each in own):
         return True
-    is_addressed = delivery.fact is not None
-    return not (is_wanted or own or is_addressed)
+    return not (is_wanted or own or is_redelivery)
 
 
 def without_function(topic: str) -> Failed:

@@ -153,9 +153,10 @@ class Progress:
         )
         return self.in_flight
 
-    def on_confirmed(self, refused_effects: int) -> None:
+    def on_confirmed(self, refused_effects: int, refused_calls: int = 0) -> None:
         """Apply a confirmed checkpoint in which `refused_effects` events had effects rejected.
 
+        The `refused_calls` among them are skipped, like all calls that fail.
         Only the assignment shows whether a released partition has moved, because the member that
         waited for it may have left since.
         """
@@ -182,12 +183,12 @@ class Progress:
         if work.definition.keys is not None:  # the key of a failed event is retried
             metrics.completed += len(sent.items) - skipped - refused_effects
             return
-        metrics.skipped += skipped
+        metrics.skipped += skipped + refused_calls
         if work.definition.submits_jobs:  # an event with a job is counted when that ends
             metrics.completed += sum(not item.effects for item in sent.items) - dead_letters
         else:
             metrics.completed += len(sent.items) - dead_letters - refused_effects
-        metrics.dead_letters += dead_letters + refused_effects
+        metrics.dead_letters += dead_letters + refused_effects - refused_calls
 
     def on_refused(self) -> None:
         """Put back the events of a checkpoint that was rejected as a whole."""

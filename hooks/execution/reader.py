@@ -17,7 +17,7 @@ from hooks.execution.key_hooks import to_change
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
-from hooks.replicated import registrations
+from hooks.replicated import callable_hooks, registrations
 from hooks.routing import is_published
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.consumer_groups.losses import expected_from
@@ -245,13 +245,15 @@ class EventReader:
         return len(others) + 1
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
-        """Return False if a handler has left a `HookGroup`, and the topic is not its own."""
-        name, own = handler_of(group) or "", work.definition
-        if own.name == name or own.matches(topic):
+        """Return False if a `HookGroup` was split, and the topic belongs to another part."""
+        name, own, connection = handler_of(group) or "", work.definition, self._port.connection
+        if own.matches(topic):
             return True
-        if own.functions and name in former_names(own.renamed_from):
-            return True
-        source = registrations.load(self._port.connection, [name]).get(name)
+        if own.name == name or (own.functions and name in former_names(own.renamed_from)):
+            names = filter(None, map(handler_of, heirs_of(connection, group)))
+            heirs = (callable_hooks.find(connection, each, topic) for each in names)
+            return not any(each and each.name != own.name and each.matches(topic) for each in heirs)
+        source = registrations.load(connection, [name]).get(name)
         return source is None or not hook_groups.is_group(source.policy)
 
     def _offer_change(self, work: HandlerWork, event: Event) -> None:

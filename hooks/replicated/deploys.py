@@ -4,7 +4,7 @@ This is the first half of a *transition*: it records what the new policy must ta
 code may still be running, so the second half waits for the first new member (`transitions`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -13,11 +13,11 @@ import msgpack
 from hooks.configuration import hook_groups
 from hooks.configuration.definition import NODE_SEPARATOR, former_names, group_name, handler_of
 from hooks.configuration.terms import ExecutionMode, Scope
-from hooks.replicated import handler_groups
+from hooks.replicated import handler_groups, policies, worker_hooks
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
-from pubsub.group_state import group_settings, inheritance, timer_table
+from pubsub.group_state import former_patterns, group_settings, inheritance, timer_table
 from pubsub.group_state.group_tables import Group, load_group, load_partitions, store_partitions
 from tremula.events.topics import patterns_overlap
 
@@ -54,6 +54,41 @@ def renamed_to(connection: apsw.Connection, name: str) -> str | None:
     query = "SELECT min(new) FROM hook_renames WHERE old = ?"
     found: str | None = connection.execute(query, (name,)).get
     return found
+
+
+def successors(connection: apsw.Connection, policy: Policy) -> list[str]:
+    """Return the handlers that a rollback to a policy replaces. A group may have been split."""
+    query = "SELECT new FROM hook_renames WHERE old = ? ORDER BY new"
+    names = [name for (name,) in connection.execute(query, (policy["name"],))]
+    return names if hook_groups.is_group(policy) else names[:1]
+
+
+def predecessors(connection: apsw.Connection, policy: Policy, owner: str | None) -> list[str]:
+    """Return the handlers that a deploy replaces. `owner` is None on the nodes."""
+    unlisted = [
+        hook["name"]
+        for hook in _hooks_like_functions(connection, policy)
+        if _replaces(policy, hook) and worker_hooks.owner_of(connection, hook["name"]) == owner
+    ]
+    return [*dict.fromkeys([*former_names(policy.get("renamed_from")), *unlisted])]
+
+
+def warn_of_duplicates(apply: Apply, policy: Policy) -> None:
+    """Report a hook and a function of a group that look the same, but share no position."""
+    connection, name = apply.connection, policy["name"]
+    pairs = [(hook["name"], name) for hook in _hooks_like_functions(connection, policy)]
+    rows = connection.execute(
+        "SELECT name FROM hooks WHERE instr(policy, ?1) AND name != ?2"
+        " AND NOT EXISTS (SELECT 1 FROM hook_renames WHERE old IN (name, ?2))",
+        (msgpack.packb([policy["pattern"], name]), name),  # an item of its functions
+    )
+    for hook, group in (*pairs, *((name, group) for (group,) in rows)):
+        apply.warn(
+            "a hook and a function of a group have the same name and pattern, but separate"
+            " positions: if one replaces the other, set its renamed_from",
+            handler=hook,
+            group=group,
+        )
 
 
 def former_jobs(connection: apsw.Connection, name: str) -> JobRoute | None:
@@ -116,12 +151,15 @@ def review_renames(apply: Apply) -> None:
         " ORDER BY old, new"
     ).fetchall()
     for old, new in rows:
+        policy = _policy_of(apply, old)
         if _is_withdrawn(connection, new):  # a rollback
-            rename(apply, new, old)
-        elif old not in former_names(_policy_of(apply, new).get("renamed_from")):
+            parts = successors(connection, policy) if hook_groups.is_group(policy) else []
+            if all(_is_withdrawn(connection, each) for each in parts):
+                rename(apply, new, old)
+        elif not _replaces(_policy_of(apply, new), policy):
             # They are two handlers now.
             connection.execute("DELETE FROM hook_renames WHERE old = ? AND new = ?", (old, new))
-            for group in _groups_of(connection, _policy_of(apply, old)):
+            for group in _groups_of(connection, policy):
                 inheritance.detach(apply, group)
                 group_control.protect(apply, group.name, True)
 
@@ -131,7 +169,8 @@ def release_hooks(apply: Apply, old: Policy, new: Policy) -> None:
     connection, group = apply.connection, old["name"]
     if not hook_groups.is_group(old):
         return
-    for name in former_names(old.get("renamed_from")):
+    deployed = [name for _, name in old[hook_groups.FUNCTIONS] if _is_deployed(connection, name)]
+    for name in (*former_names(old.get("renamed_from")), *deployed):
         is_replaced = name in _replaced_by(connection, group)
         if not is_replaced and group not in _replaced_by(connection, name):
             continue
@@ -154,6 +193,30 @@ def forget(apply: Apply, name: str) -> None:
     end_former_jobs(apply, name)
 
 
+def _hooks_like_functions(connection: apsw.Connection, group: Policy) -> Iterator[Policy]:
+    """Yield the independent hooks that have the name and the pattern of a group's function."""
+    for pattern, name in group.get(hook_groups.FUNCTIONS, ()):
+        packed = connection.execute("SELECT policy FROM hooks WHERE name = ?", (name,)).get
+        if packed is None or name == group["name"] or renamed_to(connection, name):
+            continue
+        hook = msgpack.unpackb(packed)
+        if hook["pattern"] == pattern and not _replaces(hook, group):
+            yield hook
+
+
+def _replaces(new: Policy, old: Policy) -> bool:
+    """Return whether `new` lists `old`, or is a group of which `old` has become a function."""
+    listed = former_names(new.get("renamed_from"))
+    is_function = (old["pattern"], old["name"]) in map(tuple, new.get(hook_groups.FUNCTIONS, ()))
+    is_unrelated = not listed and policies.has_other_source(new, old)
+    return old["name"] in listed or (is_function and not is_unrelated)
+
+
+def _is_deployed(connection: apsw.Connection, name: str) -> bool:
+    on_nodes = connection.execute("SELECT 1 FROM hook_nodes WHERE name = ?", (name,)).get
+    return bool(on_nodes or worker_hooks.owner_of(connection, name))
+
+
 def _replaced_by(connection: apsw.Connection, name: str) -> list[str]:
     rows = connection.execute("SELECT old FROM hook_renames WHERE new = ? ORDER BY old", (name,))
     return [old for (old,) in rows]
@@ -166,9 +229,18 @@ def _siblings(apply: Apply, group: Policy, heir: Policy) -> list[str]:
     """
     if not hook_groups.is_group(group) or group["name"] == heir["name"]:
         return []
-    if group["name"] in former_names(heir.get("renamed_from")):  # a rename, and no rollback
-        return []
-    return [name for name in _replaced_by(apply.connection, group["name"]) if name != heir["name"]]
+    others = [
+        name for name in _replaced_by(apply.connection, group["name"]) if name != heir["name"]
+    ]
+    if group["name"] in former_names(heir.get("renamed_from")):  # a rename or a split
+        return _without_overlap(apply, others, heir)
+    return others
+
+
+def _without_overlap(apply: Apply, names: list[str], policy: Policy) -> list[str]:
+    """Return the handlers that share no topic with a policy."""
+    own = policy["pattern"]
+    return [name for name in names if not patterns_overlap(_policy_of(apply, name)["pattern"], own)]
 
 
 def _changes_groups(old: Policy, new: Policy) -> bool:
@@ -189,9 +261,11 @@ def _pass_timers(apply: Apply, old: Policy, new: Policy) -> None:
     is_renamed = old["name"] in former_names(new.get("renamed_from"))
     is_whole = not hook_groups.is_group(old) or (is_renamed and hook_groups.is_group(new))
     pattern = ">" if is_whole else new["pattern"]
-    timer_table.transfer(
-        apply.connection, group_name(old["name"]), group_name(new["name"]), pattern
-    )
+    connection, heir = apply.connection, group_name(new["name"])
+    timer_table.transfer(connection, group_name(old["name"]), heir, pattern)
+    if hook_groups.is_group(old):  # in a split, the first part may have taken them all
+        for name in _without_overlap(apply, successors(connection, old), new):
+            timer_table.transfer(connection, group_name(name), heir, new["pattern"])
 
 
 def _pass_jobs(apply: Apply, old: Policy, new: Policy) -> None:
@@ -262,6 +336,9 @@ def _prepare_heir(apply: Apply, name: str, policy: Policy, sources: list[Group])
         if heir is None:
             return None
         floor = min(each.floor for one in sources for each in load_partitions(connection, one.id))
+        for source in sources:  # it may have lost this pattern earlier
+            positions = former_patterns.positions_for(apply, source, heir.pattern)
+            floor = min(floor, *inheritance.union(positions).floors)
         partitions = [each._replace(floor=floor) for each in load_partitions(connection, heir.id)]
         store_partitions(connection, heir.id, partitions)
     group_control.protect(apply, name, True)

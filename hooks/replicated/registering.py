@@ -161,16 +161,20 @@ def register_handler(
     own_groups: list[str],
     *,
     is_rollback: bool = False,
+    owner: str | None = None,
 ) -> list[Any]:
     """Deploy one handler, and return its row of the result.
 
     `is_rollback` says that the code which has superseded it, under any name, is gone.
+    `owner` is the principal of its workers.
     """
     name, version, verdict, reason = _register_policy(apply, node, item, own_groups, is_rollback)
     if apply.version >= deploys.SINCE and item.policy and not item.problem and verdict != KEPT:
         if is_rollback:
-            _take_over(apply, name, deploys.renamed_to(apply.connection, name))
-        _take_over(apply, name, item.policy.get("renamed_from"))
+            _take_over(apply, name, deploys.successors(apply.connection, item.policy))
+        _take_over(apply, name, deploys.predecessors(apply.connection, item.policy, owner))
+        if verdict == REGISTERED and item.policy["type"] != WEBHOOK_TYPE:
+            deploys.warn_of_duplicates(apply, item.policy)
     return [name, version, verdict, reason]
 
 

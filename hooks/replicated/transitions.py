@@ -11,13 +11,13 @@ import apsw
 import msgpack
 
 from hooks.configuration import hook_groups
-from hooks.configuration.definition import NODE_SEPARATOR, group_name, handler_of
+from hooks.configuration.definition import NODE_SEPARATOR, handler_of
 from hooks.replicated import deploys, handler_groups, registrations
 from pubsub.apply import Apply
 from pubsub.group_state import former_patterns, group_settings, inheritance
 from pubsub.group_state.group_tables import Group, load_group
 from pubsub.group_state.heirs import heirs_of
-from tremula.events.topics import pattern_covers, split_patterns
+from tremula.events.topics import split_patterns
 from tremula.jobs.states import RUNNING
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.values.rejection import Rejection
@@ -91,10 +91,7 @@ def _inherit(apply: Apply, group: Group, partitions: int) -> None:
     connection = apply.connection
     positions = []
     for each in (group, *_counted_sources(connection, group)):
-        positions.append(inheritance.position_of(connection, each))
-        for former in former_patterns.load(connection, each.name):
-            if pattern_covers(former.pattern, group.pattern):
-                positions.append(former.position)
+        positions += former_patterns.positions_for(apply, each, group.pattern)
     inheritance.rebuild(apply, group, partitions, positions)
 
 
@@ -106,43 +103,40 @@ def _merge(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
         sources.append(group)
     patterns = set(split_patterns(policy["pattern"]))
     added = patterns - {pattern for each in sources for pattern in split_patterns(each.pattern)}
-    sources += _hooks_of_functions(connection, policy, added)
+    _hand_back(apply, group)
     handler = registrations.find(connection, policy["name"])
     assert handler is not None, "it has a policy"
     position = former_patterns.merge(
         apply,
         group,
         sources,
+        patterns=patterns,
         # The old members may have passed over new events before they noticed the deploy.
         floor_max=handler.revision if added else apply.revision,
-        omitted=_hand_back(apply, group) - patterns,
+        omitted=_patterns_of_others(connection, group, sources) - patterns,
     )
     inheritance.rebuild(apply, group, policy["partitions"], [position])
 
 
-def _hooks_of_functions(
-    connection: apsw.Connection, policy: Mapping[str, Any], patterns: set[str]
-) -> list[Group]:
-    """Return the groups of the hooks that have the name and the pattern of a function."""
-    found = []
-    for pattern, name in policy.get(hook_groups.FUNCTIONS, ()):
-        group = load_group(connection, group_name(name)) if pattern in patterns else None
-        if group is not None and group.pattern == pattern and name != policy["name"]:
-            found.append(group)
-    return found
-
-
-def _hand_back(apply: Apply, group: Group) -> set[str]:
-    """Give a group's position to the hooks that have left it, and return their patterns."""
-    connection = apply.connection
-    patterns: set[str] = set()
-    for name in heirs_of(connection, group.name):
-        heir = load_group(connection, name)
-        assert heir is not None, "it was just found"
-        if group in inheritance.sources(connection, heir, pending_only=True):
+def _hand_back(apply: Apply, group: Group) -> None:
+    """Give a group's position to the hooks that have left it."""
+    for heir in _heirs(apply.connection, group):
+        if group in inheritance.sources(apply.connection, heir, pending_only=True):
             _inherit(apply, heir, heir.partitions)
-        patterns.update(split_patterns(heir.pattern))
-    return patterns
+
+
+def _patterns_of_others(
+    connection: apsw.Connection, group: Group, sources: list[Group]
+) -> set[str]:
+    """Return the patterns of the other handlers that continue a group or its sources."""
+    heirs = [heir for each in (group, *sources) for heir in _heirs(connection, each)]
+    others = [each for each in heirs if handler_of(each.name) != handler_of(group.name)]
+    return {pattern for each in others for pattern in split_patterns(each.pattern)}
+
+
+def _heirs(connection: apsw.Connection, group: Group) -> list[Group]:
+    names = heirs_of(connection, group.name)
+    return list(filter(None, (load_group(connection, name) for name in names)))
 
 
 def _counted_sources(connection: apsw.Connection, heir: Group) -> list[Group]:

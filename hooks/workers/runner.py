@@ -37,6 +37,9 @@ _REVEALING: Final = Failed(
     "effects would inherit the redacted trace of this event: write with context.client instead",
     final=True,
 )
+_MISTAKEN_CALL: Final = "a parameter of the type Change and the option `keys` need each other"
+"""The error of a 0.6 worker, which takes a call for the change of a key."""
+_TOO_OLD: Final = Failed("the hook's worker is too old for calls: upgrade it to 0.7", final=True)
 
 
 class _Call(NamedTuple):
@@ -115,6 +118,8 @@ class WorkerRunner(Runner):
         outcome = self._checked(wire, output)
         if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
             outcome = _REVEALING
+        elif isinstance(outcome, Failed) and _MISTAKEN_CALL in outcome.error:
+            outcome = _TOO_OLD if any(each.is_call for each in call.deliveries) else outcome
         call.on_end(outcome)
         self._send_calls()
 

@@ -1,7 +1,7 @@
 """Carry positions over to a group whose patterns differ from those that were read so far.
 
-The group restarts at the lowest of these positions, and keeps each of them with its pattern until
-it has caught up. So it repeats no event, and still finds those of a pattern that it has lost.
+The group restarts at the lowest of these positions, and keeps each of them with its pattern. So it
+repeats no event, still finds those of a pattern that it has lost, and continues one that returns.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -14,7 +14,8 @@ from pubsub.apply import Apply
 from pubsub.group_state import inheritance
 from pubsub.group_state.group_tables import Group
 from pubsub.group_state.inheritance import Position
-from tremula.events.topics import compiled, split_patterns
+from tremula.events.topics import compiled, pattern_covers, patterns_overlap, split_patterns
+from tremula.limits.events import GROUP_PATTERNS_MAX
 
 
 class FormerPattern(NamedTuple):
@@ -64,11 +65,20 @@ def unread(
             yield name, pattern, floor
 
 
+def positions_for(apply: Apply, group: Group, pattern: str) -> list[Position]:
+    """Return what a group has completed of a pattern, which it may have lost."""
+    position = inheritance.position_of(apply.connection, group)
+    known = _patterns_of(apply, group, position)
+    found = [each.position for each in known if pattern_covers(each.pattern, pattern)]
+    return found if found and not patterns_overlap(group.pattern, pattern) else [position, *found]
+
+
 def merge(
     apply: Apply,
     group: Group,
     sources: Sequence[Group],
     *,
+    patterns: Collection[str],
     floor_max: int,
     omitted: Collection[str],
 ) -> Position:
@@ -82,17 +92,29 @@ def merge(
             if each.pattern not in omitted:
                 by_pattern.setdefault(each.pattern, []).append(each)
     former = [_union(alike) for alike in by_pattern.values()]
+    start = _lowest(former, floor_max, resumed=())  # of the patterns that are new
+    former += [
+        FormerPattern(new, apply.revision, start) for new in patterns if new not in by_pattern
+    ]
+    _, floors, _, waiting = _lowest(former, floor_max, resumed=patterns)
+    former.sort(key=lambda each: (-each.until, each.pattern))
+    lowest = min([*floors, *waiting])
+    needed = sum(each.until >= lowest for each in former)
+    _store(apply, group, former[: needed + GROUP_PATTERNS_MAX])
+    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+
+
+def _lowest(former: Sequence[FormerPattern], floor_max: int, resumed: Collection[str]) -> Position:
+    """Return the lowest position of the patterns that are unfinished or `resumed`."""
     floors = [floor_max] * max((len(each.position.floors) for each in former), default=1)
     waiting: dict[int, int] = {}
-    for _, until, position in former:
+    for pattern, until, position in former:
         waiting |= position.waiting
         for number in range(len(floors)):
             floor = position.floors[number % len(position.floors)]
-            if floor < until:
+            if floor < until or pattern in resumed:
                 floors[number] = min(floors[number], floor)
-    lowest = min([*floors, *waiting])
-    _store(apply, group, [each for each in former if each.until >= lowest])
-    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+    return Position(max(floors), floors, frozenset(), waiting)
 
 
 def _patterns_of(apply: Apply, group: Group, position: Position) -> Iterator[FormerPattern]:
@@ -101,7 +123,8 @@ def _patterns_of(apply: Apply, group: Group, position: Position) -> Iterator[For
     for each in load(apply.connection, group.name):
         yield each
         floors = [min(floor, each.until) for floor in position.floors]
-        yield each._replace(position=position._replace(floors=floors))
+        waiting = {r: slot for r, slot in position.waiting.items() if r <= each.until}
+        yield each._replace(position=position._replace(floors=floors, waiting=waiting))
 
 
 def _union(alike: Sequence[FormerPattern]) -> FormerPattern:

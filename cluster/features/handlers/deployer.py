@@ -20,7 +20,7 @@ from cluster.core.server.authorizer import Authorizer, LoggedMeta
 from cluster.features.handlers import permissions
 from cluster.features.handlers.ownership import affected_names, claim_refusal
 from hooks.configuration import hook_groups
-from hooks.configuration.definition import HandlerDefinition, former_names
+from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.session import lease_clock_ms
 from hooks.ports import Unavailable
@@ -63,7 +63,7 @@ class Deployer:
         for handler in predecessors_first(parsed):
             refusal = self._refusal(handler)
             if refusal is None and not (is_resumed and self._is_deployed(handler)):
-                is_rollback = not is_resumed and not self._is_attended(handler.name)
+                is_rollback = not is_resumed and not self._is_attended(handler)
                 refusal = await self._deploy(handler, is_rollback=is_rollback)
                 if refusal is None and not is_resumed and not self._is_active(handler):
                     self._rollbacks.add(handler.name)
@@ -82,13 +82,13 @@ class Deployer:
         here first must not undo a deploy, and pass over its events, whenever the new code restarts.
         """
         now_ms, before = lease_clock_ms(), self._unattended_ms
-        unattended = [each for each in superseded if not self._is_attended(each.name)]
+        unattended = [each for each in superseded if not self._is_attended(each)]
         self._unattended_ms = {each.name: before.get(each.name, now_ms) for each in unattended}
         self._rollbacks &= {each.name for each in superseded}
         for handler in unattended:
-            if self._may_take_over(handler.name):
+            if self._may_take_over(handler):
                 await self._catch_up()
-                if self._may_take_over(handler.name) and self._refusal(handler) is None:
+                if self._may_take_over(handler) and self._refusal(handler) is None:
                     await self._deploy(handler, is_rollback=True)
                 del self._unattended_ms[handler.name]
                 self._rollbacks.discard(handler.name)
@@ -103,12 +103,12 @@ class Deployer:
         with trio.move_on_after(timeout_s), suppress(Unavailable):  # then the grace period applies
             await node.client.submit("hook.withdraw", [member, names, node.machine.revision])
 
-    def _may_take_over(self, name: str) -> bool:
-        connection = self._node.machine.connection
-        if self._is_attended(name):
+    def _may_take_over(self, handler: HandlerDefinition) -> bool:
+        name = handler.name
+        if self._is_attended(handler):
             return False
-        active_name = deploys.renamed_to(connection, name) or name
-        if name in self._rollbacks and worker_hooks.is_withdrawn(connection, active_name):
+        is_withdrawn = partial(worker_hooks.is_withdrawn, self._node.machine.connection)
+        if name in self._rollbacks and all(map(is_withdrawn, self._active_names(handler))):
             return True
         grace_ms = self._node.config.limits.hooks.member_ttl_ms
         return lease_clock_ms() >= self._unattended_ms[name] + grace_ms
@@ -168,7 +168,7 @@ class Deployer:
         connection = self._node.machine.connection
         if error := self._forbidden(self._needs(handler)):
             return Refusal(handler.name, "forbidden", error.message())
-        for name in affected_names(connection, handler.name, handler.renamed_from):
+        for name in affected_names(connection, handler.policy(), self._principal):
             if rejection := claim_refusal(connection, name, self._principal):
                 return _refusal_of(handler, rejection)
         if problem := self._after_problem(handler):
@@ -177,8 +177,10 @@ class Deployer:
 
     def _needs(self, handler: HandlerDefinition) -> Needs:
         yield from permissions.needs_for_input(handler.pattern.text, handler.key_prefixes)
-        yield from map(permissions.need_to_deploy, former_names(handler.renamed_from))
-        if successor := deploys.renamed_to(self._node.machine.connection, handler.name):
+        connection, policy = self._node.machine.connection, handler.policy()
+        for name in deploys.predecessors(connection, policy, self._principal):
+            yield permissions.need_to_deploy(name)
+        for successor in deploys.successors(connection, policy):
             yield from concealed([permissions.need_to_deploy(successor)])
         if self._grants is not None and first_missing(self._grants, [Need("observe")]):
             yield from map(permissions.need_to_deploy, handler.after)  # it sees their progress
@@ -229,9 +231,12 @@ class Deployer:
             return False
         return not policies.conflicting_keys(handler.policy(), found.policy)
 
-    def _is_attended(self, name: str) -> bool:
-        connection = self._node.machine.connection
-        return worker_hooks.has_workers(connection, deploys.renamed_to(connection, name) or name)
+    def _is_attended(self, handler: HandlerDefinition) -> bool:
+        has_workers = partial(worker_hooks.has_workers, self._node.machine.connection)
+        return any(map(has_workers, self._active_names(handler)))
+
+    def _active_names(self, handler: HandlerDefinition) -> list[str]:
+        return deploys.successors(self._node.machine.connection, handler.policy()) or [handler.name]
 
     async def _deploy(self, handler: HandlerDefinition, *, is_rollback: bool) -> Refusal | None:
         is_reserved = permissions.is_granted_by_name(self._grants, handler.name)
@@ -254,7 +259,7 @@ class Deployer:
         authorizer = self._authorizer
         if authorizer.current_rights() is not authorizer.admitted:
             raise Stopping  # its connection is being closed
-        names = affected_names(self._node.machine.connection, handler.name, handler.renamed_from)
+        names = affected_names(self._node.machine.connection, handler.policy(), self._principal)
         for needs in (self._needs(handler), *map(self._needs_to_take_over, names)):
             if error := self._forbidden(needs):
                 raise error

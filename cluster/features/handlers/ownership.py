@@ -8,7 +8,7 @@ import apsw
 
 from cluster.core.machine.access.owners import may_replace
 from cluster.core.machine.apply_context import ApplyContext
-from hooks.configuration.definition import former_names, group_name
+from hooks.configuration.definition import group_name
 from hooks.limits import HOOKS_MAX, OWNER_HOOKS_MAX, WORKER_HOOKS_MAX
 from hooks.replicated import (
     deploys,
@@ -43,7 +43,7 @@ def deploy(
     if not (owner and isinstance(node, str) and _are_strings(key_prefixes)):
         return malformed("hook.deploy: expected an actor, a node and a list of key prefixes")
     (item,) = reported
-    for name in affected_names(connection, item.name, policy.get("renamed_from")):
+    for name in affected_names(connection, policy, owner):
         if refusal := claim_refusal(connection, name, owner):
             return refusal
     before, revision = worker_hooks.find(connection, item.name), apply.revision
@@ -110,10 +110,10 @@ def refuse(apply: ApplyContext, code: Any, detail: Any) -> Rejection:
     return Rejection(code, detail) if is_valid else malformed("hook.refuse: expected two strings")
 
 
-def affected_names(connection: apsw.Connection, name: str, renamed_from: object) -> list[str]:
+def affected_names(connection: apsw.Connection, policy: deploys.Policy, owner: str) -> list[str]:
     """Return a handler's name, and those whose position its deploy may take over."""
-    others = (*former_names(renamed_from), deploys.renamed_to(connection, name))
-    return [name, *(each for each in others if isinstance(each, str))]
+    earlier = deploys.predecessors(connection, policy, owner)
+    return [policy["name"], *earlier, *deploys.successors(connection, policy)]
 
 
 def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rejection | None:
@@ -153,7 +153,7 @@ def _register(apply: ApplyContext, node: str, item: ReportedHandler, *, is_rollb
     own_groups = handler_groups.of_handler(apply.connection, item.name)
     used_before = {item.name: handler_groups.usage(apply.connection, item.name, own_groups)}
     _, _, verdict, _ = registering.register_handler(
-        apply, node, item, own_groups, is_rollback=is_rollback
+        apply, node, item, own_groups, is_rollback=is_rollback, owner=apply.actor
     )
     handler_groups.settle(apply, used_before)
     return bool(verdict != registrations.KEPT)

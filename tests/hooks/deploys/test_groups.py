@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from hooks.configuration import hook_groups
 from hooks.configuration.handlers import parse_handler
 from hooks.replicated.registrations import load_problems
+from pubsub.apply import Apply
 from pubsub.group_state import timer_table
 from pubsub.retention_rules import protected_groups
 from tests.hooks.fleet import Fleet, Node, assert_in_order, running_fleet, takes_10_ms
@@ -25,8 +26,8 @@ def group(topics: str, name: str = "g", **options: Any) -> dict[str, Any]:
     return {"name": name, "functions": [[each, each] for each in topics], **options}
 
 
-def hooks(topics: str) -> Code:
-    return [{"name": each, "pattern": each} for each in topics]
+def hooks(topics: str, **options: Any) -> Code:
+    return [{"name": each, "pattern": each, **options} for each in topics]
 
 
 def declare(fleet: Fleet, code: Code) -> None:
@@ -86,16 +87,33 @@ async def test_an_added_function_gets_the_waiting_events(clock: MockClock) -> No
 async def test_the_backlog_of_a_removed_function_becomes_dead_letters(
     clock: MockClock, smaller: dict[str, Any]
 ) -> None:
-    """Later events do not, and a redrive works once the function is back."""
+    """Later events run when the function is back, and so does a redrive."""
     async with running([group("xy")]) as fleet:
         first, removed, last = await restart_with(fleet, [smaller], "xyx")
-        publish(fleet, "y")
+        (later,) = publish(fleet, "y")
         await fleet.until_done("g")
         assert (handled(fleet), dead(fleet)) == ([first, last], [removed])
-        await restart_with(fleet, [group("xy")])
-        fleet.cluster.do("dlq.redrive", "hook.g", [removed])
+        fleet.cluster.do("dlq.redrive", "hook.g", [removed])  # too early, so it fails again
         await fleet.until_done("g")
-        assert (len(fleet.ended), dead(fleet)) == (3, [])
+        await restart_with(fleet, [group("xy")])
+        assert handled(fleet) == [first, last, later]
+        fleet.cluster.do("dlq.redrive", "hook.g", dead(fleet))
+        await fleet.until_done("g")
+        assert (len(fleet.ended), dead(fleet)) == (4, [])
+
+
+@pytest.mark.parametrize("last", [[group("wxyz")], hooks("xy", renamed_from="g")])
+async def test_a_function_continues_where_it_was_removed(clock: MockClock, last: Code) -> None:
+    """Other deploys come in between, and no other function goes back with it."""
+    async with running([group("xy")]) as fleet:
+        expected = publish(fleet, "xy")
+        for code in ([group("x")], [group("wx")]):
+            await fleet.until_done("g")
+            await restart_with(fleet, code)
+            expected += publish(fleet, "zyx")[1:]
+        await trio.sleep(60)  # for the floors of idle partitions
+        await restart_with(fleet, last)
+        assert (sorted(handled(fleet)), dead(fleet)) == (expected, [])
 
 
 async def test_a_paused_group_keeps_the_events_of_a_removed_function(clock: MockClock) -> None:
@@ -110,7 +128,7 @@ async def test_a_paused_group_keeps_the_events_of_a_removed_function(clock: Mock
         assert handled(fleet) == revisions
 
 
-@pytest.mark.parametrize("renamed_from", ["x", ["x", "y"], ["y", "x"]])
+@pytest.mark.parametrize("renamed_from", [[], "x", ["x", "y"], ["y", "x"]])
 async def test_each_topic_continues_where_its_hook_was(
     clock: MockClock, renamed_from: object
 ) -> None:
@@ -136,9 +154,14 @@ async def test_a_rollback_gives_a_redrive_only_to_the_hook_of_its_topic(clock: M
         assert [run.handler for run in fleet.ended] == ["y"]
 
 
+HALVES = [group("xy", "h", renamed_from="g"), group("z", "i", renamed_from="g")]
 VERSIONS: dict[str, tuple[Code, Code]] = {
     "merge": (hooks("xyz"), [group("xyz", renamed_from=["x", "y", "z"], partitions=2)]),
     "absorb": ([group("xy"), *hooks("z")], [group("xyz", renamed_from="z")]),
+    "merge unlisted": (hooks("xyz"), [group("xyz")]),
+    "absorb unlisted": ([group("xy"), *hooks("z")], [group("xyz")]),
+    "split": ([group("xyz")], hooks("xyz", renamed_from="g")),
+    "halve": ([group("xyz")], HALVES),
     "rename": ([group("xyz")], [group("xyz", "h", renamed_from="g")]),
     "add": ([group("xyz")], [group("wxyz")]),
 }
@@ -172,8 +195,9 @@ async def test_rolling_deploys_and_rollbacks_handle_each_event_once(
                 await deploy(node)
         await trio.sleep(5)
         assert sorted(handled(fleet)) == published
+        assert not any(fleet.cluster.dead_letters(each.name) for each in fleet.handlers)
         assert dead(fleet) == []
-        if change != "absorb":  # there the hook may have been behind the group
+        if not change.startswith("absorb"):  # there the hook may have been behind the group
             assert_in_order(fleet, "g")
         protected = {each.group for each in protected_groups(fleet.cluster.connection)}
         assert protected == {f"hook.{each.name}" for each in fleet.handlers}
@@ -205,3 +229,14 @@ async def test_a_group_waits_for_the_end_of_an_upgrade(clock: MockClock) -> None
         await trio.sleep(5)
         revisions = publish(fleet, "xy")
         await until(lambda: fleet.revisions("g") == revisions)
+
+
+async def test_a_split_without_renamed_from_is_reported(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The waiting events stay with the group."""
+    warnings = []
+    monkeypatch.setattr(Apply, "warn", lambda *_, **fields: warnings.append(fields))
+    async with running([group("xy")]) as fleet:
+        await restart_with(fleet, hooks("xy"))
+    assert warnings == [{"handler": name, "group": "g"} for name in "xy"]

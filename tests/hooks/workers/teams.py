@@ -48,8 +48,8 @@ class Teams:
     def __init__(self, cluster: Cluster, stack: AsyncExitStack, nursery: trio.Nursery) -> None:
         self.cluster = cluster
         self.eventually = cluster.eventually
+        self.start_soon = nursery.start_soon
         self._stack = stack
-        self._nursery = nursery
         self._numbers = count(100)
 
     async def connect(self, token: str | None, node: str | None = None) -> Client:
@@ -71,7 +71,7 @@ class Teams:
     ) -> Worker:
         """Start a worker, and wait until it is ready or refused."""
         worker, client = Worker(hooks, handle), await self.connect(token, node)
-        self._nursery.start_soon(partial(worker.run, client, is_resumed=is_resumed))
+        self.start_soon(partial(worker.run, client, is_resumed=is_resumed))
         await self.eventually(lambda: worker.is_ready or worker.has_ended)
         return worker
 

@@ -2,7 +2,13 @@
 
 from typing import Any
 
+import pytest
+
 from tests.hooks.workers.teams import SHOP, Teams, simulated
+from tremula import CallFailed, Effect, publish_later
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
+from tremula.runtime.runner.protocol import Request
 
 PACK = {"name": "shop.pack", "pattern": "shop.orders"}
 REFUND = {"name": "shop.refund", "pattern": "shop.refunds"}
@@ -37,32 +43,108 @@ async def test_a_group_needs_a_grant_for_each_pattern_and_former_hook(teams: Tea
     assert [each["function"] for each in info["functions"]] == ["pack", "pay"]
 
 
-async def deploy_and_roll_back(teams: Teams, old: list[Any], new: dict[str, Any]) -> None:
+SMALLER = GROUP | {"functions": GROUP["functions"][:1]}
+UNLISTED = GROUP | {"functions": [[each["pattern"], each["name"]] for each in (PACK, REFUND)]}
+PART = {"renamed_from": "shop.all"}
+VERSIONS: dict[str, tuple[list[Any], list[Any]]] = {
+    "merge": ([PACK, REFUND], [GROUP | {"renamed_from": ["shop.pack", "shop.refund"]}]),
+    "merge unlisted": ([PACK, REFUND], [UNLISTED]),
+    "merge half listed": ([PACK, REFUND], [UNLISTED | {"renamed_from": "shop.pack"}]),
+    "absorb": ([SMALLER, REFUND], [GROUP | {"renamed_from": "shop.refund"}]),
+    "absorb unlisted": ([SMALLER, REFUND], [UNLISTED]),
+    "split": ([UNLISTED], [PACK | PART, REFUND | PART]),
+    "split off a group": ([GROUP], [SMALLER | PART | {"name": "shop.half"}, REFUND | PART]),
+}
+TOPICS = ("shop.orders", "shop.refunds")
+
+
+@pytest.mark.parametrize("change", VERSIONS)
+def test_deploys_and_rollbacks_handle_each_event_once(change: str) -> None:
     """Switch between two versions, first after a stop and then beside the previous worker."""
+    old, new = VERSIONS[change]
+
+    @simulated()
+    async def scenario(teams: Teams) -> None:
+        token = await teams.token("shop", *SHOP)
+        workers = [await teams.start(token, *old)]
+        published = []
+        for number, code in enumerate([new, old, new, old[::-1], new, old]):
+            if number < 4:
+                await teams.drain(workers[-1])
+            published += [await teams.order(topic=topic) for topic in TOPICS]
+            workers.append(await teams.start(token, *code))
+            if number >= 4:
+                await teams.drain(workers[-2])
+            published += [await teams.order(topic=topic) for topic in TOPICS]
+            await teams.cluster.sleep(3)
+            handled = sorted(each for worker in workers for each in worker.revisions)
+            assert handled == published, number
+
+    scenario()
+
+
+@pytest.mark.parametrize("change", ["merge unlisted", "absorb", "split", "split off a group"])
+def test_waiting_calls_and_timers_follow_their_topic(change: str) -> None:
+    """No other handler fails them."""
+    old, new = VERSIONS[change]
+
+    async def set_timer(request: Request, delivery: Delivery) -> Outcome:
+        timer = publish_later(delivery.topic, b"", delay="3s", key="k", name="idle")
+        return Succeeded((timer,)) if delivery.is_call else DONE
+
+    @simulated()
+    async def scenario(teams: Teams) -> None:
+        async def call(code: list[Any]) -> None:
+            await teams.admin.call(code[-1]["name"], topic="shop.refunds", key="k", timeout="30s")
+
+        token = await teams.token("shop", *SHOP)
+        worker = await teams.start(token, *old, handle=set_timer)
+        await call(old)
+        for before, code in ((old, new), (new, old), (old, new)):
+            await teams.drain(worker)
+            await teams.cluster.sleep(4)
+            teams.start_soon(call, before)
+            await teams.cluster.sleep(0.5)
+            worker = await teams.start(token, *code, handle=set_timer)
+            await teams.cluster.sleep(0.5)
+            assert len(worker.revisions) == 2
+            assert len((await teams.admin.timers(code[-1]["name"])).timers) == 1
+            for each in code:
+                assert await teams.admin.group(f"hook.{each['name']}").dead_letters() == []
+
+    scenario()
+
+
+@simulated()
+async def test_a_group_leaves_the_hooks_of_other_owners_and_modules_alone(teams: Teams) -> None:
+    """They only share their names and patterns with its functions."""
     token = await teams.token("shop", *SHOP)
-    workers = [await teams.start(token, *old)]
-    published = []
-    for number, code in enumerate([[new], old, [new], old[::-1], [new], old]):
-        if number < 4:
-            await teams.drain(workers[-1])
-        published += [await teams.order(), await teams.order(topic="shop.refunds")]
-        workers.append(await teams.start(token, *code))
-        if number >= 4:
-            await teams.drain(workers[-2])
-        published += [await teams.order(), await teams.order(topic="shop.refunds")]
-        await teams.cluster.sleep(3)
-        assert sorted(each for worker in workers for each in worker.revisions) == published, number
+    workers = [
+        await teams.start(await teams.token("other", *SHOP), PACK),
+        await teams.start(token, REFUND | {"defined_in": "mail"}),
+        await teams.start(token, UNLISTED | {"defined_in": "shop"}),
+    ]
+    order, refund = [await teams.order(topic=topic) for topic in TOPICS]
+    await teams.cluster.sleep(3)
+    assert [each.revisions for each in workers] == [[order], [refund], [order, refund]]
 
 
 @simulated()
-async def test_workers_merge_their_hooks_and_roll_back(teams: Teams) -> None:
-    """Each event runs once."""
-    merged = GROUP | {"renamed_from": ["shop.pack", "shop.refund"]}
-    await deploy_and_roll_back(teams, [PACK, REFUND], merged)
+async def test_failed_calls_say_why_and_count_as_no_dead_letters(teams: Teams) -> None:
+    """The second failure is that of a 0.6 worker."""
+    mistaken = "a parameter of the type Change and the option `keys` need each other"
+    outcomes: dict[str | None, Outcome] = {
+        "cannot be an effect": Succeeded((Effect("hook.forget", ("shop.pack",)),)),
+        "upgrade it": Failed(mistaken, final=True),
+    }
 
+    async def fail(request: Request, delivery: Delivery) -> Outcome:
+        return outcomes[delivery.event.key]
 
-@simulated()
-async def test_a_hook_joins_a_group_and_leaves_it_in_a_rollback(teams: Teams) -> None:
-    """Each event runs once."""
-    smaller = GROUP | {"functions": GROUP["functions"][:1]}
-    await deploy_and_roll_back(teams, [smaller, REFUND], GROUP | {"renamed_from": "shop.refund"})
+    await teams.start(await teams.token("shop", *SHOP), PACK, handle=fail)
+    for error in outcomes:
+        with pytest.raises(CallFailed, match=error):
+            await teams.admin.call("shop.pack", key=error)
+    await teams.cluster.sleep(1)
+    metrics = (await teams.admin.hooks.info("shop.pack"))["node_metrics"]
+    assert (metrics["dead_letters"], metrics["skipped"]) == (0, 2)
