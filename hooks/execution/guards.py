@@ -10,7 +10,7 @@ from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.ports import ClusterPort
-from hooks.replicated import callable_hooks
+from hooks.replicated import callable_hooks, registrations
 from pubsub.group_state import call_table, timer_table
 from tremula.effects import Effect
 from tremula.events import calls
@@ -67,6 +67,18 @@ class Guard:
             result = writes[-1].arguments[1:]
             writes = writes[:-1]
         return (*reads, Effect(calls.FINISH_CALL, (self.revision, *result)), *writes)
+
+
+def is_poll_urgent(port: ClusterPort, seen: Sequence[object] | None) -> bool:
+    """Return whether a service must apply the registrations before it reads on. Hot path.
+
+    From a deploy on, calls and timers are addressed to the new handler. The old one would pass over
+    them, and the new one would inherit that position. `seen` begins with the last change count.
+    """
+    if seen is not None and seen[0] == registrations.change_count(port.connection):
+        return False
+    query = "SELECT EXISTS (SELECT 1 FROM calls) OR EXISTS (SELECT 1 FROM timers)"
+    return bool(port.connection.execute(query).get)
 
 
 def refusal(reason: str) -> Failed:

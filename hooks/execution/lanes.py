@@ -211,6 +211,7 @@ class Lanes:
     def drop(self, lane: Lane) -> None:
         """Make a lane finish its attempts, checkpoint them and leave its group."""
         lane.is_dropped = True
+        lane.work.unfollow()  # as in `_update`
         self.mark_stale([lane])
 
     def close(self, lane: Lane) -> None:
@@ -255,6 +256,7 @@ class Lanes:
         if placement.standby not in (None, lane.placement.standby):
             self._port.log.warning("handler waits", handler=lane.name, reason=placement.standby)
         lane.placement = placement
+        lane.work.unfollow()  # it must read nothing until its next visit
         lane.refusal = None
         self.mark_stale([lane])
         if placement.definition != before:

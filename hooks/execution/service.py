@@ -26,6 +26,7 @@ from hooks.attempts.runner import Runner, problems_of
 from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
+from hooks.execution import guards
 from hooks.execution.attempts import Attempts
 from hooks.execution.checkpoints import Checkpoints
 from hooks.execution.filters import Filters, Router
@@ -417,7 +418,7 @@ class HookService:
     def _poll_cluster(self) -> None:
         """Apply changes to registrations, leadership and assignments, a few times a second."""
         now_ms = self.port.monotonic_ms()
-        if now_ms < self._poll_due_ms:
+        if now_ms < self._poll_due_ms and not guards.is_poll_urgent(self.port, self._seen):
             return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False

@@ -18,6 +18,7 @@ from cluster.core.raft.log import LogEntry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name, handler_of
 from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.group_state.group_tables import ACTIVE
+from pubsub.group_state.heirs import heirs_of
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
 from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
@@ -109,6 +110,9 @@ class CursorChecker:
             step = step_of(entries)
             for to, reader in step.advances:
                 check_no_event(connection, reader.group, reader.pattern, reader.after, to)
+            # A group of hooks also hands positions back to the hooks that leave it.
+            heirs = (heirs_of(connection, name) for name in step.defined)
+            step = step._replace(defined=step.defined.union(*heirs))
             self.check(step, read_groups(connection))
 
     def check(self, step: Step, after: dict[int, Group]) -> None:

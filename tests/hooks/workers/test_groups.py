@@ -115,6 +115,35 @@ def test_waiting_calls_and_timers_follow_their_topic(change: str) -> None:
     scenario()
 
 
+RENAME = [PACK, REFUND], [PACK, REFUND | {"name": "shop.repay", "renamed_from": "shop.refund"}]
+
+
+@pytest.mark.parametrize("versions", [VERSIONS["merge"], VERSIONS["absorb"], RENAME])
+def test_no_timer_is_lost_in_a_rolling_deploy(versions: tuple[list[Any], list[Any]]) -> None:
+    """They go to the new handler from its deploy on, so the old one must not read past that."""
+    old, new = versions
+    timers = [
+        publish_later("shop.refunds", b"", delay_ms=20 * n, key="k", name=str(n)) for n in range(40)
+    ]
+
+    async def set_timers(request: Request, delivery: Delivery) -> Outcome:
+        return Succeeded(tuple(timers)) if delivery.is_call else DONE
+
+    @simulated()
+    async def scenario(teams: Teams) -> None:
+        token = await teams.token("shop", *SHOP)
+        workers = [await teams.start(token, *old, handle=set_timers)]
+        for before, code in ((old, new), (new, old)):
+            await teams.admin.call(before[-1]["name"], topic="shop.refunds", key="k")
+            workers.append(await teams.start(token, *code, handle=set_timers))
+            await teams.drain(workers[-2])
+            await teams.cluster.sleep(3)
+            assert (await teams.admin.timers(code[-1]["name"])).timers == []
+        assert sum(len(each.revisions) for each in workers) == 2 * (1 + len(timers))
+
+    scenario()
+
+
 @simulated()
 async def test_a_group_leaves_the_hooks_of_other_owners_and_modules_alone(teams: Teams) -> None:
     """They only share their names and patterns with its functions."""
