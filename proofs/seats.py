@@ -52,7 +52,7 @@ CALL_TIMEOUT: Final = "5s"  # shorter than a failover, so that some calls expire
 
 
 class _Callers:
-    """The guests, each of whom wants one seat, and what they were told."""
+    """The guests, each of whom wants one seat, and the outcomes of their calls."""
 
     def __init__(self, client: TrioClient, count: int) -> None:
         self.holds: Counter[tuple[str, str]] = Counter()  # seat and guest
@@ -103,7 +103,7 @@ class _Faults:
 
     def __init__(self, cluster: RealCluster, admin: TrioClient, token: str, stack: ExitStack):
         self.counts: Counter[str] = Counter()
-        self.is_over = False
+        self.is_finished = False
         self._cluster = cluster
         self._admin = admin
         self._token = token
@@ -120,7 +120,7 @@ class _Faults:
         }
         for name, fault in cycle(faults.items()):
             await trio.sleep(pause_s)
-            if self.is_over:
+            if self.is_finished:
                 return
             await fault()
             self.counts[name] += 1
@@ -222,7 +222,7 @@ async def _sell_seats(callers: _Callers, faults: _Faults, pause_s: float, bar: B
         async with trio.open_nursery() as nursery:
             for _ in range(IN_FLIGHT):
                 nursery.start_soon(callers.run, bar)
-        faults.is_over = True
+        faults.is_finished = True
 
 
 async def _check(callers: _Callers, faults: _Faults, admin: TrioClient) -> Outcome:

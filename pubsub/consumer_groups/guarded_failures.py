@@ -1,4 +1,4 @@
-"""What a checkpoint does with the calls and timers among its failed events."""
+"""Settle the calls and timers among the failed events of a checkpoint."""
 
 from pubsub.apply import Apply
 from pubsub.group_state import timer_table

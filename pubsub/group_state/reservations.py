@@ -71,7 +71,7 @@ class Conflict(NamedTuple):
 
     @property
     def run_ms(self) -> int:
-        """How long its function took. This reverses `reservation_ms`."""
+        """The duration of its function. This reverses `reservation_ms`."""
         return (self.reserve_ms - read_sets.reservation_ms(0)) // 2
 
     @property

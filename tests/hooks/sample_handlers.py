@@ -93,7 +93,7 @@ def raises(context: HookContext) -> None:
 
 
 @hook()
-def returns_rubbish(context: HookContext) -> int:
+def returns_rubbish(context: HookContext) -> object:
     return 17
 
 

@@ -1,4 +1,4 @@
-"""What clients, functions and nodes share about calls and timers (docs/adr/0098)."""
+"""The operations, statuses and errors of calls and timers (docs/adr/0098)."""
 
 from typing import Final
 

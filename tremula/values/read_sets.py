@@ -44,7 +44,7 @@ Values = MutableMapping[str, bytes | None]
 
 
 class Range(NamedTuple):
-    """What a transaction has found in a range. Its sizes bound the work of validating it."""
+    """The summary of a range that a transaction has read. Its sizes bound the work of validating it."""
 
     end: str  # exclusive; empty for no end
     key_count: int

@@ -51,7 +51,7 @@ class Compare(NamedTuple):
 
 
 class RangeRead(NamedTuple):
-    """What a transaction has found in a range."""
+    """The summary of a range that a transaction has read."""
 
     end: Annotated[str, Doc("The exclusive end of the range; empty for no end.")]
     key_count: Count

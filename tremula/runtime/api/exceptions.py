@@ -13,16 +13,14 @@ class GiveUp(Exception):
 class Refused(GiveUp):
     """`GiveUp` for webhooks and workflows, without a traceback: it would show only our code."""
 
+    is_invalid_payload = False  # the payload does not fit the parameter of a hook
+
     def __init__(
         self, reason: str, response: str = "", original: BaseException | None = None
     ) -> None:
         super().__init__(reason)
         self.response = response  # the part of the receiver's response that `reason` quotes
         self.original = original  # the user's exception behind it, which middleware gets
-
-
-class InvalidPayload(Refused):
-    """The payload does not fit the parameter of a hook."""
 
 
 class Decline(GiveUp):

@@ -12,7 +12,7 @@ from tremula.events import calls
 from tremula.events.topics import Pattern, validate_topic
 from tremula.jobs.options import JSON
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.exceptions import Decline, InvalidPayload, Refused
+from tremula.runtime.api.exceptions import Decline, Refused
 from tremula.runtime.api.marks import address_of
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.results import hook_outcome, known_result_type, limited_json
@@ -49,16 +49,18 @@ def _is_result(function: Callable[..., Any], delivery: Delivery, returned: objec
     """Without a caller, a value that is not declared is a mistake, as in `return "key", 1`."""
     if not delivery.revision:  # a veto rule's question, which `return False` must not allow
         return False
+    if isinstance(returned, list | tuple) and any(isinstance(each, Effect) for each in returned):
+        return False
     if not are_effects(returned):
-        return delivery.is_call or _declared_type(function) not in (Any, NoneType)
-    return not returned and delivery.is_call and _declared_type(function) is not NoneType
+        return delivery.is_call or _declared_type(function) not in (Any, object, NoneType)
+    return delivery.is_call and _declared_type(function) is not NoneType
 
 
 def refusal_of(delivery: Delivery, failure: Failed) -> Effect | None:
     """Return the effect that ends a call, if the failure is the caller's and not the hook's."""
     errors = [] if failure.cause is None else list(errors_in(failure.cause))
     match errors:
-        case [InvalidPayload()]:
+        case [Refused(is_invalid_payload=True)]:
             return _finish(delivery, calls.INVALID_PAYLOAD, failure.error.encode(), None)
         case [Decline() as first, *others] if all(isinstance(each, Decline) for each in others):
             try:

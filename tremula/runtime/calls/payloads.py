@@ -13,7 +13,7 @@ from tremula.jobs.parameters import is_decorated, is_required
 from tremula.runtime.api.change import Change
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.api.exceptions import InvalidPayload, Refused
+from tremula.runtime.api.exceptions import Refused
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.api.value_types import ValueType
 from tremula.runtime.calls.logs import log
@@ -51,7 +51,9 @@ class PayloadType:
         try:
             return self._decode(delivery)
         except Exception as error:  # the validators of models may raise anything
-            raise InvalidPayload(f"the payload does not fit the function: {error}") from None
+            refused = Refused(f"the payload does not fit the function: {error}")
+            refused.is_invalid_payload = True
+            raise refused from None
 
     def _decode(self, delivery: Delivery) -> object:
         event = delivery.event
