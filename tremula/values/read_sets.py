@@ -44,7 +44,7 @@ Values = MutableMapping[str, bytes | None]
 
 
 class Range(NamedTuple):
-    """The summary of a range that a transaction has read. Its sizes bound the work of validating it."""
+    """A range as a transaction has read it. Its sizes bound the work of validating it."""
 
     end: str  # exclusive; empty for no end
     key_count: int

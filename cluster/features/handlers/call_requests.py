@@ -28,7 +28,7 @@ from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
 HOLD_MS: Final = 50
-"""How long the response to a call waits for the outcome, which saves a second request. It is short
+"""The response to a call waits this long for the outcome, which saves a second request. It is short
 because the call meanwhile occupies its client's window of writes."""
 _TICK_S: Final = 0.025
 _OPERATOR: Final = "operator@"  # one token, which has another name on each node

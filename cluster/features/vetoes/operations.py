@@ -63,7 +63,7 @@ LEASE_KEYS_SINCE: Final = 11
 WITH_EFFECTS: Final = frozenset(name for name, row in REQUESTS.items() if row.nests == "effects")
 """Requests that complete events, each with its effects."""
 FROM_EXECUTORS: Final = WITH_EFFECTS | {"job.define"}
-"""Those that a node sends for its own handlers and jobs, and that a rule may cover."""
+"""The requests that a node sends for its own handlers and jobs, and that a rule may cover."""
 OPERATIONS: Final = {
     name: frozenset(row.vetoed.split())
     for name, row in REQUESTS.items()

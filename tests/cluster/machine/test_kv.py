@@ -98,7 +98,8 @@ def test_an_expected_revision_guards_a_key() -> None:
     [
         ("put", [], "malformed"),
         ("put", ["a"], "malformed"),
-        ("put", ["a", b"", None, None, None, None], "malformed"),
+        ("put", ["a", b"", None, None, None, None, None], "malformed"),
+        ("put", ["a", b"", None, None, None, 1], "malformed"),
         ("put", ["", b""], "malformed"),
         ("put", [b"a", b""], "malformed"),
         ("put", ["a", "text"], "malformed"),
