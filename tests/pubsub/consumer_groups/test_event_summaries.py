@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pubsub import event_summaries, log
 from pubsub.event_summaries import SummaryCache, summarize
 from tests.pubsub.small_machine import SmallMachine
-from tremula.events.addressing import recipient
+from tremula.events.addressing import ADDRESSED, recipient
 from tremula.events.event import SYSTEM_TOPICS, array_header, decode
 from tremula.limits import events as limits
 
@@ -19,7 +19,7 @@ topics = st.sampled_from(["orders.created", "a", *SYSTEM_TOPICS, 99])
 
 
 def packed(topic: Any, key: str | None, data: Any) -> bytes:
-    data = ["g", *data] if topic in (40, 41, 42) else data
+    data = ["g", *data] if SYSTEM_TOPICS.get(topic) in ADDRESSED else data
     return bytes(msgpack.packb((topic, key, data, None)))
 
 
