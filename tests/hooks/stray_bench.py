@@ -34,7 +34,7 @@ async def main(folder: Path, *before: str) -> None:
         command=f"echo > {folder}/began; while [ ! -e {resume} ]; do sleep 0.05; done",
     )  # fmt: skip
     command = [*before, sys.executable, str(DAEMON), str(pid_file)]
-    quick = definition(name="quick", type="shell", command=command)
+    quick = definition(name="quick", type="shell", command=command, timeout_ms=30_000)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(strays.run)
         async with trio.open_nursery() as commands:

@@ -15,8 +15,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any, cast
 
 from tremula import GiveUp, JobContext, WithEffects, job, open_client, publish
+from tremula.jobs.definition import Policy
 
 DONE = "harm.done"
 LEAK_BYTES = 20 * 1024 * 1024
@@ -76,8 +78,10 @@ def _daemon_command() -> list[str]:
 
 
 @job("harm")
-def act(job: JobContext, how: str = "") -> WithEffects[int]:
+def act(job: JobContext, how: str = "", limit_ms: int = 0) -> WithEffects[int]:
     with _alone(job) as lock:
+        if limit_ms:  # a job's own timeout could stop it before it gets here
+            cast(Any, job.job).set_policy(Policy(timeout_ms=limit_ms))
         _misbehave(how, lock)
         while how == "wait" and not (Path("go").exists() or job.cancelled):
             time.sleep(0.01)  # sleep: polls for the test's file

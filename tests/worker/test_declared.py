@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.waiting import TIMEOUT_S, until_sync
-from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
+from tests.worker.processes import HOOKS_READY, WorkerProcess
 from tremula import Client, JobContext, job
 from tremula.jobs.definition import definition_of
 from tremula.testing import LocalCluster
@@ -68,6 +68,11 @@ def record(event, args):
         open(__file__ + ".imported", "w").close()
 sys.addaudithook(record)
 """
+PATIENT_WORKER = f"""
+from tremula.worker import __main__, supervisor
+supervisor.SLOW_LOAD_S = {TIMEOUT_S}  # or a busy machine would cause a warning
+__main__.main()
+"""
 
 
 @pytest.fixture
@@ -87,7 +92,7 @@ def on_node(folder: Path, source: str, config: str = "") -> Iterator[LocalCluste
 
 def in_worker(endpoint: str, folder: Path, source: str, **variables: str) -> WorkerProcess:
     (folder / "app.py").write_text(HEADER + source)
-    arguments = (*SUPERVISED, "app", "--concurrency=2")
+    arguments = ("-P", "-c", PATIENT_WORKER, "app", "--concurrency=2")
     return WorkerProcess(endpoint, folder, *arguments, PYTHONPATH=str(folder), **variables)
 
 
@@ -146,7 +151,7 @@ def save():
 """
     with in_worker(address, folder, source) as worker:
         worker.wait_for(HOOKS_READY)
-        client.hooks.wait("count", client.publish("counted", b""))
+        client.hooks.wait("count", client.publish("counted", b""), timeout=LONG)
         assert worker.stop() == 0
     assert (folder / "count").read_text() == "1"
 

@@ -210,10 +210,11 @@ async def test_a_worker_moves_to_another_node(tmp_path: Path, team: Team, fault:
     async with RealCluster(tmp_path, settings=SHORT_LEASE) as cluster:
         worker = team.start(cluster.cli_environment()["TREMULA_ENDPOINTS"])
         await until(lambda: HOOKS_READY in worker.log)
+        async with cluster.client() as client:
+            revision = await client.publish(f"{team.name}.in", "wait", key="k")
+        await until(lambda: team.calls)  # a stall may move the worker before this
         node = worker.log.rpartition("through the node ")[2][0]
         async with cluster.client(*cluster.nodes.keys() - {node}) as client:
-            revision = await client.publish(f"{team.name}.in", "wait", key="k")
-            await until(lambda: team.calls)
             if fault == "kill":
                 await cluster.kill(node)
             else:

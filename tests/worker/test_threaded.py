@@ -22,8 +22,8 @@ def test_stuck_jobs_keep_their_keys_but_not_their_slots(
     """The doctor names them. Neither a retry nor the next job of a key starts beside them."""
     os.mkfifo(tmp_path / "fifo")
     with WorkerProcess(address, tmp_path, "-m", harmful_jobs.__name__, "2"):
-        retried = client.submit(act.using(timeout="500ms", backoff="0s"), "hang")
-        keyed = client.submit(act.using(timeout="500ms", max_attempts=1, key="k"), "fifo")
+        retried = client.submit(act.using(backoff="0s"), "hang", limit_ms=500)
+        keyed = client.submit(act.using(max_attempts=1, key="k"), "fifo", limit_ms=500)
         following = client.submit(act.using(key="k"))
         client.submit(act).wait(timeout=LONG)
         environment = {"TREMULA_ENDPOINTS": address}

@@ -15,7 +15,7 @@ from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.process_state import is_alive
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 LIMITS = HookLimits(
     host_grace_ms=100, checkpoint_ms=20, floor_checkpoint_ms=50, assignments_poll_ms=10
@@ -65,7 +65,7 @@ async def test_reload_replaces_the_host_only_if_modules_load(tmp_path: Path) -> 
     write_module(tmp_path, "first")
     modules = config({"modules": ["reloaded_handlers"]})
     hooks = runtime(cluster, modules, tmp_path)
-    with trio.fail_after(60):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(hooks.run)
             await hooks.serve()
@@ -105,7 +105,7 @@ async def test_hooks_resume_after_being_disabled_and_enabled(tmp_path: Path) -> 
     write_module(tmp_path, "first")
     table = {"modules": ["reloaded_handlers"]}
     hooks = runtime(cluster, config(table), tmp_path)
-    with trio.fail_after(60):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(hooks.run)
             await hooks.serve()
@@ -127,7 +127,7 @@ async def test_a_stop_does_not_wait_for_a_reload(tmp_path: Path) -> None:
     write_module(tmp_path, "first")
     modules = config({"modules": ["reloaded_handlers"]})
     hooks = runtime(cluster, modules, tmp_path)
-    with trio.fail_after(20):
+    with trio.fail_after(TIMEOUT_S) as scope:
         async with trio.open_nursery() as nursery:
             await nursery.start(hooks.run)
             await hooks.serve()
@@ -136,6 +136,7 @@ async def test_a_stop_does_not_wait_for_a_reload(tmp_path: Path) -> None:
             )
             nursery.start_soon(hooks.reload, modules)
             await until((tmp_path / "loading").exists)
+            scope.deadline = trio.current_time() + 15  # before the load times out
             await hooks.stop()
     assert cluster.describe_group("note")["members"] == []
 

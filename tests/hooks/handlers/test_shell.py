@@ -4,6 +4,7 @@ import json
 import os
 import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -25,10 +26,26 @@ LIMITS = HookLimits(shell_grace_ms=200)
 async def run(
     command: str | list[str], event: Event | None = None, log: ListLog | None = None, **keys: object
 ) -> Outcome:
-    handler = definition(type="shell", command=command, **keys)
+    handler = definition(type="shell", command=command, timeout_ms=30_000, **keys)
     runner = ShellRunner({"PASSED": "yes", "HELD": "no"}, log or ListLog(), limits=LIMITS)
     with trio.fail_after(TIMEOUT_S):
         return await runner.execute(attempt(handler, event, number=2))
+
+
+async def overrun(script: str, folder: Path, grace_ms: int = 10_000) -> Outcome:
+    """Run a script whose timeout begins only when it has created the file `begun`."""
+
+    async def spawn(command: Any, **options: Any) -> trio.Process:
+        process = await trio.lowlevel.open_process(command, **options)
+        if script in command:  # and not the watchdog
+            await until((folder / "begun").exists)
+        return process
+
+    handler = definition(
+        type="shell", shell=True, command=script, working_dir=str(folder), timeout_ms=1000
+    )
+    runner = ShellRunner({}, ListLog(), limits=HookLimits(shell_grace_ms=grace_ms), spawn=spawn)
+    return await runner.execute(attempt(handler))
 
 
 async def test_a_command_gets_the_event_on_stdin_and_details_in_the_environment(
@@ -167,7 +184,9 @@ async def test_a_batch_is_a_line_for_each_event() -> None:
         'assert os.environ["TREMULA_HOOK_EVENTS"] == "3";'
         'assert os.environ["TREMULA_HOOK_REVISION"] == "6"'
     )
-    handler = definition(type="shell", command=["python3", "-c", check], batch_max=10)
+    handler = definition(
+        type="shell", command=["python3", "-c", check], batch_max=10, timeout_ms=30_000
+    )
     made = attempt(handler, deliveries=tuple(to_delivery(write_event(n)) for n in (3, 4, 6)))
     assert await ShellRunner({}, ListLog(), limits=LIMITS).execute(made) == Succeeded()
 
@@ -201,7 +220,7 @@ async def test_a_command_runs_within_its_limits(tmp_path: Path) -> None:
     outcome = await run(["python3", "-c", allocate], memory_bytes_max=200 * 1024 * 1024)
     assert isinstance(outcome, Failed)
     assert "MemoryError" in outcome.error
-    outcome = await run(["python3", "-c", "while True: pass"], cpu_seconds_max=1, timeout_ms=20_000)
+    outcome = await run(["python3", "-c", "while True: pass"], cpu_seconds_max=1)
     assert isinstance(outcome, Failed)
     assert outcome.error == "killed by SIGXCPU"
     assert await run('test "$(ulimit -n)" = 40', shell=True, open_files_max=40) == Succeeded()
@@ -223,10 +242,10 @@ async def test_a_command_need_not_read_its_event() -> None:
     assert await run(["true"], write_event(value=bytes(1_000_000))) == Succeeded()
 
 
-async def test_a_command_gets_sigterm_at_its_timeout() -> None:
+async def test_a_command_gets_sigterm_at_its_timeout(tmp_path: Path) -> None:
     """SIGTERM comes first so that the command can clean up. The outcome is still a timeout."""
-    script = "trap 'echo cleaned up >&2; exit 0' TERM; sleep 60 & wait"
-    outcome = await run(script, shell=True, timeout_ms=1000)
+    script = "trap 'echo cleaned up >&2; exit 0' TERM; sleep 60 & : >begun; wait"
+    outcome = await overrun(script, tmp_path)
     assert isinstance(outcome, Failed)
     assert outcome.kind is FailureKind.TIMEOUT
     assert outcome.error.endswith("cleaned up")
@@ -234,8 +253,8 @@ async def test_a_command_gets_sigterm_at_its_timeout() -> None:
 
 async def test_a_command_that_ignores_term_is_killed_with_its_children(tmp_path: Path) -> None:
     """After the grace period, the whole process group gets SIGKILL."""
-    script = f"trap '' TERM; sleep 600 & echo $! > {tmp_path}/child; while :; do sleep 600; done"
-    outcome = await run(script, shell=True, timeout_ms=1000)
+    script = "trap '' TERM; sleep 600 & echo $! >child; : >begun; while :; do sleep 600; done"
+    outcome = await overrun(script, tmp_path, LIMITS.shell_grace_ms)
     assert isinstance(outcome, Failed)
     assert "killed by SIGKILL" in outcome.error
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())))
@@ -259,11 +278,7 @@ async def test_every_descendant_gets_the_grace_period(
     server = "trap 'trap \"\" TERM; sleep 0.1; touch clean; exit' TERM; : >ready; sleep 600 & wait"
     (tmp_path / "server").write_text(server)
     os.mkfifo(tmp_path / "ready")
-    handler = definition(
-        type="shell", shell=True, working_dir=str(tmp_path), timeout_ms=1000,
-        command=f"{launcher} sh server & cat ready; {ending}",
-    )  # fmt: skip
-    await ShellRunner({}, ListLog()).execute(attempt(handler))
+    await overrun(f"{launcher} sh server & cat ready; : >begun; {ending}", tmp_path)
     assert (tmp_path / "clean").exists()
 
 

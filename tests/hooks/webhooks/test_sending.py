@@ -219,7 +219,11 @@ OK_HEADERS = b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n"
     ("answer", "is_taken", "error"),
     [
         (dripping(OK_HEADERS, b"x"), True, ""),
-        (dripping(OK_HEADERS.replace(b"200 OK", b"500 No"), b"x"), False, "answered 500: xxx"),
+        (
+            dripping(OK_HEADERS.replace(b"200 OK", b"500 No") + b"xxx", b"x"),
+            False,
+            "answered 500: xxx",
+        ),
         (dripping(b"", b"H"), False, "timeout"),
         (dripping(b"HTTP/1.1 200 OK\r\n", b"X-A: " + b"b" * 8_000 + b"\r\n"), False, "Protocol"),
         (lambda handler: handler.wfile.write(OK_HEADERS + b"short"), True, ""),
@@ -240,7 +244,8 @@ async def test_misbehaving_receiver_takes_bounded_time(
     with running_receiver(closing) as receiver, running_receiver() as healthy:
         async with running() as host:
             await sent(host, webhook(healthy.url, timeout_ms=30_000))  # this imports the sender
-            outcome = await sent(host, webhook(receiver.url, timeout_ms=1_500))
+            timeout_ms = 1_500 if error == "timeout" else 30_000
+            outcome = await sent(host, webhook(receiver.url, timeout_ms=timeout_ms))
     assert isinstance(outcome, Succeeded) == is_taken
     assert isinstance(outcome, Succeeded) or error in outcome.error
 
@@ -252,15 +257,15 @@ async def test_hanging_receivers_do_not_block_others() -> None:
         socket.create_server(("127.0.0.1", 0), backlog=200) as silent,
         ExitStack() as accepted,
     ):
-        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=20_000)
+        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=30_000)
         async with running() as host, trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = trio.current_time() + 15  # before they time out
+            nursery.cancel_scope.deadline = trio.current_time() + 25  # before they time out
             for number in range(100):
                 nursery.start_soon(sent, host, hanging, number + 1)
             for _ in range(100):
                 connection, _ = await trio.to_thread.run_sync(silent.accept, abandon_on_cancel=True)
                 accepted.enter_context(connection)
-            assert isinstance(await sent(host, webhook(receiver.url, timeout_ms=5_000)), Succeeded)
+            assert isinstance(await sent(host, webhook(receiver.url)), Succeeded)
             nursery.cancel_scope.cancel()
         assert len(receiver.received) == 1
 
