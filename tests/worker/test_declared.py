@@ -1,8 +1,6 @@
 """Declarations decide how code runs, on a node and in a worker. Guesses are visible."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -10,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.cli_node import run
 from tests.waiting import TIMEOUT_S, until_sync
 from tests.worker.processes import HOOKS_READY, WorkerProcess
 from tremula import Client, JobContext, job
@@ -266,8 +265,9 @@ def run(context):
 def test_a_departing_guess_has_one_warning(tmp_path: Path, source: str, advice: str | None) -> None:
     """It names the declaration to add."""
     (tmp_path / "app.py").write_text(HEADER + source)
-    command = [sys.executable, "-m", "cluster.cli", "hook", "validate", "--json", "app.py"]
-    shown = json.loads(subprocess.check_output(command, cwd=tmp_path))
+    validated = run("hook", "validate", "--json", str(tmp_path / "app.py"))
+    assert validated.code == 0, validated
+    shown = validated.json
     assert [advice in each for each in shown["warnings"]] == ([True] if advice else [])
     assert shown["functions"][0]["process_reason"].startswith("guessed")
 

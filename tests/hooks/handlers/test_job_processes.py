@@ -8,7 +8,7 @@ import trio
 from hooks.handlers.host import Host
 from hooks.limits import HookLimits
 from tests.hooks.handlers.test_asyncio import write
-from tests.hooks.handlers.test_host import KILL_SOON_MS, run, running
+from tests.hooks.handlers.test_host import KILL_SOON_MS, LONG_MS, run, running
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tests.waiting import until
@@ -258,7 +258,9 @@ async def once(job):
     (pathlib.Path(__file__).parent / "begun").touch(exist_ok=False)
     await asyncio.Event().wait()
 @job("q", loop="asyncio")
-async def blocks(job): threading.Event().wait()
+async def blocks(job):
+    (pathlib.Path(__file__).parent / "blocked").touch()
+    threading.Event().wait()
 """
 
 
@@ -279,4 +281,8 @@ async def test_a_blocked_loop_delays_the_kill_only_for_a_time(
     async with running(files=files) as host, trio.open_nursery() as nursery:
         nursery.start_soon(fail, "once", 600_000, "a neighbour blocked the event loop")
         await until((tmp_path / "begun").exists)
-        await fail("blocks", 1_000, "timeout")
+        nursery.start_soon(fail, "blocks", 1_000, "timeout")
+        await until((tmp_path / "blocked").exists)
+        (child,) = host._jobs.children
+        _, blocking = child.calls.values()
+        blocking.deadline -= LONG_MS / 1000  # skips the grace period
