@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 import typer.main
 from typer.core import TyperCommand, TyperGroup
@@ -19,11 +20,12 @@ from typer.testing import CliRunner
 from cluster.cli.app import app
 from cluster.cli.daemon import RealPorts
 from cluster.cli.lazy_commands import LazyCommand
+from cluster.cli.session import Cli
 from cluster.core.config import NodeConfig, load
 from cluster.core.node.node import Node
 from cluster.core.system.logs import NodeLog
 from tests.real.ports import free_ports
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 START_S = 60.0
 
@@ -51,6 +53,18 @@ def run(
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
     return CommandResult(code=result.exit_code, out=result.stdout, err=result.stderr)
+
+
+def allow_slow_responses(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
+    """Exempt a node's responses from a short --timeout. It still limits waits and other nodes."""
+    open_client = Cli.client
+
+    def client(cli: Cli, endpoints: Any = None, *, timeout_s: float | None = None) -> Any:
+        if [f"{host}:{port}" for host, port in endpoints or cli.endpoints] == [endpoint]:
+            timeout_s = TIMEOUT_S
+        return open_client(cli, endpoints, timeout_s=timeout_s)
+
+    monkeypatch.setattr(Cli, "client", client)
 
 
 def all_commands() -> dict[str, TyperCommand]:

@@ -25,7 +25,8 @@ from tremula.client.blocking import open_client
 from tremula.errors import LockLost
 
 CLUSTER = (sys.executable, "-m", "cluster.cli")
-LOCK = ("lock", "unit", "--ttl", "5s", "--")
+LOCK = ("lock", "unit", "--ttl", "90s", "--")
+SHORT_LOCK = ("lock", "unit", "--ttl", "5s", "--")  # for a holder that is to lose it
 LEASE_RUN = ("lease", "run", "--key", "service", "--")
 # Each of these leaves the script's process group in another way, and appends its pid to `pids`.
 TREE = """
@@ -115,7 +116,7 @@ def test_a_revoked_lock_ends_descendants_that_resist() -> None:
     Path("hop").write_text("[ -e server ] && sh hop &")
     script = f"{TREE} trap '' TERM; sh hop; while :; do setsid sleep 600 & sleep 0.05; done"
     try:
-        with wrapped(*LOCK, "sh", "-c", script, servers=3) as wrapper:
+        with wrapped(*SHORT_LOCK, "sh", "-c", script, servers=3) as wrapper:
             assert run("lease", "revoke", holders()[0]["lease"]).code == 0
             wrapper.communicate(timeout=TIMEOUT_S)
             assert (wrapper.returncode, survivors()) == (3, [])
@@ -129,7 +130,7 @@ def test_the_next_command_starts_after_those_of_a_revoked_holder_have_ended() ->
     old = f"{TREE} trap '' TERM; echo $$ >>pids; while :; do sleep 0.05; done"
     new = "for pid in $(cat pids); do kill -0 $pid 2>/dev/null && echo $pid; done; echo done"
     with (
-        wrapped(*LOCK, "sh", "-c", old, servers=4),
+        wrapped(*SHORT_LOCK, "sh", "-c", old, servers=4),
         wrapped(*LOCK, "sh", "-c", new, servers=4) as next_,
     ):
         until_sync(lambda: len(holders()) == 2)
@@ -154,7 +155,7 @@ def test_nothing_survives_sigkill(victim: str) -> None:
 @pytest.mark.slow
 def test_a_paused_wrapper_does_not_let_its_command_outlive_the_lease(endpoint: str) -> None:
     """The next holder finds none of the processes."""
-    with wrapped(*LOCK, "sh", "-c", TREE + "wait", servers=3) as wrapper:
+    with wrapped(*SHORT_LOCK, "sh", "-c", TREE + "wait", servers=3) as wrapper:
         wrapper.send_signal(signal.SIGSTOP)
         with open_client(endpoint) as client, client.lock("unit"):
             assert survivors() == []

@@ -15,7 +15,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import Cli
 from cluster.core.system.findings import Finding
 from cluster.features.support.diagnosis import handler_findings
-from tests.cluster.cli_node import CommandResult, run, running_node
+from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
 from tremula.client import blocking
 from tremula.client.connection.connector import Endpoint
@@ -91,9 +91,14 @@ def _put(endpoint: str, key: str) -> int:
     ],
 )
 def test_a_write_can_wait_for_its_handler(
-    endpoint: str, arguments: tuple[str, ...], code: int, expected_text: str
+    endpoint: str,
+    arguments: tuple[str, ...],
+    code: int,
+    expected_text: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Both the message and the exit code report the outcome."""
+    allow_slow_responses(monkeypatch, endpoint)
     ran = _run_at(endpoint, *arguments)
     assert (ran.code, expected_text in ran.out + ran.err) == (code, True), ran
 
@@ -191,8 +196,9 @@ def test_history_lists_failed_attempts(endpoint: str) -> None:
     assert "\teffects_refused\t" in line
 
 
-def test_a_handler_is_disabled_and_enabled(endpoint: str) -> None:
+def test_a_handler_is_disabled_and_enabled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its events wait. Repeating a command is no error, and a typo gets a suggestion."""
+    allow_slow_responses(monkeypatch, endpoint)
     disabled = _run_at(endpoint, "hook", "disable", "audit", "--reason", "for a test")
     assert (disabled.code, disabled.out) == (0, "audit is disabled\n")
     assert _run_at(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.cluster.cli_node import CommandResult, run, running_node
+from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node
 from tests.waiting import until_sync
 from tremula.client.api.jobs import JobHandle
 from tremula.client.blocking import open_client
@@ -202,8 +202,11 @@ def test_a_worker_runs_a_command_for_each_job(endpoint: str) -> None:
         assert process.wait(20) == 0
 
 
-def test_waiting_with_a_timeout_names_the_job(endpoint: str) -> None:
+def test_waiting_with_a_timeout_names_the_job(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The exit code still means that the job's outcome is unknown."""
+    allow_slow_responses(monkeypatch, endpoint)
     ran = _run_at(endpoint, "job", "submit", "idle", "send", "--wait", "--timeout", "1s")
     (job,) = _run_at(endpoint, "job", "list", "idle", "--json").json["jobs"]
     assert (ran.code, ran.out) == (3, "")

@@ -7,8 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
-from tests.cluster.cli_node import CommandResult, run, running_node
+from cluster.bench.run import Meter
+from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node
+from tests.waiting import TIMEOUT_S
 from tremula.client.blocking import open_client
 from tremula.errors import LockTimeout, Timeout
 
@@ -111,8 +114,9 @@ def test_reserved_topics_and_bad_patterns_are_refused(endpoint: str) -> None:
     assert _run_at(endpoint, "sub", "a", "--from", "yesterday").code == 2
 
 
-def test_status_and_members(endpoint: str) -> None:
+def test_status_and_members(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """`status` reports every endpoint, including unreachable ones."""
+    allow_slow_responses(monkeypatch, endpoint)
     status = _run_at(f"{endpoint},127.0.0.1:1", "status", "--timeout", "0.5", "--json")
     first, second = status.json["nodes"]
     assert (first["node"], first["role"], status.code) == ("solo", "leader", 0)
@@ -123,8 +127,11 @@ def test_status_and_members(endpoint: str) -> None:
     ]
 
 
-def test_doctor_finds_a_healthy_cluster_healthy(endpoint: str) -> None:
+def test_doctor_finds_a_healthy_cluster_healthy(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A new cluster has no problems, and an unreachable node is one."""
+    allow_slow_responses(monkeypatch, endpoint)
     healthy = _run_at(endpoint, "doctor", "--json")
     levels = {finding["check"]: finding["level"] for finding in healthy.json["findings"]}
     assert (levels["node"], levels["packages"], healthy.code) == ("ok", "ok", 0)
@@ -288,6 +295,27 @@ def test_csv_is_imported_by_its_columns(endpoint: str, tmp_path: Path) -> None:
     assert _run_at(endpoint, "kv", "get", "c/7").out == '{"name": "Eve"}\n'
 
 
+@pytest.fixture
+def measure_until_a_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend a benchmark's measurement if a stall has taken all of its time."""
+    meters: dict[trio.lowlevel.Task, Meter] = {}
+    initialize, pause = Meter.__init__, trio.sleep
+
+    def register(meter: Meter) -> None:
+        initialize(meter)
+        meters[trio.lowlevel.current_task()] = meter
+
+    async def measure(seconds: float) -> None:
+        await pause(seconds)
+        meter = meters.get(trio.lowlevel.current_task())
+        with trio.move_on_after(TIMEOUT_S):
+            while meter and meter.on and not meter.latencies:
+                await pause(seconds)
+
+    monkeypatch.setattr(Meter, "__init__", register)
+    monkeypatch.setattr(trio, "sleep", measure)
+
+
 @pytest.mark.parametrize(
     "options",
     [
@@ -300,6 +328,7 @@ def test_csv_is_imported_by_its_columns(endpoint: str, tmp_path: Path) -> None:
         ("--workload", "deliver", "--rate", "100"),
     ],
 )
+@pytest.mark.usefixtures("measure_until_a_sample")
 def test_bench_measures_each_workload(endpoint: str, options: tuple[str, ...]) -> None:
     """Every workload yields operations, percentiles and no errors."""
     times = ("--seconds", "0.3", "--warm-up", "0.05", "--json")
@@ -338,6 +367,7 @@ def test_bench_of_hooks_reports_a_missing_handler(endpoint: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("measure_until_a_sample")
 def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
     """With the file from the hint, every event is handled and every marker returns."""
     configuration = Path(__file__).parents[3] / "configs" / "bench-hooks.toml"

@@ -128,6 +128,7 @@ def test_a_pattern_that_can_never_match_is_refused(endpoint: str) -> None:
         ("*.kv.*", ""),
     ],
 )
+@pytest.mark.idle_clock
 async def test_an_unused_topic_gets_a_warning(
     capsys: pytest.CaptureFixture[str], pattern: str, note: str
 ) -> None:

@@ -81,8 +81,10 @@ def test_job_command_output_is_never_truncated(address: str) -> None:
             large = client.submit("echo", "large", b"[1]")
             assert large.wait(timeout="60s") is None
             assert "printed 1048579 bytes, the limit is 1048576" in large.info()["log"]
-            assert client.submit("echo", "long", b"x" * 70_000).wait() == "x" * 70_000
-            assert client.submit("echo", "price", b'{"price": 10.50}').wait() == {"price": 10.5}
+            assert client.submit("echo", "long", b"x" * 70_000).wait(timeout="60s") == "x" * 70_000
+            assert client.submit("echo", "price", b'{"price": 10.50}').wait(timeout="60s") == {
+                "price": 10.5
+            }
             binary = client.submit("echo", "binary", b"\xff\x00\xfe")
             wait = ["job", "wait", "echo", str(binary.id), "--endpoints", address]
             assert CliRunner().invoke(app, wait).stdout_bytes == b"\xff\x00\xfe"

@@ -189,6 +189,7 @@ def test_a_replay_is_started_watched_and_cancelled(endpoint: str) -> None:
     by_time = _run_at(endpoint, "event", "replay", "again", "--from", "1h", "--wait", "--json").json
     assert by_time["emitted"] == 3
 
+    _request(endpoint, "publish_batch", [["again.x", None, b""]] * 100)  # a second for each
     slow = _run_at(
         endpoint, "event", "replay", "again", "--from", "earliest", "--rate", "1", "--json"
     ).json

@@ -72,7 +72,6 @@ def test_a_schedule_fires_by_itself(endpoint: str) -> None:
         endpoint, "schedule", "add", "tick", "1s", "--publish", "ticks.now", "--times", "2"
     )
     assert added.out.splitlines()[0] == "added: tick"
-    assert len(added.out.splitlines()) == 4, "a title and two times"
     _run_at(endpoint, "sub", "ticks.>", "--from", "earliest", "--count", "2")
     (details,) = _run_at(endpoint, "schedule", "list", "--json").json["schedules"]
     assert (details["name"], details["fired"], details["slot_ms"]) == ("tick", 2, None)
@@ -82,6 +81,10 @@ def test_a_schedule_fires_by_itself(endpoint: str) -> None:
     assert again.out.splitlines()[0] == "unchanged: tick"
     assert _run_at(endpoint, "schedule", "list", "--json").json["schedules"] == [details]
     _run_at(endpoint, "schedule", "remove", "tick")
+    # With a short interval, the first time could pass before it is listed.
+    added = _run_at(endpoint, "schedule", "add", "tock", "1h", "--put", "tock", "--times", "2")
+    assert len(added.out.splitlines()) == 4, "a title and two times"
+    _run_at(endpoint, "schedule", "remove", "tock")
 
 
 def test_a_single_time_can_be_added_again_after_it_fired(endpoint: str) -> None:

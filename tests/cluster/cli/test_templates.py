@@ -121,7 +121,8 @@ def test_a_handler_renders_without_an_event(folder: Folder) -> None:
         assert not folder.made.exists()
         assert run("hook", "enable", "made", "-e", endpoint).code == 0
         until_sync(lambda: folder.is_reloaded("one"))
-        (folder.path / "part.j2").write_text("two")
+        with (folder.path / "part.j2").open("r+") as file:  # a truncated file would be rendered
+            file.write("two")
         until_sync(lambda: folder.is_reloaded("one", "two"))
 
 
@@ -137,7 +138,8 @@ def test_watch_follows_an_edit_in_a_subdirectory(folder: Folder, endpoint: str) 
     with subprocess.Popen(command) as watcher:
         try:
             until_sync(lambda: folder.is_reloaded("one"))
-            part.write_text("second")
+            with part.open("r+") as file:  # a truncated file would be rendered
+                file.write("second")
             until_sync(lambda: folder.is_reloaded("one", "second"))
         finally:
             watcher.terminate()
@@ -253,6 +255,7 @@ def test_a_loop_of_symbolic_links(folder: Folder) -> None:
     assert (result.code, "symbolic links" in result.err) == (2, True)
 
 
+@pytest.mark.idle_clock
 async def test_a_client_reads_several_pages_and_follows_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

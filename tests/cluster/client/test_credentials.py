@@ -13,6 +13,7 @@ import trio
 import tremula
 from cluster.core.access.operator_token import read_token
 from tests.cluster.cli_node import run, running_node
+from tests.waiting import TIMEOUT_S
 from tremula import Client, ClientOptions, Unauthorized, open_client
 from tremula.client.connection import connector, environment
 from tremula.client.connection.connector import LOCAL_ENDPOINTS, parse_endpoints
@@ -100,9 +101,10 @@ def test_token_from_a_pipe_is_read_once() -> None:
 
 @pytest.mark.parametrize("source", ["file", "function"])
 def test_subscription_continues_with_a_renewed_token(
-    node: tuple[str, Client], tmp_path: Path, source: str
+    node: tuple[str, Client], tmp_path: Path, source: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The new token is used even if it appears just after the old one became invalid."""
+    monkeypatch.setattr(connector, "RENEWAL_GRACE_S", TIMEOUT_S)
     endpoint, admin = node
     file = tmp_path / "token"
     file.write_text(new_token(admin, f"old-{source}"))

@@ -85,6 +85,7 @@ class Refusing:
 
 
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.idle_clock
 async def test_a_refusal_is_definite_only_before_the_first_write(name: str) -> None:
     """The refusals begin before the call, or after its first write."""
     async with cluster_of(1) as cluster, client_of(cluster, ClientOptions()) as client:

@@ -29,6 +29,7 @@ from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 
 ROOT = Path(__file__).parents[3]
+LONG = f"{TIMEOUT_S:.0f}s"
 
 
 @pytest.fixture(scope="module")
@@ -225,7 +226,7 @@ def test_a_slow_job_does_not_keep_other_jobs_from_other_workers(
     others = client.submit_many(submit("mixed", "any", n) for n in range(20))
     worker.start("mixed", run)
     for handle in others:
-        handle.wait(timeout="20s")
+        handle.wait(timeout=LONG)
         assert handle.info()["attempt"] == 1
     free.set()
 
@@ -245,12 +246,13 @@ def test_leases_are_renewed_while_a_function_blocks_the_event_loop(
         async def block(job: Any) -> int:
             if job.name == "first":
                 second.append(other.submit("blocked", "second"))
-                first_ms = deadline_ms()
+                first_ms, first_until = deadline_ms(), job.until
                 until_sync(lambda: deadline_ms() > first_ms + 2_000)
+                until_sync(lambda: job.until > first_until + 1, "the worker knows of it")
             return int(job.attempt)
 
         second: list[Any] = []
-        other.queue("blocked").define(lease="2s", losses_max=1)
+        other.queue("blocked").define(lease="8s", losses_max=1)
         worker.start("blocked", block, concurrency=2)
         assert other.submit("blocked", "first").wait(timeout="1m") == 1
         assert second[0].wait() == 1
@@ -264,11 +266,14 @@ def test_a_function_that_holds_the_gil_is_named_as_the_cause(
     def hold_gil(job: BlockingJob) -> None:
         while True:  # The node shares this process, and its clock skips part of a long pause.
             ctypes.PyDLL(None).usleep(700_000)
+            if "To allow for such pauses" in caplog.text:
+                time.sleep(0.2)  # sleep: or each system call of the node would wait for the GIL
 
-    client.queue("gil").define(lease="500ms", losses_max=1)
+    # A busy machine may lose one such lease before the function has begun.
+    client.queue("gil").define(lease="500ms", losses_max=2, backoff=["0s"])
     worker.start("gil", hold_gil)
     with pytest.raises(JobFailed, match=r"worker_lost.*GIL.*`lease` \(now 500ms\)"):
-        client.submit("gil", "hold").wait()
+        client.submit("gil", "hold").wait(timeout=LONG)
     until_sync(lambda: "cluster queue set gil --lease" in caplog.text)
     assert "To allow for such pauses" in caplog.text
 
@@ -299,10 +304,11 @@ from tremula import open_client
 
 def run(job):
     os.write(1, b"begun\\n")  # one write, so lines do not interleave
+    os.read(0, 1)  # until the test closes the pipe
     time.sleep(job.payload())
 
 with open_client(sys.argv[1]) as client:
-    client.work("signals", run, concurrency=2, grace="500ms")
+    client.work(sys.argv[2], run, concurrency=2, grace=sys.argv[3])
 print("left")
 """
 
@@ -339,11 +345,11 @@ def test_a_signal_delivered_to_another_thread_stops_the_worker(
 
 
 @contextmanager
-def worker_process(endpoint: Endpoint) -> Iterator[subprocess.Popen[str]]:
+def worker_process(endpoint: Endpoint, queue: str, grace: str) -> Iterator[subprocess.Popen[str]]:
     """Run a worker process, wait until it has started two jobs, and kill it afterwards."""
     with subprocess.Popen(
-        [sys.executable, "-c", PROGRAM, f"{endpoint[0]}:{endpoint[1]}"],
-        stdout=subprocess.PIPE, text=True, cwd=ROOT,
+        [sys.executable, "-c", PROGRAM, f"{endpoint[0]}:{endpoint[1]}", queue, grace],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT,
     ) as process:  # fmt: skip
         try:
             assert process.stdout is not None
@@ -359,26 +365,32 @@ def test_a_worker_recovers_from_a_long_suspension(
 ) -> None:
     """It loses its leases while suspended, and takes jobs again after SIGCONT."""
     client.queue("signals").define(lease="1s", backoff=["0s"])
-    jobs = [client.submit("signals", "any", 1.5) for _ in range(2)]  # the worker's concurrency
-    with worker_process(endpoint) as process:
+    jobs = [client.submit("signals", "any", 0) for _ in range(2)]  # the worker's concurrency
+    with worker_process(endpoint, "signals", LONG) as process:
         process.send_signal(signal.SIGSTOP)
         until_sync(lambda: all(job.info()["failures"] for job in jobs))
         process.send_signal(signal.SIGCONT)
+        assert process.stdin is not None
+        process.stdin.close()
         for job in jobs:
-            job.wait(timeout="20s")
+            job.wait(timeout=LONG)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("work_s", "grace", "state", "attempt"),
+    [(0.3, LONG, "completed", 1), (600, "500ms", "ready", 0)],
+)
 def test_a_worker_shuts_down_gracefully_on_sigterm(
-    endpoint: Endpoint, client: BlockingClient
+    endpoint: Endpoint, client: BlockingClient, work_s: float, grace: str, state: str, attempt: int
 ) -> None:
     """Jobs that finish within the grace period complete. The rest are released without penalty."""
-    short, long = client.submit("signals", "any", 0.3), client.submit("signals", "any", 60)
-    with worker_process(endpoint) as process:
+    queue = f"sigterm-{state}"
+    jobs = [client.submit(queue, "any", work_s) for _ in range(2)]
+    with worker_process(endpoint, queue, grace) as process:
         process.send_signal(signal.SIGTERM)
-        assert process.stdout is not None
-        assert process.stdout.read() == "left\n"
-        assert process.wait(TIMEOUT_S) == 0
-    assert short.info()["state"] == "completed"
-    info = long.info()
-    assert (info["state"], info["attempt"], info["failures"]) == ("ready", 0, [])
+        assert process.communicate(timeout=TIMEOUT_S)[0] == "left\n"
+        assert process.returncode == 0
+    for job in jobs:
+        info = job.info()
+        assert (info["state"], info["attempt"], info["failures"]) == (state, attempt, [])

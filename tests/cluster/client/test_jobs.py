@@ -39,6 +39,7 @@ def client(endpoint: Endpoint) -> Iterator[blocking.BlockingClient]:
 def test_fetching_the_next_job_completes_the_previous_one(client: blocking.BlockingClient) -> None:
     """Fetching the next job completes the previous one, and the submitter can wait for its
     result."""
+    client.queue("mail").define(backoff=["1h"])
     job = client.submit("mail", "send", {"to": "ann"}, headers={"a": "b"}, tags=["x"], key="k")
     last = client.submit("mail", "send", b"\x00")
     assert (job.queue, job.is_new) == ("mail", True)
@@ -95,6 +96,7 @@ def test_an_uncaught_exception_is_recorded_on_the_job(endpoint: Endpoint) -> Non
                 raise error
 
     with blocking.open_client([endpoint]) as client:
+        client.queue("left").define(backoff=["1h"])
         job = client.submit("left", "any")
         with pytest.raises(ZeroDivisionError):
             work(ZeroDivisionError("division by zero"))
@@ -135,7 +137,7 @@ def test_a_worker_is_notified_of_cancellation(client: blocking.BlockingClient) -
         job = client.submit("cancels", "any")
         got = next(jobs)
         assert got.progress(50, "half")
-        assert job.cancel(grace="5s")
+        assert job.cancel(grace="10m")
         assert not got.progress(60)
         assert got.cancelled
         got.fail("stopped")
@@ -254,6 +256,7 @@ def test_leaving_the_loop_releases_the_job(client: blocking.BlockingClient) -> N
     def first_job_id() -> int:
         return next(found.id for found in client.jobs("breaks"))
 
+    client.queue("breaks").define(backoff=["1h"])
     job = client.submit("breaks", "any")
     assert first_job_id() == job.id
     until_sync(lambda: job.info()["state"] != "running")

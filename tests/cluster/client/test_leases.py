@@ -1,4 +1,7 @@
-"""Leases and redeliveries of a competing group, against a real node with its own clock."""
+"""Leases and redeliveries of a competing group, against a node with its own clock.
+
+Short leases run on virtual time, because a busy machine would let them expire.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S
 from tremula.client import Client, open_client
 from tremula.client.connection.connector import Endpoint
+from tremula.testing import Cluster, SimulatedCluster
 
 
 @pytest.fixture(scope="module")
@@ -34,29 +38,39 @@ async def group_of(endpoint: Endpoint, name: str, **options: int) -> AsyncIterat
             yield client
 
 
-async def test_an_unacked_event_is_redelivered(endpoint: Endpoint) -> None:
+def test_an_unacked_event_is_redelivered() -> None:
     """The lease expires without an ack, and another member's waiting fetch gets the event."""
-    async with group_of(endpoint, "forgotten", lease_ms=500) as client:
-        await client.request("group.join", ["forgotten", "careless", 10_000])
-        taken = await client.request("group.fetch", ["forgotten", "careless", 5, 1_000])
-        assert [attempt for attempt, _ in taken[2]] == [1]
-        async with client.group("forgotten").consume() as consumer:
-            assert (await anext(consumer)).attempt == 2
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.group("forgotten").create("t", mode="competing", lease_ms=500)
+            await client.publish("t", b"")
+            await client.request("group.join", ["forgotten", "careless", 10_000])
+            taken = await client.request("group.fetch", ["forgotten", "careless", 5, 1_000])
+            assert [attempt for attempt, _ in taken[2]] == [1]
+            async with client.group("forgotten").consume() as consumer:
+                assert (await anext(consumer)).attempt == 2
+
+    SimulatedCluster(0).run(scenario, nodes=1)
 
 
-async def test_leases_of_in_flight_events_are_extended(endpoint: Endpoint) -> None:
+def test_leases_of_in_flight_events_are_extended() -> None:
     """Processing may take longer than the lease without a redelivery."""
-    async with (
-        group_of(endpoint, "slow", lease_ms=500) as client,
-        client.group("slow").consume(auto_ack=False) as consumer,
-    ):
-        delivery = await anext(consumer)
-        await trio.sleep(1.5)  # sleep: work that outlasts the lease
-        assert delivery.is_valid
-        await delivery.extend(5_000)
-        await delivery.ack()
-        described = await client.group("slow").describe()
-        assert (described["completed"], described["dead_held"]) == (1, 0)
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.group("slow").create("t", mode="competing", lease_ms=500)
+            await client.publish("t", b"")
+            async with client.group("slow").consume(auto_ack=False) as consumer:
+                delivery = await anext(consumer)
+                await cluster.sleep(1.5)
+                assert delivery.is_valid
+                await delivery.extend(5_000)
+                await delivery.ack()
+                described = await client.group("slow").describe()
+                assert (described["completed"], described["dead_held"]) == (1, 0)
+
+    SimulatedCluster(0).run(scenario, nodes=1)
 
 
 async def test_a_nacked_event_is_redelivered_after_its_delay(endpoint: Endpoint) -> None:

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+import trio
 
 from cluster.core.config.validate import validate_path
 from tests.hooks.configuration.test_discovery import HANDLER, HOOK, write
@@ -107,16 +108,35 @@ def test_a_misspelt_handler_id_gets_a_suggestion(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_module_that_never_loads_times_out(tmp_path: Path) -> None:
+async def test_a_module_that_never_loads_times_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The importing process is killed together with its children."""
     note = tmp_path / "child"
+    move_on_after = trio.move_on_after
+
+    async def expire(scope: trio.CancelScope) -> None:
+        try:
+            await until(lambda: note.exists() and note.read_text())
+        finally:
+            scope.cancel()
+
+    def expire_once_it_hangs(seconds: float, **options: bool) -> trio.CancelScope:
+        """On a busy machine, the limit could pass before the interpreter reaches the module."""
+        if seconds != 4.321:
+            return move_on_after(seconds, **options)
+        scope = trio.CancelScope()
+        trio.lowlevel.spawn_system_task(expire, scope)
+        return scope
+
+    monkeypatch.setattr(trio, "move_on_after", expire_once_it_hangs)
     text = "import subprocess, time\nchild = subprocess.Popen(['sleep', '600'])\n"
     text += f"open({str(note)!r}, 'w').write(str(child.pid))\ntime.sleep(600)\n"
     write(tmp_path, slow__py=text)
-    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_ms_max = 5000\n'
+    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_ms_max = 4321\n'
     write(tmp_path, node__toml=NODE + hooks)
     (problem,) = relative_problems_of(tmp_path / "node.toml")
-    assert problem.startswith("node.toml:5: hooks.modules.slow: did not load in 5000 ms")
+    assert problem.startswith("node.toml:5: hooks.modules.slow: did not load in 4321 ms")
     await until(lambda: not is_alive(int(note.read_text())))
 
 

@@ -78,6 +78,7 @@ async def open_route(target_limits: ServerLimits | None = None) -> AsyncIterator
 
 
 @pytest.mark.parametrize(("operations_max", "parts"), [(1_000, 1), (200, 2)])
+@pytest.mark.idle_clock
 async def test_a_transaction_is_mirrored_whole(operations_max: int, parts: int) -> None:
     """The batch ends inside it. A target with a lower limit gets parts, with a warning."""
     async with open_route(ServerLimits(batch_operations_max=operations_max)) as route:
@@ -92,6 +93,7 @@ async def test_a_transaction_is_mirrored_whole(operations_max: int, parts: int) 
     assert len(route.logged) == parts - 1
 
 
+@pytest.mark.idle_clock
 async def test_each_event_of_a_batch_keeps_its_trace() -> None:
     """They still need only one transaction."""
     traces = [*TRACES, None] * 3
@@ -111,6 +113,7 @@ def test_unusable_traceparents_are_malformed(version: int, traces: list[object])
     )
 
 
+@pytest.mark.idle_clock
 async def test_two_relays_for_one_source_are_reported() -> None:
     """The source itself does not forward to the target."""
     async with open_route() as route:
@@ -122,6 +125,7 @@ async def test_two_relays_for_one_source_are_reported() -> None:
     assert "give each change one route" in route.logged[0]
 
 
+@pytest.mark.idle_clock
 async def test_a_refused_rewind_is_reported() -> None:
     """After a restore of the target, the handler then continues where it is."""
     async with open_route() as route:

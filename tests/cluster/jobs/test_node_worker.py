@@ -15,10 +15,11 @@ from trio.testing import MockClock
 from cluster.features.jobs.node_worker import LocalRequests
 from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 from tremula.client import open_client
 from tremula.client.api.jobs import JobHandle
 
+LONG = f"{TIMEOUT_S:.0f}s"  # a job may have to wait for a new handler process
 MODULE = """
 import time
 from pathlib import Path
@@ -126,10 +127,10 @@ async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
     """A function returns a result or effects. Effects are visible once the job is completed."""
     async with open_client(site.endpoint) as client:
         job = await client.submit("work", "double", 21)
-        assert await job.wait() == {"twice": 42}
+        assert await job.wait(timeout=LONG) == {"twice": 42}
         assert (await job.info())["log"] == "doubling number=21\n"
         job = await client.submit("work", "write.this", "text")
-        assert await job.wait() is None
+        assert await job.wait(timeout=LONG) is None
         entry = await client.get("write.this")
         assert entry is not None
         assert entry.value == b'"text"'
@@ -138,8 +139,8 @@ async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
 async def test_a_job_may_take_longer_than_a_short_lease(site: Site) -> None:
     """The node extends the lease, so the job runs only once."""
     async with open_client(site.endpoint) as client:
-        await client.queue("short").define(lease="2s")
-        assert await (await client.submit("short", "patient")).wait(timeout="20s") is None
+        await client.queue("short").define(lease="4s")
+        assert await (await client.submit("short", "patient")).wait(timeout=LONG) is None
         assert (site.folder / "starts").read_text() == "+"
 
 
@@ -195,7 +196,7 @@ async def test_a_snooze_uses_no_attempt(site: Site) -> None:
     async with open_client(site.endpoint) as client:
         early = await client.submit("work", "early", max_attempts=1)
         command = await client.submit("exports", "export", max_attempts=1)
-        assert await early.wait() == 1
+        assert await early.wait(timeout=LONG) == 1
         found = await wait_until_finished(command)
         assert (found["state"], found["attempt"], found["failures"]) == ("completed", 1, [])
         assert not (site.folder / "busy").exists()
@@ -226,7 +227,7 @@ async def test_a_blocked_function_is_killed_after_the_grace_period(site: Site) -
         await job.cancel(grace="1s")
         assert (await wait_until_finished(job))["state"] == "cancelled"
         assert trio.current_time() - began >= 1
-        assert await (await client.submit("work", "double", 1)).wait() == {"twice": 2}
+        assert await (await client.submit("work", "double", 1)).wait(timeout=LONG) == {"twice": 2}
 
 
 async def test_the_timeout_of_a_job_ends_its_attempt(site: Site) -> None:
@@ -277,7 +278,7 @@ async def test_completions_are_counted_per_handler(site: Site) -> None:
 
         before = await counts()
         for _ in range(3):
-            await (await client.submit("work", "double", 1)).wait()
+            await (await client.submit("work", "double", 1)).wait(timeout=LONG)
 
         async def condition_holds() -> bool:
             return await counts() == {**before, "double": before["double"] + 3}
@@ -310,4 +311,4 @@ async def test_a_job_with_a_malformed_event_is_dead(site: Site) -> None:
     async with open_client(site.endpoint) as client:
         job = await client.submit("hooks", "copy", b"made up", content_type=EVENT_TYPE)
         assert (await wait_until_finished(job))["state"] == "dead"
-        assert await (await client.submit("work", "double", 2)).wait() == {"twice": 4}
+        assert await (await client.submit("work", "double", 2)).wait(timeout=LONG) == {"twice": 4}

@@ -21,6 +21,8 @@ from tremula.groups.lease import LeasedEvents
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
 
+pytestmark = pytest.mark.idle_clock
+
 PUTS = [["put", "k", b""]] * 1_000
 JOBS = [["job.submit", "q", "n", b"", None, None, {"tags": [*"abcdefghijklmnop"]}]] * 1_000
 JOB = ["job.submit", ["q", "n", b""]]

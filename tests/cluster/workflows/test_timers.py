@@ -21,6 +21,8 @@ from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.testing import Cluster, SimulatedCluster
 from tremula.workflows import timers
 
+RECORDED_S = 0.5  # stays above timers.SHORTEST_S if the process pauses while it sets the timer
+
 
 def simulate(scenario: Any) -> None:
     SimulatedCluster(0).run(scenario, hooks=[timed_flows.__name__], nodes=1)
@@ -199,7 +201,7 @@ def test_a_timer_that_beat_a_step_also_wins_in_a_replay(endpoint: str) -> None:
     @workflow("slow-step")
     async def flow(run: Run) -> bool:
         step = asyncio.create_task(run.step("slow", alerted.wait))
-        was_slow = await timed_flows.wait(lambda: step, 0.1)
+        was_slow = await timed_flows.wait(lambda: step, RECORDED_S)
         alerted.set()
         await step
         await run.sleep("replay", "1ms")
@@ -220,7 +222,7 @@ async def test_a_timer_that_has_fired_survives_a_deploy(endpoint: str, change: s
         if "removal" in deployed:
             is_late = await run.wait_for_signal("never", timeout="1h") is None
         else:
-            with trio.move_on_after(HOUR_S if "duration" in deployed else 0.1) as scope:
+            with trio.move_on_after(HOUR_S if "duration" in deployed else RECORDED_S) as scope:
                 await run.wait_for_signal("never")
             is_late = scope.cancelled_caught
         await run.wait_for_signal("go")
