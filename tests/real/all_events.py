@@ -21,6 +21,7 @@ import pytest
 import trio
 
 from tests.real import membership
+from tests.real.leaders import make_leader, slow_down_elections
 from tests.real.processes import NAMES, RealCluster, RealNode
 from tests.waiting import until
 from tremula.client import Client, ClientOptions, open_client
@@ -196,6 +197,7 @@ class EventScenario:
         for name, node in cluster.nodes.items():
             node.settings = settings(folder, name, 1, hold_ms)
             node.environment = {"RECORDS": str(folder / "records"), "NODE": name}
+        slow_down_elections(cluster)
         async with cluster, cluster.client() as client:
             scenario = cls(cluster, client, files_follow=hold_ms is None)
             await scenario.until("hooks.system.node_started", count=len(NAMES))
@@ -276,8 +278,8 @@ class EventScenario:
         The leader stays up throughout. Of the other nodes, one is killed and one is stopped.
         """
         before = await self.cluster.leader()
-        leader, victim = (name for name in NAMES if name != before)
-        await self.client.request("leader.transfer", [leader])
+        leader, victim = (name for name in "bca" if name != before)  # a stall would depose a
+        await make_leader(self.cluster, leader)
         await self.until("hooks.cluster.leader_elected", lambda f: f["new_leader"] == leader)
         await self._retention()
         await self._handlers()

@@ -8,8 +8,26 @@ from tests.waiting import until
 from tremula.client import Client
 from tremula.errors import Rejected
 
-# Rejections that are temporary while a node starts, catches up or is elected.
-TEMPORARY_REJECTIONS = ("member_unreachable", "member_lags", "membership_change_pending")
+# Rejections that are temporary while a node starts, stalls, catches up or is elected.
+TEMPORARY_REJECTIONS = (
+    "member_unreachable",
+    "member_lags",
+    "membership_change_pending",
+    "quorum_at_risk",
+)
+
+
+async def until_started(cluster: RealCluster, client: Client) -> None:
+    """Wait until all nodes have registered their handlers, which miss earlier events.
+
+    A node can be ready before that.
+    """
+
+    async def check() -> bool:
+        page = await client.read_events(1, pattern="hooks.system.node_started")
+        return len(page.events) >= len(cluster.initial_members)
+
+    await until(check, "all nodes have reported their start")
 
 
 async def until_not_a_member(cluster: RealCluster, label: str) -> None:

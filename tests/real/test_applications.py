@@ -31,7 +31,7 @@ from tests.real.telegram import CHAT, TEXT_CHARS_MAX, TOKEN, telegram
 from tests.waiting import until
 
 EXAMPLES = ROOT / "examples"
-COMMAND_S = 60
+COMMAND_S = 240  # one command runs the tests of an example, which start clusters
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
 
 

@@ -19,6 +19,7 @@ import trio
 
 from cluster.core.machine import state
 from cluster.features.backup import archive
+from tests.real.calls import first_refusal
 from tests.real.processes import RealCluster, RealNode
 from tests.real.small_disk import small_disk
 from tests.waiting import until
@@ -171,8 +172,8 @@ async def test_downloads_are_limited_in_number_order_and_idle_time(tmp_path: Pat
             await fill(one)
             await one.request("backup.start")
             await two.request("backup.start")
-            with pytest.raises(Overloaded):
-                await three.request("backup.start", timeout_ms=1_500)
+            with first_refusal("backup.start"), pytest.raises(Overloaded):
+                await three.request("backup.start")
             with pytest.raises(Rejected, match="unknown_backup"):
                 await three.request("backup.read", [0])
             for name, args in (("backup.read", [2]), ("backup.finish", [])):

@@ -14,6 +14,7 @@ from trio.to_thread import run_sync as in_thread
 
 from cluster.core.access.operator_token import read_token
 from tests.cluster.cli_node import CommandResult, run
+from tests.real.leaders import stable_leader
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import CLIENT, RealCluster
 from tests.waiting import until
@@ -63,7 +64,7 @@ async def test_a_certificate_alone_grants_nothing_once_its_role_is_none(tmp_path
     (tmp_path / "copying.py").write_text(MODULE)
     cluster = RealCluster(tmp_path, ("a", "b"), tls=True, settings=HOOKS)
     cluster.nodes["a"].settings += f'[gateway]\nlisten = "{HOST}:{port}"\n'
-    async with cluster, cluster.client("b") as bare:
+    async with stable_leader(cluster), cluster.client("b") as bare:
         operator = read_token(cluster.nodes["a"].data_dir)
         assert operator is not None
         reader = (await bare.tokens.create("ann", roles=["reader"]))["token"]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.real.leaders import make_leader
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -25,13 +26,13 @@ async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
     cluster = RealCluster(tmp_path)
     cluster.nodes["b"].program = ("tests.real.wrong_clock", str(off_s))
     async with cluster, cluster.client("a", "c") as client:
-        await lead(cluster, "a")
+        await make_leader(cluster, "a")
         await client.put("long", b"", ttl_ms=10 * 60_000)
         await expires(client, "under a right clock")
-        await lead(cluster, "b")
+        await make_leader(cluster, "b")
         await expires(client, "under a wrong clock")
         await client.put("half an hour", b"", ttl_ms=30 * 60_000)
-        await lead(cluster, "a")
+        await make_leader(cluster, "a")
         await expires(client, "under a right clock again")
         assert await client.get("long") is not None
         assert await client.get("half an hour") is not None
@@ -41,18 +42,6 @@ async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
         assert times == sorted(times)
         assert abs(times[-1] / 1000 - time.time()) < FAR_S
         await cluster.until_converged()
-
-
-async def lead(cluster: RealCluster, label: str) -> None:
-    """Transfer leadership to this node, unless it is the leader already."""
-    if await cluster.leader() != label:
-        done = await cluster.cli("leader", "transfer", label)
-        assert done.returncode == 0, done.stderr
-
-    async def ask() -> bool:
-        return await cluster.leader() == label
-
-    await until(ask, f"{label} leads")
 
 
 async def expires(client: Client, key: str) -> None:

@@ -17,6 +17,7 @@ from cluster.gateway.etcd import messages as pb
 from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import JsonClient, add_etcd_ports, live_port
 from tests.gateway.etcd.test_access import WATCH, eventually
+from tests.real.leaders import status_of
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
 
@@ -77,7 +78,7 @@ async def test_every_port_reports_its_limit(tmp_path: Path) -> None:
             await exceed(port, sources, count, detail, f"{key} in [limits.{section}]")
         for port, name in ((node.ports.peer, "peer port"), (node.ports.http, "metrics port")):
             await exceed(port, 1, CONNECTIONS_MAX, f"the {name} reached its limit", "is fixed")
-        process = (await cluster.status("a"))["etcd"]["process"]
+        process = (await status_of(cluster, "a"))["etcd"]["process"]
         resource.prlimit(process, resource.RLIMIT_NOFILE, (24, 24))
         await exceed(etcd, 4, 9, "the etcd port reached the limit of 24 open files", "LimitNOFILE")
         report = json.loads((await cluster.cli("doctor", "--json")).stdout)

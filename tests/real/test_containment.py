@@ -15,6 +15,7 @@ import pytest
 
 from tests.hooks.process_state import is_alive
 from tests.real.harmful_handlers import GIANT_BYTES, LONG_TIMEOUT_MS, TIMEOUT_MS
+from tests.real.leaders import status_of
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -24,9 +25,6 @@ from tremula.limits.events import EFFECT_HOPS_MAX
 DAEMON = Path(__file__).with_name("daemon.py")
 SETTINGS = """
 [limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
 shell_grace_ms = 500
 
 [hooks]
@@ -155,16 +153,14 @@ async def test_every_failure_is_reported_and_contained(tmp_path: Path) -> None:
     """A crash, exit, hang, invalid result, memory overrun or ignored SIGTERM becomes a dead letter
     that names the cause. The node stays leader, good handlers continue, and no process is left."""
     async with make_cluster(tmp_path) as cluster, cluster.client() as client:
-        before = await cluster.status("a")
-        assert before is not None
+        before = await status_of(cluster, "a")
         for topic in HARM:
             await client.publish(topic, b"", key="k")
         await check_good_handler(client, "while")
         for handler, report in HARM.values():
             assert report in await dead_letter_error(client, handler), handler
         await check_good_handler(client, "after")
-        after = await cluster.status("a")
-        assert after is not None
+        after = await status_of(cluster, "a")
         assert (after["role"], after["term"]) == ("leader", before["term"])
         deaf = read_pid(tmp_path / "ignores")
         assert deaf is not None
@@ -202,9 +198,9 @@ async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
                 return pid is not None and not is_alive(pid)
 
             await until(gone, f"the daemon of {name} is gone")
-        log = cluster.nodes["a"].log()
-        assert log.count("a process that a handler left behind is killed") >= 2
-        assert "handler=daemon" in log
+        log = cluster.nodes["a"].log  # the node logs after it has sent the signal
+        await until(lambda: log().count("a process that a handler left behind is killed") >= 2)
+        assert "handler=daemon" in log()
         await check_good_handler(client, "after")
         await only_hosts_are_left(cluster)
 

@@ -30,6 +30,7 @@ async def test_a_node_serves_as_many_clients_as_its_files_allow(tmp_path: Path) 
         trio.open_nursery() as nursery,
     ):
         node = cluster.nodes["solo"]
+        await client.request("ping")  # connect before the others take every descriptor
         resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (FILES_MAX, FILES_MAX))
         network = TcpNetwork(nursery)
         clients = [

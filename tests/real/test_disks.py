@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from cluster.core.machine import state
+from tests.real.leaders import make_leader, slow_down_elections, stable_leader, status_of
 from tests.real.load import open_load
 from tests.real.membership import add_learner, promote, remove, until_not_a_member
 from tests.real.processes import NAMES, RealCluster
@@ -214,7 +215,7 @@ async def test_a_whole_older_directory_is_refused_by_the_leader(tmp_path: Path) 
     The leader knows what the node had acknowledged and stops it with an explanation. After a
     restart, the node moves the copy aside.
     """
-    async with RealCluster(tmp_path) as cluster, cluster.client() as client:
+    async with stable_leader(RealCluster(tmp_path)) as cluster, cluster.client() as client:
         leader = await cluster.leader()
         label = "c" if leader != "c" else "a"
         node = cluster.nodes[label]
@@ -259,20 +260,18 @@ async def test_a_full_disk_stops_one_node_and_loses_nothing(tmp_path: Path, role
     with small_disk(tmp_path / "disk") as disk:
         cluster = RealCluster(tmp_path)
         cluster.nodes["a"].data_dir = disk.path
+        if role == "follower":
+            slow_down_elections(cluster)
         async with cluster, cluster.client() as client:
-            target = "a" if role == "leader" else "b"
-            if await cluster.leader() != target:
-                await client.request("leader.transfer", [target])
+            await make_leader(cluster, "a" if role == "leader" else "b")
             async with open_load(client) as load:
                 node = cluster.nodes["a"]
-                before = await cluster.status("b")
+                before = await status_of(cluster, "b")
                 disk.fill(node)
                 assert await node.wait_for_exit() == 1
                 assert "cannot write" in " ".join(node.log().split()), node.tail()
                 await load.wait_for_writes(200)
-                after = await cluster.status(await cluster.leader(other_than="a"))
-                assert before is not None
-                assert after is not None
+                after = await status_of(cluster, await cluster.leader(other_than="a"))
                 assert (after["term"] == before["term"]) == (role == "follower")
                 disk.clear()
                 await cluster.start("a")
@@ -371,8 +370,7 @@ async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
 
 async def marked(cluster: RealCluster, label: str) -> None:
     """Wait until the lazily written log marker has reached the applied index."""
-    status = await cluster.status(label)
-    assert status is not None
+    status = await status_of(cluster, label)
 
     async def ask() -> bool:
         mark = (cluster.nodes[label].data_dir / "raft.mark").read_text()

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.real.leaders import status_of
+from tests.real.membership import until_started
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -36,6 +39,7 @@ async def test_the_examples_work(tmp_path: Path) -> None:
     cluster = RealCluster(tmp_path)
     outputs = {name: prepare(cluster, name) for name in cluster.initial_members}
     async with cluster, cluster.client() as client:
+        await until_started(cluster, client)
         await leader_notified(cluster, outputs)
         await pages_forgotten(client, outputs)
         await hosts_written(client, outputs)
@@ -68,11 +72,13 @@ async def leader_notified(cluster: RealCluster, outputs: dict[str, Path]) -> Non
     """Force an election, and check that exactly one node logs it."""
     await cluster.stop(first := await cluster.leader())
     leader = await cluster.leader(other_than=first)
+    term = (await status_of(cluster, leader))["term"]  # it may lead in other terms too
     await cluster.start(first)
 
     async def ask() -> list[str]:
         found = [path / "leaders.log" for path in outputs.values()]
         lines = [line for path in found if path.exists() for line in path.read_text().splitlines()]
+        lines = [line for line in lines if re.search(rf'"term": {term}\b', line)]
         return [line for line in lines if f'"new_leader": "{leader}"' in line]
 
     assert len(await until(ask, "the election of the new leader is reported")) == 1
@@ -121,8 +127,12 @@ async def orders_exported(client: Client, outputs: dict[str, Path]) -> None:
         return max(sizes, default=0) == ORDERS
 
     await until(ask, "all orders are exported")
-    rows = {row["handler"]: row for row in await client.request("hooks.metrics")}
-    assert rows["export_orders"]["completed"] >= 1
+
+    async def is_completed() -> bool:
+        rows = {row["handler"]: row for row in await client.request("hooks.metrics")}
+        return bool(rows["export_orders"]["completed"] >= 1)
+
+    await until(is_completed)
 
 
 async def night_exported(client: Client, outputs: dict[str, Path]) -> None:

@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from cluster.gateway.call import PREFIX
+from tests.real.leaders import status_of
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until
@@ -46,8 +47,7 @@ async def gateway_of(cluster: RealCluster) -> dict[str, Any]:
     """Wait until the node reports that its gateway is serving, and return that status."""
 
     async def serving() -> dict[str, Any] | None:
-        status = await cluster.status("a")
-        assert status is not None, "the node answers, whatever its gateway does"
+        status = await status_of(cluster, "a")  # the node answers, whatever its gateway does
         found: dict[str, Any] = status["gateway"]
         return found if found["problem"] is None else None
 
@@ -79,7 +79,7 @@ async def test_a_node_survives_failures_of_its_gateway(tmp_path: Path) -> None:
             await until(partial(serves, port), "the next gateway")
             assert (await gateway_of(cluster))["process"] != before["process"]
         await trio.to_thread.run_sync(flood, port)
-        assert await serves(port)
+        await until(partial(serves, port), "the gateway has worked off the flood")
         page = f"http://{HOST}:{cluster.nodes['a'].ports.http}/metrics"
         metrics = await trio.to_thread.run_sync(lambda: urlopen(page).read().decode())
         assert "tremula_gateway_up 1" in metrics

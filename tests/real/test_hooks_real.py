@@ -9,6 +9,7 @@ import pytest
 
 from hooks.limits import DEFAULT_LIMITS
 from proofs.real_data.verify import Change, check_runs, read_runs
+from tests.real.leaders import status_of
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -37,7 +38,7 @@ async def test_handlers_that_loop_block_and_kill_do_not_disturb_raft(tmp_path: P
     """Each bad event becomes a dead letter, every good one is completed, the leader stays."""
     async with make_cluster(tmp_path) as cluster, cluster.client() as client:
         await members(client, "good", 3)
-        before = await cluster.status(await cluster.leader())
+        before = await status_of(cluster, await cluster.leader())
         for number in range(20):
             for topic in ("good", *FAULTY_HANDLERS):
                 if topic == "good" or number == 10:
@@ -45,9 +46,7 @@ async def test_handlers_that_loop_block_and_kill_do_not_disturb_raft(tmp_path: P
         for handler in FAULTY_HANDLERS:
             await until_counters(client, handler, dead_letters=1)
         await until_counters(client, "good", completed=20)
-        after = await cluster.status(await cluster.leader())
-        assert before is not None
-        assert after is not None
+        after = await status_of(cluster, await cluster.leader())
         assert (after["leader"], after["term"]) == (before["leader"], before["term"])
 
 
@@ -55,8 +54,7 @@ async def test_another_node_takes_over_from_one_that_was_killed(tmp_path: Path) 
     """After kill -9 of a busy node, the others complete its events in order, each at least once."""
     async with make_cluster(tmp_path) as cluster, cluster.client() as client:
         await members(client, "worker", 3)
-        changes = await publish_work(client)
-        await some_done(client)
+        changes = await make_busy(client)
         await cluster.kill("b")
         await until_counters(client, "worker", completed=EVENTS)
         await members(client, "worker", 2)
@@ -66,36 +64,39 @@ async def test_another_node_takes_over_from_one_that_was_killed(tmp_path: Path) 
 @pytest.mark.slow
 async def test_nothing_runs_twice_after_a_graceful_stop(tmp_path: Path) -> None:
     """After SIGTERM, a busy node finishes its attempts and hands over, so each event runs once."""
-    async with make_cluster(tmp_path) as cluster, cluster.client() as client:
+    # Events also run again if a session expires during a stall.
+    cluster = make_cluster(tmp_path, SETTINGS.replace("ttl_ms = 3000", "ttl_ms = 30000"))
+    async with cluster, cluster.client() as client:
         await members(client, "worker", 3)
-        changes = await publish_work(client)
-        await some_done(client)
+        changes = await make_busy(client)
         assert await cluster.stop("b") == 0
         await until_counters(client, "worker", completed=EVENTS)
         check(tmp_path, changes, 0)
 
 
-def make_cluster(folder: Path) -> RealCluster:
-    return RealCluster(folder, settings=SETTINGS, environment={"RUNS_FOLDER": str(folder)})
+def make_cluster(folder: Path, settings: str = SETTINGS) -> RealCluster:
+    return RealCluster(folder, settings=settings, environment={"RUNS_FOLDER": str(folder)})
 
 
-async def publish_work(client: Client) -> list[Change]:
+async def publish_work(client: Client, events: int) -> list[Change]:
     """Publish events for a few keys, and return them in order."""
-    topics = [f"work.{number % 3}" for number in range(EVENTS)]
-    keys = [f"key-{number % KEYS}" for number in range(EVENTS)]
+    topics = [f"work.{number % 3}" for number in range(events)]
+    keys = [f"key-{number % KEYS}" for number in range(events)]
     batch = [[topic, key, b"", None, None] for topic, key in zip(topics, keys, strict=True)]
     first, count = await client.publish_batch(batch)
-    assert count == EVENTS
-    return [Change(first + n, topics[n], keys[n]) for n in range(EVENTS)]
+    assert count == events
+    return [Change(first + n, topics[n], keys[n]) for n in range(events)]
 
 
-async def some_done(client: Client) -> None:
-    """Wait until some events are completed, but not all."""
+async def make_busy(client: Client) -> list[Change]:
+    """Publish most events after some are completed, so that work is in flight on return."""
 
     async def ask() -> int:
         return int((await metrics(client))["worker"]["completed"])
 
-    assert await until(ask, "some events are completed") < EVENTS
+    changes = await publish_work(client, EVENTS // 3)
+    await until(ask, "some events are completed")
+    return changes + await publish_work(client, EVENTS - len(changes))
 
 
 async def until_counters(client: Client, handler: str, **counters: int) -> None:

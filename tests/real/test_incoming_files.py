@@ -135,6 +135,7 @@ async def test_each_line_of_a_secret_file_is_a_valid_secret(tmp_path: Path) -> N
         assert b"clean" not in vetoed[1]
         assert await sent(port, "nobody", "one") == vetoed
         assert await sent(port, "clean", "one", b'{"ok": true}') == (204, b"")
+        await cluster.until_logged("a", "none.token: it cannot be read")
         log = cluster.nodes["a"].log()
         assert log.count("late.secret: it cannot be read: No such file") == 1
         assert log.count("marked.secret: it is empty") == 1

@@ -17,6 +17,7 @@ from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import Sender
 from hooks.webhooks.verification import verification_problem
 from tests.hooks.receiver import LOOPBACK
+from tests.real.membership import until_started
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
@@ -148,6 +149,9 @@ reply_within = "2500ms"
             return status is not None and status["gateway"]["problem"] is None
 
         await until(serves, "the gateway")
+        await until_started(cluster, client)
+        # Discord's time limit must not include the start of the hook.
+        assert await client.emit_and_wait("chat.start", '{"data": {"name": ""}}', timeout="90s")
         responses = [
             await trio.to_thread.run_sync(command, name) for name in ("recall", "recall", "silence")
         ]
@@ -155,5 +159,5 @@ reply_within = "2500ms"
         message = {"content": "recall, @everyone", "allowed_mentions": {"parse": []}}
         assert first == {"type": 4, "data": message}
         assert (silence["type"], silence["data"]["content"]) == (4, "No reply arrived in time.")
-        page = await client.read_events(1, pattern="chat.>")
+        page = await client.read_events(1, pattern="chat.command")
         assert len(page.events) == 2

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.real.calls import first_refusal
+from tests.real.leaders import stable_leader, status_of
 from tests.real.load import open_load
 from tests.real.membership import add_learner, promote, roles, until_not_a_member
 from tests.real.ports import HOST
@@ -21,7 +23,10 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
 
     An initial member is removed and added again. No write is lost.
     """
-    async with RealCluster(tmp_path, tls=True) as cluster, cluster.client() as client:
+    async with (
+        stable_leader(RealCluster(tmp_path, tls=True)) as cluster,
+        cluster.client() as client,
+    ):
         async with open_load(client) as load:
             joining = cluster.add("d", joins=True)
             await joining.start()
@@ -35,8 +40,8 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
             assert sorted(await roles(client)) == ["b", "c", "d"]
             await until_not_a_member(cluster, "a")
             async with cluster.client("a") as removed:
-                with pytest.raises(NoLeader):  # its handler state is stale
-                    await removed.request("hooks.list", timeout_ms=3_000)
+                with first_refusal("hooks.list"), pytest.raises(NoLeader):
+                    await removed.request("hooks.list")  # its handler state is stale
             await add_learner(cluster, client, "a")
             await load.wait_for_writes(100)
         await load.verify()
@@ -47,7 +52,7 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
 @pytest.mark.slow
 async def test_a_wiped_node_must_be_added_again(tmp_path: Path) -> None:
     """A node that lost its data directory is no member until it was removed and added again."""
-    async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
+    async with stable_leader(RealCluster(tmp_path)) as cluster, cluster.client("a", "b") as client:
         await client.put("before", b"1")
         await cluster.kill("c")
         wiped = cluster.nodes["c"]
@@ -72,7 +77,7 @@ async def test_concurrent_removals_keep_a_majority(tmp_path: Path) -> None:
 
     Both get a definite result, and two members remain.
     """
-    async with RealCluster(tmp_path) as cluster:
+    async with stable_leader(RealCluster(tmp_path)) as cluster:
         leader = await cluster.leader()
         ended: dict[str, object] = {}
 
@@ -99,8 +104,11 @@ async def test_duplicate_names_and_foreign_certificates_are_rejected(tmp_path: P
 
     The real member keeps its connections, and the cluster keeps its leader.
     """
-    async with RealCluster(tmp_path, tls=True) as cluster, cluster.client() as client:
-        before = await cluster.status(await cluster.leader())
+    async with (
+        stable_leader(RealCluster(tmp_path, tls=True)) as cluster,
+        cluster.client() as client,
+    ):
+        before = await status_of(cluster, await cluster.leader())
         twin = cluster.add("twin", name="a", joins=True)
         forger = cluster.add("f", joins=True)
         forger.certificates = tmp_path / "forged"
@@ -116,9 +124,7 @@ async def test_duplicate_names_and_foreign_certificates_are_rejected(tmp_path: P
         assert await client.put("x", b"1") > 0
         assert cluster.nodes["b"].log().count("peer disconnected peer=a") == disconnections
         assert sorted(await roles(client)) == ["a", "b", "c"]
-        after = await cluster.status(await cluster.leader())
-        assert before is not None
-        assert after is not None
+        after = await status_of(cluster, await cluster.leader())
         assert after["term"] == before["term"]
 
 

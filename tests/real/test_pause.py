@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.real.leaders import status_of
 from tests.real.load import open_load
 from tests.real.processes import RealCluster
 from tremula.client import Client
@@ -67,13 +68,12 @@ async def test_paused_leader_comes_back_without_an_election(tmp_path: Path) -> N
             cluster.pause(old)
             new = await cluster.leader(other_than=old)
             await load.wait_for_writes(200)
-            during = await cluster.status(new)
+            during = await status_of(cluster, new)
             cluster.resume(old)
             await cluster.ready(old)
             await load.wait_for_writes(200)
         await load.verify()
         after = await cluster.until_converged()
-        assert during is not None
         assert (after["leader"], after["term"]) == (new, during["term"])
 
 

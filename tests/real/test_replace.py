@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.real.calls import first_refusal, run_cli
+from tests.real.leaders import stable_leader
 from tests.real.load import open_load
 from tests.real.membership import add_learner, remove, roles, until_not_a_member
 from tests.real.ports import HOST, free_ports
@@ -30,7 +32,7 @@ async def join(cluster: RealCluster, *arguments: str) -> list[str]:
 @pytest.mark.slow
 async def test_replace_continues_from_every_step(tmp_path: Path) -> None:
     """The node keeps its list of peers. Its first replacement also has a new address."""
-    async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
+    async with stable_leader(RealCluster(tmp_path)) as cluster, cluster.client("a", "b") as client:
         node = cluster.nodes["c"]
         async with open_load(client, writers=1) as load:
             await lose_disk(cluster, "c")
@@ -93,7 +95,9 @@ async def test_a_suspended_node_does_not_count_and_a_lost_quorum_is_named(tmp_pa
             return status is not None and status["leader"] is None
 
         await until(is_leaderless)
-        assert (await cluster.cli("member", "ok-to-stop", "--timeout", "1s")).returncode == 4
+        with first_refusal("member.health"):
+            refused = await run_cli(cluster, "member", "ok-to-stop")
+        assert refused.returncode == 4, refused.stderr
         report = (await cluster.cli("doctor", "--json")).stdout
         (quorum,) = (each for each in json.loads(report)["findings"] if each["check"] == "quorum")
         assert "cluster node recover" in quorum["remedy"]

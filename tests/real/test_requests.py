@@ -63,7 +63,7 @@ async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
         waited = [await cluster.cli("request", "wait", request_id, via="b") for _ in range(2)]
         assert [(each.returncode, each.stdout) for each in waited] == [(0, "1\n"), (1, "")]
         open_still = await cluster.cli(
-            "request", "send", "prices.get", "pears", "--within", "1m", "--json"
+            "request", "send", "prices.get", "pears", "--within", "1m", "--json", via="a"
         )
         request_id = str(json.loads(open_still.stdout)["id"])
         assert await metric_value(cluster, "tremula_requests_waiting") == 1
@@ -72,7 +72,8 @@ async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
         await cluster.cli("request", "answer", request_id, "2")
         whole = await cluster.cli("request", "wait", request_id, "--raw")
         assert whole.stdout == "2"
-        alone = await cluster.cli("request", "send", "prices.get", "--timeout", "300ms", "--json")
+        # This timeout also limits the commit of the request.
+        alone = await cluster.cli("request", "send", "prices.get", "--timeout", "4s", "--json")
         assert (alone.returncode, json.loads(alone.stderr)["code"]) == (1, "no_reply")
 
 

@@ -8,6 +8,7 @@ from typing import Final
 import pytest
 import trio
 
+from tests.real.leaders import stable_leader, status_of
 from tests.real.load import open_load
 from tests.real.processes import RealCluster
 from tests.waiting import until
@@ -32,15 +33,13 @@ async def test_all_nodes_killed_at_once_under_load(tmp_path: Path) -> None:
 
 async def test_leader_that_is_told_to_stop_hands_over(tmp_path: Path) -> None:
     """On SIGTERM under load, the leader hands over, exits cleanly, and restarts with its data."""
-    async with RealCluster(tmp_path) as cluster, cluster.client() as client:
+    async with stable_leader(RealCluster(tmp_path)) as cluster, cluster.client() as client:
         async with open_load(client) as load:
             leader = await cluster.leader()
-            before = await cluster.status(leader)
+            before = await status_of(cluster, leader)
             assert await cluster.stop(leader) == 0
             assert " stopped" in cluster.nodes[leader].log()
-            after = await cluster.status(await cluster.leader(other_than=leader))
-            assert before is not None
-            assert after is not None
+            after = await status_of(cluster, await cluster.leader(other_than=leader))
             assert after["term"] == before["term"] + 1, "an election by timeout, no hand-over"
             await cluster.start(leader)
             await load.wait_for_writes(100)

@@ -156,6 +156,8 @@ async def test_a_new_cluster_of_two_releases_agrees_without_a_hold(
     cluster = RealCluster(tmp_path, "ab", tls=True)
     cluster.nodes["a"].environment = NEVER_LEADS
     cluster.nodes["b"].environment = previous_release(tmp_path / "release", version)
+    # If b stepped down while a stalls, a would refuse to vote for a minute.
+    cluster.nodes["b"].settings = "[raft]\nelection_timeout_max_ms = 4000\n"
     async with cluster, cluster.client("a") as client:
         findings = str(await client.request("doctor.node"))
         assert f"b does not support entry version {VERSION}" in findings

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from cluster import __version__
+from tests.real.leaders import stable_leader
 from tests.real.processes import NAMES, RealCluster
 from tests.waiting import until
 from tremula.events.catalogue import CATALOGUE
@@ -66,7 +67,7 @@ async def written_until_snapshots(
 @pytest.mark.slow
 async def test_a_cluster_reports_its_lifecycle_events(tmp_path: Path) -> None:
     """Starts, a crash, a recovery, snapshots and a stop are each reported once and correctly."""
-    async with RealCluster(tmp_path, settings=SMALL_LOG) as cluster:
+    async with stable_leader(RealCluster(tmp_path, settings=SMALL_LOG)) as cluster:
         started = await system_events(
             cluster, "node_started", lambda found: len(found) == len(NAMES)
         )
@@ -110,6 +111,8 @@ async def test_a_cluster_reports_its_lifecycle_events(tmp_path: Path) -> None:
 
         state = await cluster.until_converged()
         logs = [await log_of(cluster, name) for name in NAMES]
+        # The restarted node may still report its start, and the leader its health.
+        logs = [[event for event in log if event.revision <= state["revision"]] for log in logs]
         assert logs[0] == logs[1] == logs[2]
         assert len(logs[0]) == state["revision"]
         assert {event.topic for event in logs[0]} <= {*CATALOGUE}

@@ -42,11 +42,13 @@ name = "small"
 keys = "small/"
 handler_id = "in_lower_case"
 transform = true
+timeout = "2s"
 
 [[hooks.veto]]
 name = "words"
 keys = "small/"
 handler_id = "no_bad_words"
+timeout = "2s"
 
 [[hooks.veto]]
 name = "asked"
@@ -107,6 +109,16 @@ async def refuses(client: Client, key: str, value: str) -> str:
     with pytest.raises(Vetoed) as refused:
         await client.put(key, value)
     return refused.value.reason
+
+
+async def verdict(client: Client, key: str, value: str) -> str:
+    """Like `refuses`, but wait for a reason other than the default timeout."""
+
+    async def reason_unless_timed_out() -> str | None:
+        reason = await refuses(client, key, value)
+        return None if reason == "no answer within 500 ms" else reason
+
+    return await until(reason_unless_timed_out, "the rule answers")
 
 
 async def is_allowed(client: Client, key: str, value: str) -> bool:
@@ -207,8 +219,8 @@ async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> N
     patient = '[limits.hooks]\nhost_grace = "1m"\nlease_margin = "1m"\nmember_ttl = "5m"\n'
     cluster = RealCluster(tmp_path, names=("a",), settings=CODE + patient)
     async with cluster, cluster.client() as client:
-        assert await refuses(client, "texts/1", "a bad word") == "no bad words"
-        assert await client.put("texts/1", "a word") > 0
+        assert await verdict(client, "texts/1", "a bad word") == "no bad words"
+        await until(partial(is_allowed, client, "texts/1", "a word"))
         (host,) = hosts_of(cluster.nodes["a"].pid)
         os.kill(host, signal.SIGSTOP)
         await until(partial(is_stopped, host), "the handler host has stopped")
@@ -223,12 +235,7 @@ async def test_a_failed_handler_host_affects_only_its_rules(tmp_path: Path) -> N
 
         # The first answer comes from the isolation process, while the main one may still start.
         await until(partial(is_allowed, client, "texts/3", "a word"), "the rule allows again")
-
-        async def reason_unless_timed_out() -> str | None:
-            reason = await refuses(client, "texts/3", "a bad word")
-            return None if reason == "no answer within 500 ms" else reason
-
-        assert await until(reason_unless_timed_out, "the rule refuses again") == "no bad words"
+        assert await verdict(client, "texts/3", "a bad word") == "no bad words"
 
 
 @pytest.mark.slow
@@ -250,7 +257,7 @@ async def test_rules_that_rewrite_and_rules_that_ask_a_subscriber(tmp_path: Path
 
         nursery.start_soon(answer)
         await until(partial(is_allowed, client, "asked/2", "good"), "the subscriber answers")
-        assert await refuses(client, "asked/3", "evil") == "not good"
+        assert await verdict(client, "asked/3", "evil") == "not good"
         nursery.cancel_scope.cancel()
 
 
