@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.real.calls import run_cli
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -74,8 +75,8 @@ async def explained(
     """Wait until `cluster hook explain` reports this stage, and return its row."""
 
     async def ask() -> dict[str, Any] | None:
-        ran = await cluster.cli(
-            "hook", "explain", str(revision), "--handler", "stuck", "--json", via=labels
+        ran = await run_cli(
+            cluster, "hook", "explain", str(revision), "--handler", "stuck", "--json", via=labels
         )
         if ran.returncode:
             return None

@@ -12,6 +12,7 @@ from urllib.request import urlopen
 import pytest
 import trio
 
+from tests.real.calls import run_cli
 from tests.real.ports import HOST
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
@@ -47,33 +48,36 @@ async def test_a_waiter_outlives_its_node(tmp_path: Path) -> None:
 async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
     """Each command uses a different node. A request without a reply exits with an error."""
     async with RealCluster(tmp_path) as cluster:
-        sent = await cluster.cli(
-            "request", "send", "prices.get", "apples", "--within", "1m", "--json", via="a"
+        sent = await run_cli(
+            cluster, "request", "send", "prices.get", "apples", "--within", "1m", "--json", via="a"
         )
         request_id = str(json.loads(sent.stdout)["id"])
-        heard = await cluster.cli(
-            "request", "listen", "prices.*", "--from", "earliest", "--count", "1", via="b"
+        heard = await run_cli(
+            cluster, "request", "listen", "prices.*", "--from", "earliest", "--count", "1", via="b"
         )
         assert heard.stdout.split()[0] == request_id
         answers = [
-            await cluster.cli("request", "answer", request_id, text, via="c") for text in ("1", "2")
+            await run_cli(cluster, "request", "answer", request_id, text, via="c")
+            for text in ("1", "2")
         ]
         assert [answer.returncode for answer in answers] == [0, 1], answers
         assert "was not accepted" in answers[1].stderr
-        waited = [await cluster.cli("request", "wait", request_id, via="b") for _ in range(2)]
+        waited = [await run_cli(cluster, "request", "wait", request_id, via="b") for _ in range(2)]
         assert [(each.returncode, each.stdout) for each in waited] == [(0, "1\n"), (1, "")]
-        open_still = await cluster.cli(
-            "request", "send", "prices.get", "pears", "--within", "1m", "--json", via="a"
+        open_still = await run_cli(
+            cluster, "request", "send", "prices.get", "pears", "--within", "1m", "--json", via="a"
         )
         request_id = str(json.loads(open_still.stdout)["id"])
         assert await metric_value(cluster, "tremula_requests_waiting") == 1
-        early = await cluster.cli("request", "wait", request_id, "--timeout", "300ms", "--json")
+        early = await run_cli(
+            cluster, "request", "wait", request_id, "--timeout", "300ms", "--json"
+        )
         assert (early.returncode, json.loads(early.stderr)["code"]) == (1, "no_reply_yet")
-        await cluster.cli("request", "answer", request_id, "2")
-        whole = await cluster.cli("request", "wait", request_id, "--raw")
+        await run_cli(cluster, "request", "answer", request_id, "2")
+        whole = await run_cli(cluster, "request", "wait", request_id, "--raw")
         assert whole.stdout == "2"
         # This timeout also limits the commit of the request.
-        alone = await cluster.cli("request", "send", "prices.get", "--timeout", "4s", "--json")
+        alone = await run_cli(cluster, "request", "send", "prices.get", "--timeout", "4s", "--json")
         assert (alone.returncode, json.loads(alone.stderr)["code"]) == (1, "no_reply")
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.real.calls import run_cli
 from tests.real.processes import RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -169,16 +170,16 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
     (tmp_path / "price.json").write_text('{"properties": {"price": {"type": "number"}}}')
     cluster.nodes["a"].settings = FRUIT
     async with cluster:
-        made = await cluster.cli(
-            "veto", "set", "prices", "--schema", f"@{tmp_path}/price.json",
+        made = await run_cli(
+            cluster, "veto", "set", "prices", "--schema", f"@{tmp_path}/price.json",
             "--topics", "prices.*", "--operation", "respond",
         )  # fmt: skip
         assert made.returncode == 0, made.stderr
         for via in cluster.nodes:
-            refused = await cluster.cli("request", "send", "prices.get", '"nuts"', via=via)
+            refused = await run_cli(cluster, "request", "send", "prices.get", '"nuts"', via=via)
             assert (refused.returncode, '"nuts" is not one of' in refused.stderr) == (1, True)
-        sent = await cluster.cli(
-            "request", "send", "prices.get", '"pears"', "--within", "1m", "--json", via="b"
+        sent = await run_cli(
+            cluster, "request", "send", "prices.get", '"pears"', "--within", "1m", "--json", via="b"
         )
         request_id = str(json.loads(sent.stdout)["id"])
         for via, reply, message in (
@@ -186,16 +187,18 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
             ("a", '{"price": 1}', ""),
             ("b", '{"price": 2}', "was not accepted"),
         ):
-            answered = await cluster.cli("request", "answer", request_id, reply, via=via)
+            answered = await run_cli(cluster, "request", "answer", request_id, reply, via=via)
             assert (answered.returncode == 0, message in answered.stderr) == (not message, True), (
                 reply
             )
-        waited = await cluster.cli("request", "wait", request_id, via="c")
+        waited = await run_cli(cluster, "request", "wait", request_id, via="c")
         assert waited.stdout == '{"price": 1}\n'
         (tmp_path / "fruit.json").write_text('{"enum": ["nuts"]}')
 
         async def is_read() -> bool:
-            sent = await cluster.cli("request", "send", "prices.get", '"nuts"', "--within", "1m")
+            sent = await run_cli(
+                cluster, "request", "send", "prices.get", '"nuts"', "--within", "1m"
+            )
             return sent.returncode == 0
 
         await until(is_read, "the schema of the changed file is active")
@@ -206,7 +209,9 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
         node.send_signal(signal.SIGHUP)
 
         async def is_refused() -> bool:
-            sent = await cluster.cli("request", "send", "prices.get", '"nuts"', "--within", "1m")
+            sent = await run_cli(
+                cluster, "request", "send", "prices.get", '"nuts"', "--within", "1m"
+            )
             return '"nuts" is not one of' in sent.stderr
 
         await until(is_refused, "the fixed file is loaded on request")
