@@ -92,6 +92,8 @@ class Session:
         self._clients: dict[str, RawClient] = {}
         self._last_id = 0
         self._actors: set[str] = set()  # of the operations applied since the last request
+        self._hashes: dict[str, int] = {}
+        self._hashed_at: object = None
 
     async def fill(self, has_rules: bool) -> dict[str, list[Any]]:
         """Create the state, and return valid arguments for each request."""
@@ -208,15 +210,20 @@ class Session:
 
     def _state(self) -> dict[str, int]:
         self.node.machine.commit()  # it keeps some rows in memory until then
-        execute = self.node.machine.connection.execute
+        connection = self.node.machine.connection
+        execute = connection.execute
         tables = [
             name for (name,) in execute("SELECT name FROM sqlite_schema WHERE type = 'table'")
         ]
-        return {"revision": self.node.machine.revision} | {
-            name: hash(tuple(execute(f"SELECT * FROM {name}")))
-            for name in tables
-            if name not in BOOKKEEPING
-        }
+        # Reading every table costs more than most requests, so skip it if no row was written.
+        if (version := (connection, connection.total_changes(), tables)) != self._hashed_at:
+            self._hashed_at = version
+            self._hashes = {
+                name: hash(tuple(execute(f"SELECT * FROM {name}")))
+                for name in tables
+                if name not in BOOKKEEPING
+            }
+        return {"revision": self.node.machine.revision} | self._hashes
 
     def _record_actors(
         self, machine: Machine, index: int, term: int, command: bytes, *rest: Any
