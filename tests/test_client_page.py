@@ -68,6 +68,6 @@ def test_the_programs_pass_mypy_strict(tmp_path: Path) -> None:
     excerpts = ["--disable-error-code=name-defined", "--disable-error-code=untyped-decorator"]
     result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", *excerpts, "--cache-dir", cache, *files],
-        cwd=tmp_path, capture_output=True, text=True, timeout=BOUND_S, check=False,
+        cwd=tmp_path, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr

@@ -22,6 +22,7 @@ from cluster import __version__
 from cluster.gateway.manual import render
 from docs.tools import generate, python_reference
 from tests.cluster.cli_node import run
+from tests.waiting import TIMEOUT_S
 
 ROOT = Path(__file__).parents[1]
 README, ARCHITECTURE = ROOT / "README.md", ROOT / "ARCHITECTURE.md"
@@ -360,6 +361,7 @@ def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:
         **os.environ,
         "PATH": f"{folder}:{os.environ.get('PATH', '')}",
         "PYTHONPATH": str(ROOT),
+        "TREMULA_TIMEOUT": f"{TIMEOUT_S:g}s",  # the first hook waits for a new interpreter
         "XDG_STATE_HOME": str(folder / "state"),
     }
     tour = subprocess.run(

@@ -9,14 +9,14 @@ import pytest
 from tests.waiting import TIMEOUT_S
 
 HUNG_TESTS = """
-import subprocess, sys, pytest, trio
+import signal, subprocess, sys, pytest, trio
 
 cleaned_up = []
 
 @pytest.mark.trio
-@pytest.mark.timeout(0.5, func_only=True)
 async def test_hung_task():
     try:
+        assert signal.setitimer(signal.ITIMER_REAL, 0.1)[0]  # expire only inside this block
         await trio.sleep_forever()
     finally:
         with trio.CancelScope(shield=True):

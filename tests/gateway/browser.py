@@ -18,7 +18,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from tests.waiting import until_sync
+from tests.waiting import TIMEOUT_S, until_sync
 
 PROGRAMS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 FLAGS: Final = (
@@ -29,7 +29,6 @@ FLAGS: Final = (
     "--no-startup-window", "--disable-extensions",
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess",
 )  # fmt: skip
-TIMEOUT_S: Final = 30.0
 _READ_BY_BROWSER: Final = 3
 _WRITTEN_BY_BROWSER: Final = 4
 
@@ -170,8 +169,8 @@ class Page:
         found = f"""[...(document.querySelector("dialog[open]") ?? document)
             .querySelectorAll("button, a, summary")].find((each) => each.offsetParent
             && !each.disabled && [each.innerText.trim(), each.ariaLabel].includes({named}))"""
-        self.wait(found)
-        self.evaluate(f"{found}.click()")
+        # In one script, because the page may redraw between two.
+        self.wait(f"((control) => (control?.click(), control))({found})")
 
     def fill(self, label: str, value: str) -> None:
         """Set the value of the field with this label."""

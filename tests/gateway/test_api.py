@@ -186,11 +186,11 @@ def test_a_request_gets_the_first_reply(api: Api) -> None:
 @pytest.mark.slow
 def test_a_request_without_a_reply_expires(api: Api) -> None:
     """The status is 202 while a reply is still possible, and the reply is null afterwards."""
+    pending = api("POST", "/requests/stock.get?timeout_ms=600000", b"")
+    assert pending.status == 202
+    assert api("GET", f"/requests/{pending.json['id']}").status == 202
     sent = api("POST", "/requests/prices.get?timeout_ms=1500", b"")
-    assert sent.status == 202
-    reply_path = f"/requests/{sent.json['id']}"
-    assert api("GET", reply_path).status == 202
-    expired = api("GET", f"{reply_path}?wait=20")
+    expired = api("GET", f"/requests/{sent.json['id']}?wait=20")
     assert (expired.status, expired.json["reply"]) == (200, None)
     assert api("POST", "/requests/prices.get?wait=1", b"").json["reply"] is None
     assert api("GET", "/requests/x").status == 400

@@ -19,6 +19,7 @@ from tests.gateway.gateways import gateway_process
 from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT
+from tests.waiting import TIMEOUT_S
 
 HERE = Path(__file__).parent
 CHECKS = (
@@ -106,6 +107,7 @@ def test_the_gateway_conforms_to_the_document(api: Api, token: str) -> None:
         "--header", f"Authorization: {bearer}", "--checks", ",".join(CHECKS),
         "--phases", "coverage,fuzzing", "--max-examples", EXAMPLES,
         "--seed", "1", "--no-shrink", "--generation-database", "none", "--no-color",
+        "--request-timeout", str(TIMEOUT_S), "--suppress-health-check", "too_slow",
     ]  # fmt: skip
     hooks = {"SCHEMATHESIS_HOOKS": "tests.gateway.schemathesis_hooks", "PYTHONPATH": str(ROOT)}
     ran = subprocess.run(

@@ -30,7 +30,7 @@ def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
     is retried and then dead."""
     with running_node(tmp_path) as endpoint, running_gateway(endpoint) as port:
         api = Api(port)
-        options = {"lease": "2s", "max_attempts": 2, "backoff": ["0s"]}
+        options = {"lease": "3s", "max_attempts": 2, "backoff": ["0s"]}
         assert api("PUT", "/queues/mail", options).status == 200
 
         def submit(payload: dict[str, Any]) -> str:
@@ -49,7 +49,9 @@ def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
         assert NODE is not None
         environment = {**os.environ, "TREMULA_API": f"http://127.0.0.1:{port}/api/v1"}
         script = tmp_path / WORKER.name
-        script.write_text(WORKER.read_text().replace("60_000", "500"))  # renew sooner
+        # Renew sooner, and extend so often that a pause can use nearly the whole lease.
+        source = WORKER.read_text().replace("60_000", "500")
+        script.write_text(source.replace("(console.error), 1000)", "(console.error), 200)"))
 
         def deadline() -> int:
             return api("GET", "/groups/job.mail").json["members"][0]["deadline_elapsed_ms"]

@@ -34,7 +34,8 @@ def test_a_killed_node_returns(site: Site) -> None:
 
 def test_the_leadership_leaves_a_slow_node(site: Site) -> None:
     """The named node leads afterwards."""
-    site.set_up()
+    # With the default timeouts, a short pause between two commands would elect another node.
+    site.set_up(extra_config='[raft]\nelection_timeout_min = "3s"\nelection_timeout_max = "4s"')
     site.run("cluster leader transfer b")
     site.follow("slow-node")
     assert '"role": "leader"' in site.run("cluster status --json --endpoints 10.0.0.1:7470")

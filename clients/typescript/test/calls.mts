@@ -6,7 +6,8 @@ import { connect, definite, withGrants } from "./support.mjs";
 
 test("a hook is called with a narrow token, and every other outcome is definite", async () => {
   await using client = await withGrants(connect(), "topics.call:parcels.weighed");
-  const once = { key: "van", idempotencyKey: "first" };
+  // The first call may have to wait until the hook's process has started.
+  const once = { key: "van", idempotencyKey: "first", timeoutMs: 60_000 };
   assert.deepEqual(await client.call("load", 60, once), { total: 60 });
   assert.deepEqual(await client.call("load", 60, once), { total: 60 });
   await assert.rejects(client.call("load", 60, { key: "van" }), (error: DefiniteError) => {

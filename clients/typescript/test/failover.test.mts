@@ -16,8 +16,12 @@ function pauseGateway(): Disposable {
 }
 
 test("a write whose response is lost applies once", async () => {
-  const proxy = net.createServer((caller) => {
+  const proxy = net.createServer(async (caller) => {
+    const [start] = await once(caller, "data");
+    // If its probe waited for a slow gateway, the client would skip this endpoint.
+    if (start.includes("/livez")) return void caller.destroy();
     const gateway = net.connect(Number(new URL(first).port), "127.0.0.1");
+    gateway.write(start);
     caller.pipe(gateway).once("data", () => [caller, gateway].forEach((each) => each.destroy()));
   });
   await once(proxy.listen(0, "127.0.0.1").unref(), "listening");
@@ -71,7 +75,7 @@ test("a consumer is warned of events that retention has deleted", async () => {
 });
 
 test("nothing is lost or repeated when the leader dies and a gateway is paused", async () => {
-  await using client = connect({ requestTimeoutMs: 60_000 });
+  await using client = connect({ attemptTimeoutMs: undefined }); // the client's default
   await client.defineQueue("q", { leaseMs: 5000, lossesMax: 10 });
   const lock = await client.lock("kept", { ttlMs: 30_000 });
   const waiter = client.lock("kept", { ttlMs: 30_000 });

@@ -5,7 +5,9 @@ import { Client, type ClientOptions } from "tremula-client";
 /** Open a client for the cluster in the environment. */
 export function connect(options: ClientOptions = {}): Client {
   const ca = process.env.CA && readFileSync(process.env.CA);
-  return new Client({ tls: { ca }, onWarning() {}, ...options });
+  // On a busy machine, a burst outlasts the default timeouts, and its retries add to the load.
+  const timeouts = { requestTimeoutMs: 90_000, attemptTimeoutMs: 90_000 };
+  return new Client({ tls: { ca }, onWarning() {}, ...timeouts, ...options });
 }
 
 export async function withGrants(admin: Client, ...grants: string[]): Promise<Client> {

@@ -84,8 +84,8 @@ describe("workers", { concurrency: true }, () => {
 
   test("a job outlasts its lease and its session", async () => {
     await using worker = connect();
-    await client.defineQueue("long", { leaseMs: 5000 });
-    void worker.work("long", (job) => setTimeout(16_000, job.attempt));
+    await client.defineQueue("long", { leaseMs: 8000 }); // the session lasts 10 s longer
+    void worker.work("long", (job) => setTimeout(19_000, job.attempt));
     const job = await client.submit("long", "x");
     assert.deepEqual([await job.wait(), (await job.info()).losses], [1, 0]);
   });
