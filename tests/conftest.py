@@ -36,6 +36,16 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # likewise
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each test worker its own session in CI, where Ctrl-C need not reach it.
+
+    Linux divides processor time among sessions first (see autogroups in `man 7 sched`). Each node
+    has a session, so all workers and their commands together would get as much as one node.
+    """
+    if os.environ.get("CI") and hasattr(config, "workerinput"):
+        os.setsid()
+
+
 def pytest_collection_finish() -> None:
     """Exempt the collected modules and tests from garbage collection. Every full collection would
     otherwise scan them, and pause the running test."""
