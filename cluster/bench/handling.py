@@ -168,9 +168,8 @@ async def run_reaction(plan: Plan, clients: list[Client]) -> Result:
         await _wait_until_idle(writer, WEBHOOK if sends else HANDLER)
         nursery.start_soon(_write, plan, writer, marks, SENT if sends else TOPIC)
         await trio.sleep(plan.warm_up_s)
-        meter.on = True
         watch = Stopwatch()
-        await trio.sleep(plan.seconds)
+        await meter.measure(plan.seconds)
         marks.end()
         result = watch.stop(plan)
         with trio.move_on_after(LAST_MARKS_TIMEOUT_S):

@@ -23,6 +23,7 @@ from tremula.errors import TremulaError
 
 OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # takes the connection number
 RETRY_S = 0.01  # a slot's backoff after an error, to avoid flooding a failed cluster
+FIRST_RESULT_S = 10.0
 TICK_S = 0.001  # how often an open loop sends due requests; included in the measured latency
 
 
@@ -64,6 +65,15 @@ class Meter:
         self.latencies = Latencies()
         self.errors: Counter[str] = Counter()
 
+    async def measure(self, seconds: float) -> None:
+        """Record for this long. If a stall has taken all of that time, wait for one result."""
+        self.on = True
+        await trio.sleep(seconds)
+        with trio.move_on_after(FIRST_RESULT_S):
+            while not (self.latencies or self.errors):  # noqa: ASYNC110 - keeps the hot path short
+                await trio.sleep(RETRY_S)
+        self.on = False
+
     def note_error(self, result: Any) -> bool:
         """Return whether `result` is an error, and count it if the meter is on."""
         if not isinstance(result, TremulaError):
@@ -90,10 +100,8 @@ async def run(plan: Plan, clients: list[Client]) -> Result:
             for client in clients:
                 nursery.start_soon(_closed_loop, plan, client, requests, meter)
         await trio.sleep(plan.warm_up_s)
-        meter.on = True
         watch = Stopwatch()
-        await trio.sleep(plan.seconds)
-        meter.on = False
+        await meter.measure(plan.seconds)
         result = watch.stop(plan)
         nursery.cancel_scope.cancel()
     return result(

@@ -7,11 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import trio
 
-from cluster.bench.run import Meter
 from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node
-from tests.waiting import TIMEOUT_S
 from tremula.client.blocking import open_client
 from tremula.errors import LockTimeout, Timeout
 
@@ -295,27 +292,6 @@ def test_csv_is_imported_by_its_columns(endpoint: str, tmp_path: Path) -> None:
     assert _run_at(endpoint, "kv", "get", "c/7").out == '{"name": "Eve"}\n'
 
 
-@pytest.fixture
-def measure_until_a_sample(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend a benchmark's measurement if a stall has taken all of its time."""
-    meters: dict[trio.lowlevel.Task, Meter] = {}
-    initialize, pause = Meter.__init__, trio.sleep
-
-    def register(meter: Meter) -> None:
-        initialize(meter)
-        meters[trio.lowlevel.current_task()] = meter
-
-    async def measure(seconds: float) -> None:
-        await pause(seconds)
-        meter = meters.get(trio.lowlevel.current_task())
-        with trio.move_on_after(TIMEOUT_S):
-            while meter and meter.on and not meter.latencies:
-                await pause(seconds)
-
-    monkeypatch.setattr(Meter, "__init__", register)
-    monkeypatch.setattr(trio, "sleep", measure)
-
-
 @pytest.mark.parametrize(
     "options",
     [
@@ -328,7 +304,6 @@ def measure_until_a_sample(monkeypatch: pytest.MonkeyPatch) -> None:
         ("--workload", "deliver", "--rate", "100"),
     ],
 )
-@pytest.mark.usefixtures("measure_until_a_sample")
 def test_bench_measures_each_workload(endpoint: str, options: tuple[str, ...]) -> None:
     """Every workload yields operations, percentiles and no errors."""
     times = ("--seconds", "0.3", "--warm-up", "0.05", "--json")
@@ -367,7 +342,6 @@ def test_bench_of_hooks_reports_a_missing_handler(endpoint: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("measure_until_a_sample")
 def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
     """With the file from the hint, every event is handled and every marker returns."""
     configuration = Path(__file__).parents[3] / "configs" / "bench-hooks.toml"
