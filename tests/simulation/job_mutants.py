@@ -30,6 +30,7 @@ from tremula.jobs import unique_keys
 from tremula.jobs.backoff import Backoff
 
 JOBS = {"workloads": ("jobs",)}
+LATE_WORKERS = {**JOBS, "faults": {"freeze": 1.0, "isolate": 1.0}, "fault_rate": 2.0}
 EVENT_JOBS = {"workloads": ("event_jobs",)}
 QUEUES = {"workloads": ("queues",)}
 HANDLERS = {"workloads": ("job_handlers",)}
@@ -107,7 +108,7 @@ def the_first_file_without_it_ends_a_schedule(patch: pytest.MonkeyPatch) -> None
 
 
 JOB_MUTANTS = [
-    Mutant(any_worker_ends_a_job, "with a stale token|refused settlements", pinned=JOBS),
+    Mutant(any_worker_ends_a_job, "with a stale token|refused settlements", pinned=LATE_WORKERS),
     Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES),
     Mutant(a_key_is_never_free, "could start|started before|not woken", pinned=QUEUES),
     Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT),
