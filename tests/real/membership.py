@@ -17,19 +17,6 @@ TEMPORARY_REJECTIONS = (
 )
 
 
-async def until_started(cluster: RealCluster, client: Client) -> None:
-    """Wait until all nodes have registered their handlers, which miss earlier events.
-
-    A node can be ready before that.
-    """
-
-    async def check() -> bool:
-        page = await client.read_events(1, pattern="hooks.system.node_started")
-        return len(page.events) >= len(cluster.initial_members)
-
-    await until(check, "all nodes have reported their start")
-
-
 async def until_not_a_member(cluster: RealCluster, label: str) -> None:
     """Wait until a node knows that it is not a member."""
 

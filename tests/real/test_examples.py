@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.real.leaders import status_of
-from tests.real.membership import until_started
 from tests.real.processes import ROOT, RealCluster
 from tests.waiting import until
 from tremula.client import Client
@@ -39,7 +38,6 @@ async def test_the_examples_work(tmp_path: Path) -> None:
     cluster = RealCluster(tmp_path)
     outputs = {name: prepare(cluster, name) for name in cluster.initial_members}
     async with cluster, cluster.client() as client:
-        await until_started(cluster, client)
         await leader_notified(cluster, outputs)
         await pages_forgotten(client, outputs)
         await hosts_written(client, outputs)

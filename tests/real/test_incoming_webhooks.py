@@ -17,7 +17,6 @@ from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import Sender
 from hooks.webhooks.verification import verification_problem
 from tests.hooks.receiver import LOOPBACK
-from tests.real.membership import until_started
 from tests.real.ports import free_ports
 from tests.real.processes import RealCluster
 from tests.waiting import until
@@ -149,7 +148,6 @@ reply_within = "2500ms"
             return status is not None and status["gateway"]["problem"] is None
 
         await until(serves, "the gateway")
-        await until_started(cluster, client)
         # Discord's time limit must not include the start of the hook.
         assert await client.emit_and_wait("chat.start", '{"data": {"name": ""}}', timeout="90s")
         responses = [

@@ -13,7 +13,6 @@ from rich.console import Console
 from proofs.reporting.bars import Bars
 from proofs.webhook_outage import Options, check, prove
 from tests.hooks.receiver import Receiver, Responder, responding, running_receiver
-from tests.real.membership import until_started
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
@@ -70,7 +69,6 @@ async def test_a_busy_receiver_gets_nothing_from_any_node_for_a_while(tmp_path: 
     with running_receiver(busy) as receiver:
         cluster = cluster_for(tmp_path, receiver, "concurrency = 1\nbreaker_failures = 0\n")
         async with cluster, cluster.client() as client:
-            await until_started(cluster, client)
             for number in range(KEYS):
                 await client.publish("bills.sent", str(number), key=f"k{number}")
 
@@ -97,7 +95,6 @@ async def test_disabling_a_failing_webhook_loses_nothing(tmp_path: Path) -> None
     answers: list[Responder] = [responding(500)]
     with running_receiver(lambda handler: answers[-1](handler)) as receiver:
         async with (cluster := cluster_for(tmp_path, receiver, more)), cluster.client() as client:
-            await until_started(cluster, client)
             for number in range(KEYS):
                 await client.publish("bills.sent", str(number), key="one")
 
@@ -131,7 +128,6 @@ async def test_a_receiver_can_disable_its_webhook(tmp_path: Path) -> None:
     wanted = [responding(500, webhook_delivery="disable"), responding(204)]
     with running_receiver(*wanted) as receiver:
         async with (cluster := cluster_for(tmp_path, receiver)), cluster.client() as client:
-            await until_started(cluster, client)
             await client.publish("bills.sent", "7", key="one")
 
             async def reason() -> str:

@@ -2,8 +2,10 @@
 
 import pytest
 
+from hooks.execution.service import HookService
 from simulation.testing import Cluster, SimulatedCluster
 from simulation.testing.handlers import HookModules
+from tests.waiting import until
 from tremula import HookContext, hook
 
 STARTED = "hooks.system.node_started"
@@ -60,6 +62,30 @@ def test_a_handler_added_by_a_restart_gets_only_that_start() -> None:
         assert handled(cluster, "started") == handled(cluster, "started_here") == {restart}
 
     SimulatedCluster(0).run(scenario, hooks=[elected_here])
+
+
+@pytest.mark.parametrize("can_register", [True, False])
+def test_a_node_is_ready_once_its_new_handler_gets_events(
+    can_register: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A registration that never ends only delays its readiness."""
+
+    async def scenario(cluster: Cluster) -> None:
+        (name,) = cluster.names
+        machine = cluster._machine(name)
+        machine.crash()
+        await machine.wait_exited()
+        cluster._run.modules = HookModules([elected_here, started], {})
+        if not can_register:
+            monkeypatch.setattr(HookService, "has_groups", False)
+        machine.start()
+        cluster.slow_disk(name, 0.1)
+        await until(lambda: machine.node and machine.node.readiness_problem() is None)
+        assert machine.node is not None
+        query = "SELECT count(*) FROM consumer_groups WHERE name = 'hook.started'"
+        assert machine.node.machine.connection.execute(query).get == 1
+
+    SimulatedCluster(0).run(scenario, hooks=[elected_here], nodes=1)
 
 
 def test_a_node_that_joins_gets_only_its_own_start() -> None:

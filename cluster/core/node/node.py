@@ -350,7 +350,7 @@ class Node:
         listener = await nursery.start(server.run, self.ports.network, *address, tls)
         limit = Limit.configured("client", "connections_max", server.limits.connections_max)
         self._report_refusals("client", listener, limit)
-        self.readiness = Readiness(self.name, core, self.transport, self.read_index)
+        self.readiness = Readiness(core, self.transport, self.read_index, self.hooks.registered)
         self.replica.on_leader.append(self.readiness.leader_changed)
         nursery.start_soon(self.readiness.run)
 

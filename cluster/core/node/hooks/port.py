@@ -91,6 +91,7 @@ class HookPort:
         self._nursery: trio.Nursery | None = None
         self.skipped_ms = 0  # by `Cluster.advance`, in simulated tests
         self.is_loaded = False
+        self.registered = trio.Event()  # the handlers with which the node started have their groups
         self.is_upgraded = False
         limits = config.limits.hooks
         self.evaluator = Evaluator()
@@ -159,6 +160,7 @@ class HookPort:
         # A reload may replace the service meanwhile.
         while self.runtime.service is not None and not self.runtime.service.has_groups:
             await self.runtime.service.changed.wait()
+        self.registered.set()
         reporting.release()
 
     @property
