@@ -26,7 +26,8 @@ from tremula.client import Client
 WRITERS: Final = 4
 KEYS: Final = 40
 WARM_UP_S: Final = 1.0
-SAMPLE_EVERY_S: Final = 0.5
+SAMPLES: Final = 8
+WRITES_MIN: Final = 100  # between two samples, or the lag would shrink while the writers stall
 CATCH_UP_TIMEOUT_S: Final = 120.0  # to clear the backlog of a one-minute run
 MODULE: Final = """
 import os
@@ -71,17 +72,18 @@ async def prove(folder: Path, seconds: float) -> Measurements:
         before_s = max(WARM_UP_S, seconds / 4)
         before = await _write(client, "quiet.done", before_s)
         lags: list[int] = []
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_sample_lag, client, lags)
-            during = await _write(client, "slow.done", seconds)
-            nursery.cancel_scope.cancel()
-        lags.append(await _lag(client))
+        during: dict[int, str] = {}
+        began = trio.current_time()
+        for _ in range(SAMPLES):
+            during |= await _write(client, "slow.done", seconds / SAMPLES)
+            lags.append(await _lag(client))
+        during_s = trio.current_time() - began
         (folder / "hurry").touch()
         await _until_lag(client, 0)
     lines = (line.split() for line in (folder / "runs").read_text().splitlines())
     return Measurements(
         len(before) / before_s,
-        len(during) / seconds,
+        len(during) / during_s,
         during,
         lags,
         [(int(revision), key) for revision, key in lines],
@@ -95,7 +97,7 @@ async def _write(client: Client, topic: str, seconds: float) -> dict[int, str]:
     stop = trio.current_time() + seconds
 
     async def write(numbers: Iterator[int]) -> None:
-        while trio.current_time() < stop:
+        while trio.current_time() < stop or len(published) < WRITES_MIN:
             key = f"k{next(numbers) % KEYS}"
             published[await client.publish(topic, os.urandom(64), key=key)] = key
 
@@ -103,12 +105,6 @@ async def _write(client: Client, topic: str, seconds: float) -> dict[int, str]:
         for _ in range(WRITERS):
             nursery.start_soon(write, numbers)
     return published
-
-
-async def _sample_lag(client: Client, lags: list[int]) -> None:
-    while True:
-        lags.append(await _lag(client))
-        await trio.sleep(SAMPLE_EVERY_S)
 
 
 async def _lag(client: Client) -> int:
@@ -135,7 +131,7 @@ def main() -> None:
     print(f"acknowledged per second during: {found.during_per_s:,.0f}")
     print(f"published: {len(found.published):,}, handled: {len(handled):,}")
     print(f"handled twice: {len(found.handled) - len(handled):,}")
-    print(f"lag meanwhile: {', '.join(map(str, found.lags[:: max(1, len(found.lags) // 10)]))}")
+    print(f"lag meanwhile: {', '.join(map(str, found.lags))}")
     print("final lag: 0")
 
 
