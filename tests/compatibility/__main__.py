@@ -38,6 +38,8 @@ def main() -> int:
         extract(root, options.release)
         if options.release == EXCEPTIONS["release"]:
             apply_edits(root)
+            for commit in SCOPE["races"]:
+                apply_commit(root, commit)
         prune_tests(root)
         install_current_code(root)
         if options.skip_unchanged:
@@ -56,11 +58,27 @@ def extract(root: Path, commit: str) -> None:
 
 def apply_edits(root: Path) -> None:
     exceptions = [edit for exception in EXCEPTIONS["exception"] for edit in exception["edits"]]
-    for name, old, new in exceptions + SCOPE["races"]:
+    for name, old, new in exceptions:
         source = (root / name).read_text()
         if source.count(old) != 1:
             sys.exit(f"cannot edit the released {name}: expected {old!r} exactly once")
         (root / name).write_text(source.replace(old, new))
+
+
+def apply_commit(root: Path, commit: str) -> None:
+    """Apply a later commit, except to files that the release lacks or that will be replaced."""
+    show = ["git", "show", "--format=", commit]
+    changed = subprocess.check_output(
+        [*show, "--name-only", "--diff-filter=M"], cwd=ROOT, text=True
+    )
+    skipped = (*PRODUCT, *SCOPE["harness"], "docs", "CHANGELOG.md")
+    excluded = [
+        f"--exclude={name}"
+        for name in changed.splitlines()
+        if name.startswith(skipped) or not (root / name).exists()
+    ]
+    patch = subprocess.check_output(show, cwd=ROOT)
+    subprocess.run(["git", "apply", "-C1", *excluded], input=patch, cwd=root, check=True)
 
 
 def prune_tests(root: Path) -> None:
