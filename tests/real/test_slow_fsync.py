@@ -24,17 +24,14 @@ async def test_a_node_with_a_slow_disk_responds_and_reports_it(tmp_path: Path) -
         findings = await client.request("doctor.node")
         assert "the disk is slow" in str(findings)
 
-        disk.set_delay(1)
+        disk.set_delay(3)  # longer than a stall of this process
+        old_reads = 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(client.put, "last", b"v")
+            while await client.get("last") is None:
+                old_reads += 1
+        assert old_reads > 4  # an inline fsync would allow one or two
 
-        async def reads_overtake_a_write() -> bool:
-            old, old_reads = await client.get("last"), 0
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(client.put, "last", b"v")
-                while await client.get("last") == old:
-                    old_reads += 1
-            return old_reads > 4  # an inline fsync would allow one or two
-
-        await until(reads_overtake_a_write)  # a stall can last as long as one fsync
         disk.set_delay(0)
         await cluster.kill("a")
         await cluster.start("a")
