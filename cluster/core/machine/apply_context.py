@@ -22,6 +22,7 @@ from tremula.events.key_changes import KeyChange
 from tremula.limits.keys import QUOTA_OVERHEAD_BYTES
 from tremula.values.rejection import Rejection
 
+_HISTORY_COUNTED_SINCE: Final = 14  # entry version
 ROWS_MAX: Final = 16_384
 ROW_VALUE_BYTES_MAX: Final = 1024
 """The limits of the cache of recently used keys: at most 20 MiB."""
@@ -147,6 +148,15 @@ class ApplyContext(Apply):
         if len(rows) >= ROWS_MAX:
             rows.clear()  # evicting only the oldest would cost each put a search
         rows[key] = row
+
+    def count_written_rows(self) -> int:
+        """Return the connection's count of changes, to see later whether an operation has written.
+
+        The buffered history belongs to earlier operations, so it is written first.
+        """
+        if self.history is not None and self.version >= _HISTORY_COUNTED_SINCE:
+            self.history.flush()
+        return self.connection.total_changes()
 
     def reload_history(self) -> None:
         """Write the recorded changes of keys, and read the history's bounds again."""

@@ -465,7 +465,7 @@ class Machine:
             return self._loops.run(partial(self._run, name, args))
         if name not in _DATA_OPERATIONS:
             self.changed_metadata = True
-        written = self.connection.total_changes() if audited_as else 0
+        written = self._apply.count_written_rows() if audited_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: expected {least} to {most} arguments")
         elif self._apply.quotas and self._apply.is_metered:

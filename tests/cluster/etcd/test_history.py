@@ -239,3 +239,17 @@ def test_larger_values_need_entry_version_10(version: int, limit: int) -> None:
             ("txn", [["k", "value", "=", value]], []),
         ]
         assert [not hasattr(driver.do(*call), "code") for call in calls] == [is_accepted] * 3
+
+
+@pytest.mark.parametrize(("version", "audited"), [(13, 1), (14, 0)])
+def test_an_earlier_put_is_not_a_change_of_the_next_operation(version: int, audited: int) -> None:
+    """A move of no jobs is not audited. Older entries keep the outcome that they had in 0.6."""
+    driver = Driver(version=version)
+    driver.do("etcd.declare", "n1", URL)
+    job_id, _ = driver.do("job.submit", "one", "any", b"")
+    driver.do("queue.define", "two", {})
+    move = pack(0, 0, "job.move", ["one", [job_id], "two"])
+    assert driver.entry(move).results == [1]
+    before = len(driver.audit_changes())
+    assert driver.entry(pack(0, 0, "put", ["k", b"v"]), move).results[1] == 0
+    assert len(driver.audit_changes()) == before + audited

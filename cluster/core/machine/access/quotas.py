@@ -54,7 +54,7 @@ def _run_and_charge(
     run: Callable[[], Any],
 ) -> Any:
     row, connection = REQUESTS[name], apply.connection
-    changes, first_event = connection.total_changes(), len(apply.packed_events)
+    changes, first_event = apply.count_written_rows(), len(apply.packed_events)
     outer = apply.payer, apply.is_prepaid
     apply.payer, apply.is_prepaid = account.principal, bool(row.nests)
     result = run()
