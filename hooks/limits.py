@@ -41,12 +41,14 @@ SNOOZED_EVENT_BYTES: Final = 512  # of its share of the buffer, for each of thos
 
 # Hooks on keys.
 KEY_PASS_BUSY_RATE: Final = 2_000  # keys per second of a pass beside many other writes
-KEY_ROUND_KEYS_MAX: Final = 1_000  # existing keys and retries that a hook gets at a time
+KEY_ROUND_KEYS_MAX: Final = 1_000  # existing keys that a hook gets at a time
 KEY_ROUND_BYTES_MAX: Final = 2 * MIB  # their values, unless one alone is larger
 KEY_RETRY_FIRST_MS: Final = 250  # the first delay of a failing key, which then doubles
 KEY_RETRY_MS_MAX: Final = 30_000  # its longest delay
 KEY_OUTAGE_FAILURES: Final = 100  # a round of this many keys that all fail means an outage
 KEY_OUTAGE_PAUSE_MS: Final = 10_000  # between two rounds in an outage, which spares the log
+KEY_OUTAGE_RETRY_RATE: Final = 50  # retries per second and node, after that many failures in a row
+FAILING_KEYS_LISTED_MAX: Final = 100  # that `hooks.info` names, with their errors
 KEYS_COUNTED_MAX: Final = 100_000  # remaining or failing keys that a query counts: about 5 ms
 
 # Hooks in workers.

@@ -6,6 +6,7 @@ event. Every node therefore gets the same result at any time, even for old event
 
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from itertools import chain
 from typing import NamedTuple
 
 from hooks.conditions.condition import Condition, ConditionFailed, condition
@@ -35,6 +36,7 @@ class Decision(NamedTuple):
         return self.kind is Verdict.MATCH
 
 
+_VALUE_READS = (("data", "value"), ("data", None))
 _MATCH = Decision(Verdict.MATCH)
 OTHER_KEY = Decision(Verdict.FILTER, "the key is outside the prefixes that its worker may read")
 NO_CHANGE = Decision(
@@ -75,6 +77,20 @@ def decision_of(definition: HandlerDefinition, found: bool | ConditionFailed) ->
     if found is False:
         return Decision(Verdict.FILTER, definition.filter)
     return Decision(Verdict.ERROR, found.text)
+
+
+def view_warning(definition: HandlerDefinition) -> str | None:
+    """Return a warning if the filter of a hook on keys depends on their values."""
+    if definition.keys is None or definition.filter is None:
+        return None
+    parsed = condition(definition.filter)
+    reads = chain(*parsed.reads()) if isinstance(parsed, Condition) else ()
+    if not any(read.variable == "json" or read in _VALUE_READS for read in reads):
+        return None
+    return (
+        "its filter reads the value, so a key that stops matching is not delivered: to keep an"
+        " index or a total, check the value in the handler instead"
+    )
 
 
 def is_published(topic: str, publish_topics: Sequence[str]) -> bool:

@@ -48,3 +48,11 @@ def token_floor(connection: apsw.Connection) -> int:
 def is_paused(connection: apsw.Connection) -> bool:
     """Return whether the cluster must start nothing that reaches outside."""
     return bool(connection.execute("SELECT max(is_paused) FROM ancestors").get)
+
+
+def restored_at(connection: apsw.Connection) -> int:
+    """Return the first revision after the latest restore or recovery, or 0."""
+    query = (
+        "SELECT max(next_revision) FROM ancestors WHERE cluster_id != (SELECT cluster_id FROM meta)"
+    )
+    return int(connection.execute(query).get or 0)

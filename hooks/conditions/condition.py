@@ -32,6 +32,7 @@ from hooks.limits import (
     CONDITIONS_CACHED_MAX,
     REGEX_WEIGHT_MAX,
 )
+from tremula.events.key_changes import KeyChange
 from tremula.runtime.api.delivery import Delivery
 from tremula.values.encoding import shorten
 
@@ -65,7 +66,11 @@ class Condition:
 
     def decide(self, delivery: Delivery, inline: bool = False) -> bool | ConditionFailed:
         """Evaluate the condition for an event. Raises only TooCostly, and only with `inline`."""
-        return self._decide(Variables(delivery, inline))
+        found = self._decide(Variables(delivery, inline))
+        if isinstance(found, ConditionFailed) and (previous := _before_removal(delivery)):
+            # No write could repair a removal, so it matches unless the previous value does not.
+            return self._decide(Variables(previous, inline)) is not False
+        return found
 
     def _decide(self, variables: Variables) -> bool | ConditionFailed:
         failed: ConditionFailed | None = None
@@ -83,6 +88,9 @@ class Condition:
 
     def clauses(self, delivery: Delivery, inline: bool = False) -> list[tuple[str, bool | str]]:
         """Evaluate each clause, returning its text with True, False or an error message."""
+        previous = _before_removal(delivery)
+        if previous and isinstance(self._decide(Variables(delivery, inline)), ConditionFailed):
+            delivery = previous
         variables = Variables(delivery, inline)
         results = [
             (compiled.clause.text, compiled.evaluate(variables)) for compiled in self._clauses
@@ -95,6 +103,14 @@ class Condition:
     def reads(self) -> list[list[Read]]:
         """Return the variables and fields that each clause reads."""
         return [list(compiled.clause.reads) for compiled in self._clauses]
+
+
+def _before_removal(delivery: Delivery) -> Delivery | None:
+    """For a delete or an expiry in a hook on keys, return the change with the previous value."""
+    if not delivery.is_change or not (change := KeyChange.of(delivery.event.data)).is_removal:
+        return None
+    data = tuple(change._replace(value=change.old_value))
+    return delivery._replace(event=delivery.event._replace(data=data))
 
 
 def problem(text: str) -> str | None:

@@ -90,6 +90,12 @@ class HandlerDefinition:
         "Instead of a `pattern`: handle each key with this prefix, and then each write, delete and"
         " expiry, with the previous value. A failing key is retried until it succeeds.",
     )
+    on_reset: bool = setting(
+        boolean,
+        False,
+        "With `keys`: get a `hooks.group.reset` event before each pass, to clear the results. In"
+        " Python, pass a function to `@hook` instead.",
+    )
     filter: str | None = setting(
         handler_parsers.condition,
         None,
@@ -278,6 +284,11 @@ class HandlerDefinition:
         is_mirror = isinstance(self.settings, ForwardSettings) and self.settings.keys is not None
         return is_mirror or self.type is HandlerType.FILE or self.keys is not None
 
+    @property
+    def needs_version_14(self) -> bool:
+        """Whether it must not run until the cluster has that entry version."""
+        return bool(self.functions) or self.on_reset
+
     def matches(self, topic: str) -> bool:
         """Return whether the handler receives a topic, before its filter is applied. Job events
         never become jobs, because each would cause another. A hook on keys gets only the events
@@ -318,7 +329,7 @@ class HandlerDefinition:
         policy = {key: _plain(getattr(self, key)) for key in _POLICY_KEYS}
         policy["type"] = self.registered_type.value
         if self.is_stored:  # it must match the policies that earlier releases stored
-            del policy["renamed_from"], policy["keys"], policy["max_hops"]
+            del policy["renamed_from"], policy["keys"], policy["max_hops"], policy["on_reset"]
             if self.retry_for_ms is None:
                 del policy["retry_for_ms"]
         if self.defined_in is not None:

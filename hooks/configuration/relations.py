@@ -52,6 +52,8 @@ def check_combinations(reader: TableReader) -> None:
         job_config.check(reader, kind.settings.declared_keys())
     if _is_on_keys(reader.table):
         key_hooks.check(reader)
+    elif values.get("on_reset"):
+        reader.problem("on_reset", "only a hook on keys can have it")
     elif "retry_for_ms" in reader.table and "retry_count" in reader.table:
         reader.problem("retry_for_ms", "cannot be combined with max_attempts")
     _check_placement(reader)

@@ -7,6 +7,7 @@ from typing import Any, Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition
+from hooks.control import key_progress
 from hooks.control.group_state import (
     FAILED,
     Failures,
@@ -38,7 +39,6 @@ from hooks.control.stage import (
 from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
 from hooks.execution.service import HookService
-from hooks.replicated import key_feeds
 from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, Verdict
 from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
@@ -172,7 +172,7 @@ def _with_pass(service: HookService, handler: KnownHandler, row: Row) -> Row:
     if handler.definition.keys is None:
         return row
     group = row["group"] or handler.definition.group_of(service.port.node)
-    progress = key_feeds.describe(service.port.connection, group)
+    progress = key_progress.describe(service.port.connection, group)
     if progress is None or not progress["is_listing"]:
         return row
     return {**row, "because": "; ".join(filter(None, (row["because"], describe_pass(progress))))}

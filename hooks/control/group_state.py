@@ -15,7 +15,7 @@ from pubsub.group_state.heirs import is_addressed_to
 from pubsub.log import read_one
 from tremula.events.addressing import original_revision, recipient
 from tremula.events.event import HOOK_FAILED, SYSTEM_TOPICS, Event
-from tremula.events.key_changes import KEY_CHANGED
+from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.values.rejection import Rejection
@@ -86,12 +86,23 @@ def _changes_for(
     return found
 
 
-def _held_key(service: HookService, group: str, delivery: Delivery) -> key_feeds.HeldKey | None:
-    """Return the key's row if a retry has taken the place of this change, or will."""
+def _replacement(service: HookService, group: str, delivery: Delivery) -> tuple[int, int]:
+    """Return the revision whose completion settles an event, and the failures of its key.
+
+    For a hook on keys, a retry or a pass may take the event's place. The revision is NOT_RESUMED
+    while that has none, and 0 once a retry has committed.
+    """
     connection = service.port.connection
     feed = key_feeds.find(connection, group) if delivery.is_change else None
-    held = feed and key_feeds.find_held(connection, feed.group_id, delivery.order_key)
-    return held if held and held.resumed_at > delivery.revision else None
+    if feed is None:
+        return delivery.revision, 0
+    is_listing = feed.next_key is not None or not key_feeds.is_round_finished(connection, feed)
+    if is_listing and feed.drops(delivery.revision, KeyChange.of(delivery.event.data)):
+        return key_feeds.NOT_RESUMED, 0
+    held = key_feeds.find_held(connection, feed.group_id, delivery.order_key)
+    if held is None or held.resumed_at <= delivery.revision:
+        return delivery.revision, 0
+    return 0 if held.has_recovered else held.resumed_at, held.failures
 
 
 def group_states(
@@ -114,8 +125,7 @@ def group_states(
         has_dead_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
         # With node scope, each node reports its own failures.
         node = group.partition(NODE_SEPARATOR)[2] or None
-        held = _held_key(service, group, delivery)
-        revision = delivery.revision if held is None else held.resumed_at
+        revision, key_failures = _replacement(service, group, delivery)
         found.append(
             GroupEventState(
                 group=group,
@@ -128,7 +138,7 @@ def group_states(
                 is_paused=described["paused"],
                 dead_letter=dead_letters[0] if has_dead_letter else None,
                 failure=(failures or {}).get((handler.name, node)),
-                key_failures=0 if held is None else held.failures,
+                key_failures=key_failures,
             )
         )
     return found

@@ -14,6 +14,7 @@ from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
+from hooks.execution import key_hooks
 from hooks.execution.partition import Item, PendingRecord, State
 from hooks.execution.running_series import RunningSeries
 from hooks.execution.slots import Slot, Slots
@@ -94,6 +95,10 @@ class Attempts:
         self.stop(list(self._slots.running))
 
     def _take_following(self, work: HandlerWork, head: Item) -> Sequence[Item]:
+        if work.definition.keys is not None and (erased_to := self._history.erased_to):
+            in_flight = (revision for each in work.partitions.values() for revision in each.open)
+            if min(in_flight) <= erased_to:  # only `_begin` can hand an erased change back
+                return ()
         runner = self._runners.get(work.definition.type)  # job mode needs none
         return work.take_following(head, with_traces=bool(runner and runner.reads_traceparents))
 
@@ -102,8 +107,7 @@ class Attempts:
     ) -> None:
         """Start an attempt. Hot path."""
         newest = items[-1]
-        if items[0].revision <= self._history.erased_to:
-            self._drop_erased_values(items)
+        is_erased = items[0].revision <= self._history.erased_to and self._drop_erased_values(items)
         deliveries = tuple([item.delivery for item in items if item.delivery is not None])
         span = spans.start_attempt(work.definition, deliveries, newest.attempt)
         attempt = Attempt(
@@ -121,6 +125,8 @@ class Attempts:
         self._slots.add(slot, work, now_ms)
         on_end = partial(self._end, slot, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
+        if is_erased and attempt.delivery.is_change:
+            outcome = key_hooks.HANDED_BACK
         if outcome is None and newest.is_obsolete:  # it was ready behind an event that is held
             outcome = Succeeded()
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
@@ -216,6 +222,10 @@ class Attempts:
         port = self._port
         now_ms = port.monotonic_ms()
         took_ms = now_ms - started_ms
+        if outcome is key_hooks.HANDED_BACK:  # nothing has run or failed
+            work.end(items, key_hooks.HANDED_BACK, now_ms, port.random())
+            self._on_end(attempt.handler.name)
+            return
         if items[0].revision <= self._history.erased_to and self._drop_erased_values(items):
             outcome = _without_quotes(outcome)
         if span is not None:
@@ -239,7 +249,7 @@ class Attempts:
                 is_retried = items[0].state is State.WAITING
                 retry_ms = wall_ms + items[0].due_ms - started_ms if is_retried else None
                 self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
-        if isinstance(outcome, Failed):
+        if isinstance(outcome, Failed) and attempt.delivery.logs_failure(attempt.number):
             port.log.warning(
                 "attempt failed",
                 handler=attempt.handler.name,
@@ -254,8 +264,11 @@ class Attempts:
         read_event = partial(read_one, self._port.read_events)
         is_any = False
         for item in items:
+            if item.delivery is not None and item.delivery.is_change:
+                is_any |= key_hooks.is_erased(self._port, item)
+                continue
             event = read_event(item.revision)
-            if item.delivery is None or event is None:
+            if item.delivery is None or event is None or item.delivery.is_reset:
                 continue
             is_addressed = item.delivery.replayed or item.guard is not None
             fresh = to_redelivery(event, read_event) if is_addressed else to_delivery(event)

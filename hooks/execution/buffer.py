@@ -62,6 +62,11 @@ class Buffer:
         """Return whether an event that it has read may keep a partition's floor from advancing."""
         return partition.unfinished > 0 or self._transactions.may_reopen(partition)
 
+    def has_room_for_retry(self) -> bool:
+        """Return whether a hook on keys may take a retry, which may be snoozed in turn."""
+        used = sum(each.bytes for each in self._partitions.values() if each.snoozed)
+        return not used or (used < self._bytes_max and self._can_hold_snoozed())
+
     def _can_hold_snoozed(self) -> bool:
         """Return whether snoozed keys are within their own limit, and so count toward no other."""
         return sum(each.snoozed for each in self._partitions.values()) < self._snoozed_max

@@ -15,11 +15,13 @@ from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import key_feeds
 from hooks.replicated.folds import with_fold
 from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
 from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from tremula.events.key_changes import READ_OLD
 from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
@@ -67,7 +69,9 @@ class Checkpoints:
             folds = {each.partition: each for each in checkpoint.folds.values()}
             rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
         arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
-        if checkpoint.chains:
+        if work.definition.keys is not None and (notes := self._key_notes(lane, checkpoint)):
+            arguments += [checkpoint.chains, notes]
+        elif checkpoint.chains:
             arguments.append(checkpoint.chains)
         result, is_repeated = await self._submit(arguments)
         lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
@@ -93,6 +97,15 @@ class Checkpoints:
                 inherited = inheritance.inherited(self._port.connection, lane.placement.group)
                 on_folded(work, checkpoint.folds, inherited)
         self.on_response(lane.name)
+
+    def _key_notes(self, lane: Lane, checkpoint: Checkpoint) -> list[list[int]]:
+        """Return the retries of a hook on keys, and the flags that the cluster does not know."""
+        feed = key_feeds.find(self._port.connection, lane.placement.group)
+        if feed is None or not feed.is_exact:
+            return []
+        known = READ_OLD if feed.reads_old else 0
+        noted = (item for item in checkpoint.items if item.retry or item.key_flags & ~known)
+        return [[item.revision, item.retry, item.key_flags] for item in noted]
 
     def _with_key_changes(self, lane: Lane, checkpoint: Checkpoint) -> list[Any]:
         """Return a checkpoint's rows with the handled changes that may supersede a dead letter."""
@@ -130,15 +143,20 @@ class Checkpoints:
         handler = progress.work.definition.name
         retried = KEY_RETRIED if progress.work.definition.keys is not None else None
         calls = {item.revision for item in checkpoint.items if item.is_call} if refused else ()
+        repeated = (
+            {item.revision for item in checkpoint.items if item.attempt > 1} if retried else ()
+        )
         for revision, reason in refused:
+            self._history.record_refused(handler, revision, reason)
+            if revision in repeated:  # the logs must not grow with the retries of a key
+                continue
             self._port.log.warning(
                 "effects refused", handler=handler, revision=revision, reason=reason
             )
-            self._history.record_refused(handler, revision, reason)
             fate = retried or (SKIPPED if revision in calls else DEAD)
             self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, fate)
         for item in checkpoint.items:
-            if item.error is not None:
+            if item.error and item.revision not in repeated:
                 fate = retried or (SKIPPED if item.skipped else DEAD)
                 self.on_given_up(handler, item.revision, item.error, fate)
             if item.replaced_by is not None:

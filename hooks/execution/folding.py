@@ -13,19 +13,23 @@ from pubsub.group_state.inheritance import Fold, Position, slot_of
 
 def must_fold(work: HandlerWork, partition: PartitionWork) -> bool:
     """Return whether the next checkpoint folds a partition's completions. Hot path."""
-    if not partition.snoozed or partition.is_folded or partition.is_quiet:
+    if not partition.snoozed or partition.is_quiet:
         return False
     if partition.failed_keys:  # the events that they have dropped may be read again
         return False
     if work.definition.order_by is OrderBy.HANDLER:  # its events do not know their own keys
         return False
-    return len(partition.completed_above) >= max(1, work.buffer.limits.completed_ahead_max // 2)
+    is_idle = partition.unfinished == partition.snoozed
+    if is_idle and partition.folded_to < work.round_end <= work.position_of(partition):
+        return True  # the mark tells the leader that the next round of the pass may begin
+    completions_max = max(1, work.buffer.limits.completed_ahead_max // 2)
+    return not partition.is_folded and len(partition.completed_above) >= completions_max
 
 
 def fold_of(work: HandlerWork, partition: PartitionWork) -> Fold:
     """Describe what the cluster has confirmed of a partition, without its completions."""
     mark = work.position_of(partition)
-    unconfirmed = (item for item in partition.open.values() if item.revision <= mark)
+    unconfirmed = (i for i in partition.open.values() if i.revision <= mark and not i.retry)
     return Fold(partition.number, mark, {item.revision: slot_of(item.key) for item in unconfirmed})
 
 

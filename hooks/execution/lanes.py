@@ -17,10 +17,12 @@ from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from hooks.execution.reader import EventReader
 from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, members_to_evict, placement_of
+from hooks.execution.selection import DecideFilter
 from hooks.execution.session import RESIDENT_JOINS_MAX, MemberSession
-from hooks.execution.work import DecideFilter, HandlerWork
+from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.routing import view_warning
 from pubsub import groups
 from pubsub.group_state import former_patterns, inheritance, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
@@ -143,9 +145,11 @@ class Lanes:
             lane.work.inherited = inheritance.inherited(connection, group, floor)
             lane.work.suspects = worker_losses.suspects(connection, group, floor)
             former = former_patterns.load(connection, group, floor)
-            if former != lane.work.former:
-                lane.work.former = former
+            if former != lane.work.selection.former:
+                lane.work.selection.former = former
                 self._reader.add(lane.work)
+        if feed := self._reader.key_feeds.get(lane.work):
+            feed.refresh()
         return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
 
     def recheck_yielding(self) -> None:
@@ -228,6 +232,8 @@ class Lanes:
             self._port.log.warning(
                 "invalid filter", handler=placement.definition.name, reason=warning
             )
+        if warning := view_warning(placement.definition):
+            self._port.log.warning(warning, handler=placement.definition.name)
         sharers = len(self.by_name) + 1 if is_on_demand else len(self.handlers)
         share = self._limits.buffered_bytes_max // max(1, sharers)
         work = HandlerWork(

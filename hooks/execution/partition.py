@@ -98,6 +98,10 @@ class Item:
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
     # of its successful attempt, if the cluster accepts it with effects
     traceparent: str | None = None
+    # Of a hook on keys:
+    retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
+    key_flags = 0  # see `Succeeded.key_flags`
+    is_filtered = False  # it is completed without an attempt
     # See `transactions`:
     kept: Delivery | None = None  # of a finished event that may have to run again
     is_stale = False  # it is running, but an earlier event of its key must run again
@@ -195,6 +199,7 @@ class PartitionWork(OwnedPartition):
         "batch_head",
         "bytes",
         "failed_keys",
+        "folded_to",
         "is_folded",
         "is_reordering",
         "open",
@@ -222,6 +227,7 @@ class PartitionWork(OwnedPartition):
         self.snoozed_keys: set[str] = set()  # until their first event is finished
         self.snoozed = 0  # how many of the unfinished events have those keys
         self.is_folded = False  # no event was completed since its last fold
+        self.folded_to = 0  # the mark of that fold
         # A former owner's completions beyond that fold. Only reading on can fold them.
         self.unreached = 0
         self.attempt_records: dict[attempt_log.Key, PendingRecord] = {}  # oldest first
@@ -278,6 +284,16 @@ class PartitionWork(OwnedPartition):
         self.open[item.revision] = item
         item.coalesced += 1
         return older
+
+    def add_filtered(self, delivery: Delivery) -> Item:
+        """Add a change that a filter has excluded, finished.
+
+        Without a completion, retention would take it for unhandled, and take its key back to it.
+        """
+        item = self.open[delivery.revision] = Item(delivery, self, delivery.order_key)
+        item.is_filtered = True
+        item.finish()
+        return item
 
     def finish(self, item: Item) -> Item | None:
         """Finish the first event of a key, and return the next one."""
@@ -350,7 +366,7 @@ class PartitionWork(OwnedPartition):
         if floor > self.floor:
             self.unreached = 0
             self.is_folded = False
-        self.record(floor, included)
+        self.record(floor, (each for each in included if each > self.floor))  # unlike most retries
         if included:
             self.is_folded = False
         if self.failed_keys:
@@ -362,7 +378,7 @@ class PartitionWork(OwnedPartition):
 
         Its `mark` is below `sent_mark` if the cluster has ignored the fold.
         """
-        self.is_folded = True
+        self.is_folded, self.folded_to = True, sent_mark
         self.completed_above = {r: None for r in self.completed_above if r > mark or r in waiting}
         self.unreached = len(self.completed_above) if mark >= sent_mark else 0
 
@@ -379,4 +395,5 @@ class PartitionWork(OwnedPartition):
         del self.open[item.revision]
         self.unfinished -= 1
         self.bytes -= item.size_bytes
-        self.scanned = min(self.scanned, item.revision - 1)
+        if not item.retry:
+            self.scanned = min(self.scanned, item.revision - 1)

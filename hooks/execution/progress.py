@@ -29,6 +29,7 @@ from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, 
 from tremula.values.rejection import Rejection
 
 _DONE: Final = 3  # the position of the completed events in the row of a partition
+_COMPLETED: Final = 5  # and of their count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +104,7 @@ class Progress:
         folds = {partition: fold_of(self.work, partition) for partition in self._folding()}
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
-            waiting = (item.revision for item in partition.open.values() if not item.included)
+            waiting = (i.revision for i in partition.open.values() if not (i.included or i.retry))
             floor = partition.floor_below(self.work.position_of(partition), waiting)
             is_due = flush or partition in folds or (floors_due and self._lags(partition))
             attempts = records.get(partition.number, ())
@@ -181,7 +182,8 @@ class Progress:
         metrics.checkpoints += 1
         metrics.effects_refused += refused_effects
         if work.definition.keys is not None:  # the key of a failed event is retried
-            metrics.completed += len(sent.items) - skipped - refused_effects
+            unhandled = skipped + refused_effects + sum(item.is_filtered for item in sent.items)
+            metrics.completed += len(sent.items) - unhandled
             return
         metrics.skipped += skipped + refused_calls
         if work.definition.submits_jobs:  # an event with a job is counted when that ends
@@ -206,7 +208,10 @@ class Progress:
         work = self.work
         if work.is_awaited:
             return bool(work.finished)
-        return any(_is_costly(item) or item.revision <= self.awaited_to for item in work.finished)
+        return any(
+            _is_costly(item) or item.retry or item.revision <= self.awaited_to
+            for item in work.finished
+        )
 
     def _folding(self) -> list[PartitionWork]:
         return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
@@ -290,6 +295,8 @@ class Progress:
         )
         if row is None:
             return None
+        if self.work.definition.filter is not None:
+            row[_COMPLETED] -= sum(item.is_filtered for item in included)
         skipped = [item.dead_letter(bytes_max, now_ms) for item in failed if item.skipped]
         executed = [item.execution_row() for item in included if item.took_ms is not None]
         if executed:

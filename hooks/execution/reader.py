@@ -13,7 +13,7 @@ from hooks.configuration import hook_groups
 from hooks.configuration.definition import former_names, handler_of
 from hooks.execution.filters import Filters
 from hooks.execution.guards import Guard
-from hooks.execution.key_hooks import to_change
+from hooks.execution.key_hooks import KeyFeed
 from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
@@ -45,6 +45,7 @@ class EventReader:
     """Offers the events of the log to the handlers of one node."""
 
     def __init__(self, port: ClusterPort, limits: HookLimits, filters: Filters) -> None:
+        self.key_feeds: dict[HandlerWork, KeyFeed] = {}  # of the hooks on keys
         self._filters = filters
         self._port = port
         self._limits = limits
@@ -53,6 +54,7 @@ class EventReader:
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
         self._addressed: dict[str, list[HandlerWork]] = {}  # `_addressees`, during one pass
+        self._fed: dict[str, list[KeyFeed]] = {}  # the same for the changes of keys
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
         self._shared = SharedPosition()
         self._pace = ReadPace(port.revision)
@@ -66,8 +68,11 @@ class EventReader:
     def add(self, work: HandlerWork) -> None:
         """Route events to a handler, by its current pattern and its former ones."""
         name = work.definition.name
-        patterns = [work.definition.pattern.text, *(each.pattern for each in work.former)]
+        patterns = [work.definition.pattern.text, *(each.pattern for each in work.selection.former)]
+        feed = self.key_feeds.get(work)
         self.remove(name)
+        if work.definition.keys is not None:
+            self.key_feeds[work] = feed or KeyFeed(self._port, work)
         self._works[name] = work, patterns
         for pattern in patterns:
             self._index.add(pattern, work)
@@ -76,6 +81,7 @@ class EventReader:
         """Stop routing events to a handler."""
         if name in self._works:
             work, patterns = self._works.pop(name)
+            self.key_feeds.pop(work, None)
             for pattern in patterns:
                 self._index.discard(pattern, work)
         self._routes.clear()
@@ -137,8 +143,8 @@ class EventReader:
         self, works: Sequence[HandlerWork], extra_events: int
     ) -> tuple[list[HandlerWork], Event | None]:
         """Read on from the earliest position. Return who has read, and the last event."""
-        revision, waiting, shared = self._port.revision, self._filters.waiting, self._shared
-        readers = [w for w in works if w.can_read(revision, w.definition.name in waiting)]
+        revision, shared = self._port.revision, self._shared
+        readers = [work for work in works if work.can_read(revision, self._is_waiting(work))]
         positions = [work.position for work in readers]
         if self.is_behind:
             positions.append(shared.revision)
@@ -152,6 +158,7 @@ class EventReader:
         if has_gap(found, position + 1) and found[-1].revision > shared.revision:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
         self._addressed.clear()
+        self._fed.clear()
         time, offers = self._filters.time_slice, 0
         for event in self._wanted(found):
             offers += self._route(event)
@@ -166,6 +173,12 @@ class EventReader:
             work.advance(reached)
         shared.revision = max(shared.revision, reached if found else revision)
         return (readers, found[-1]) if found else ([], None)
+
+    def _is_waiting(self, work: HandlerWork) -> bool:
+        """Return whether a handler waits for its filter or for its `on_reset`."""
+        feed = self.key_feeds.get(work)
+        is_resetting = feed is not None and feed.stored.is_resetting
+        return is_resetting or work.definition.name in self._filters.waiting
 
     def _wanted(self, events: list[Event]) -> list[Event]:
         """Drop the events of topics whose handlers take no part in this pass. Hot path."""
@@ -228,10 +241,12 @@ class EventReader:
         self._wake(others, notice)
         for work in others:
             work.offer(Delivery(notice, notice.topic, False))
+        if notice.topic == KEY_CHANGED:
+            self._offer_change(group, notice)
         for addressee in addressees:
             self._wake([addressee], notice)
             if addressee.definition.keys is not None or notice.topic == KEY_CHANGED:
-                self._offer_change(addressee, notice)
+                addressee.matched_to = max(addressee.matched_to, notice.revision)
                 continue
             key, count = notice.key, addressee.partition_count
             if key is not None and partition_of(key, count) not in addressee.partitions:
@@ -256,15 +271,15 @@ class EventReader:
         source = registrations.load(connection, [name]).get(name)
         return source is None or not hook_groups.is_group(source.policy)
 
-    def _offer_change(self, work: HandlerWork, event: Event) -> None:
-        """Offer an event to a hook on keys, which gets nothing but its current changes."""
-        work.matched_to = max(work.matched_to, event.revision)
-        partition = work.partitions.get(partition_of(str(event.key), work.partition_count))
-        is_change = event.topic == KEY_CHANGED and work.definition.keys is not None
-        if is_change and partition is not None and work.is_in_pass:
-            group = work.definition.group_of(self._port.node)
-            if delivery := to_change(self._port.connection, group, partition, event):
-                work.offer(delivery)
+    def _offer_change(self, group: str, event: Event) -> None:
+        """Offer an event to the hooks on keys that have the feed of its group."""
+        if group not in self._fed:
+            self._fed[group] = [f for f in self.key_feeds.values() if group in f.addressees]
+            for feed in self._fed[group]:
+                feed.reload()
+        for feed in self._fed[group]:
+            self._wake([feed.work], event)
+            feed.offer(event)
 
     def _addressees(self, group: str) -> list[HandlerWork]:
         """Return the handlers that use a group on this node, or continue it."""
@@ -309,7 +324,9 @@ class EventReader:
         if route is not None:
             return route
         indexed = dict.fromkeys(self._index.matching(topic))
-        route = [work for work in indexed if work.former or work.definition.matches(topic)]
+        route = [
+            work for work in indexed if work.selection.former or work.definition.matches(topic)
+        ]
         if not triggered and not is_published(topic, self._publish_topics):  # triggers bypass it
             route = [work for work in route if work.definition.copies_state]
         if len(self._routes) >= self._limits.topics_cached_max:

@@ -118,9 +118,9 @@ class Registrar:
         return bool(self._topics or registered)
 
     def _withheld(self) -> list[str]:
-        """Return the groups of hooks, unless the cluster is known to support them."""
-        groups = [name for name, (handler, _) in self._policies.items() if handler.functions]
-        return groups if groups and not registrations.has_groups(self._port.connection) else []
+        """Return the handlers that the cluster is not known to support."""
+        newer = [name for name, (handler, _) in self._policies.items() if handler.needs_version_14]
+        return newer if newer and not registrations.has_groups(self._port.connection) else []
 
     def _list(self) -> list[list[Any]]:
         """Return a row for each handler of this node and for each item that failed to load."""

@@ -9,7 +9,6 @@ from typing import Final
 from hooks.configuration.backoff_settings import BackoffSettings
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure
-from hooks.execution import key_hooks
 from hooks.execution.partition import Item
 from hooks.limits import HookLimits
 from tremula.jobs.backoff import Backoff, Retries
@@ -79,5 +78,19 @@ def record_failure(item: Item, definition: HandlerDefinition, error: str) -> Non
     item.error = error
     item.skipped = definition.on_failure is OnFailure.SKIP or definition.keys is not None
     item.skipped |= item.is_call  # its caller gets the error
-    if definition.keys is not None:
-        key_hooks.hand_over(item)
+    if definition.keys is not None and not item.retry:
+        drop_later_changes(item)
+
+
+def drop_later_changes(item: Item) -> None:
+    """Drop the events that follow a failed change of their key, until its checkpoint is applied."""
+    assert item.delivery is not None
+    key, partition = item.delivery.order_key, item.partition
+    for later in list(partition.queues[item.key])[1:]:
+        assert later.delivery is not None
+        if later.delivery.order_key != key:
+            continue
+        if later.delivery.failures:
+            return  # the cluster has held the key for another reason, and has resumed it already
+        partition.discard(later)
+    partition.failed_keys[key] = item

@@ -81,5 +81,5 @@ def _is_plain(with_traces: bool, item: Item) -> bool:
         return False
     if item.guard is not None and item.is_obsolete:
         return False
-    is_special = item.coalesced or item.is_suspect or item.is_isolated
+    is_special = item.coalesced or item.retry or item.is_suspect or item.is_isolated
     return item.attempt == 1 and item.failure is None and not is_special

@@ -376,6 +376,8 @@ class HookService:
         works = [lane.work for lane in lanes.in_order(turn)]
         now_ms = self.port.monotonic_ms()
         for work in works:
+            if not self._stopping and (feed := self._reader.key_feeds.get(work)):
+                feed.poll(now_ms)
             work.wake(now_ms)
         self._may_start = may_start and self.session.is_valid()
         if self._may_start:
@@ -402,7 +404,8 @@ class HookService:
         idle_ms = self._on_demand.close_if_idle(lane, now_ms) if is_idle else None
         if lane in agenda:
             return
-        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms):
+        feed = None if self._stopping else self._reader.key_feeds.get(work)
+        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms, feed and feed.due_ms()):
             if due_ms is not None:
                 agenda.add_at(lane, due_ms)
         is_full = self._attempts.in_flight >= self.limits.attempts_in_flight_max

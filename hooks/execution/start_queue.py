@@ -121,6 +121,8 @@ class StartQueue:
                 item.failed_probes += 1
             else:
                 item.attempt += 1
+                if self.definition.keys is not None:  # it has no last attempt
+                    self.snooze(item)
         self.wait(items, due_ms)
 
     def wait(self, items: Sequence[Item], due_ms: int) -> None:

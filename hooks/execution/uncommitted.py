@@ -60,6 +60,7 @@ class Uncommitted:
         if (
             chain is not None
             and item.replaced_by is None
+            and not item.is_filtered
             and (chain.tentative or read_set(item.effects) is not None)
         ):
             chain.tentative.append(item)

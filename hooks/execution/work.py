@@ -25,24 +25,22 @@ from hooks import routing
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
-from hooks.execution import former_events, guards, retry, series, suspects
+from hooks.execution import guards, retry, series, suspects
 from hooks.execution.buffer import Buffer
 from hooks.execution.key_changes import KeyChanges
 from hooks.execution.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.selection import DecideFilter, Selection
 from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.execution.transactions import Transactions
 from hooks.limits import HookLimits
 from hooks.ports import Keys
-from pubsub.group_state import former_patterns, inheritance
+from pubsub.group_state import inheritance
 from pubsub.groups import Assignment
 from tremula.effects import Effect
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
-from tremula.values.encoding import keep_tail
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
 
-DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
-"""Evaluates a handler's filter. None means that there is no decision yet."""
 FILTER_POLL_MS: Final = 20  # how often a blocked event polls for its filter's decision
 
 
@@ -72,10 +70,11 @@ class HandlerWork:
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
         self.inherited = inheritance.NOTHING  # what was completed before a transition
-        self.former: list[former_patterns.FormerPattern] = []
+        self.selection = Selection(decide_filter, limits)
         self.suspects: dict[int, int] = {}  # see `worker_losses.suspects`
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
+        self.round_end = 0  # of a hook on keys in a pass: the last event of the latest round
         self.running = 0
         self.pace = series.Pace()
         self.key_changes = KeyChanges()
@@ -85,7 +84,6 @@ class HandlerWork:
         self.effects_bytes = 0  # the size of the finished events' effects
         self.is_awaited = False  # other handlers run `after` it
         self._limits = limits
-        self._decide_filter = decide_filter
         self._starts = StartQueue(definition, limits)
         self.transactions = Transactions(self._starts, self.finished, keys)
         self.buffer = Buffer(self.partitions, self.transactions, limits, bytes_max)
@@ -199,7 +197,9 @@ class HandlerWork:
         self._in_pass = bool(reading) and has_capacity
         return self._in_pass
 
-    def offer(self, delivery: Delivery, guard: guards.Guard | None = None) -> None:
+    def offer(
+        self, delivery: Delivery, guard: guards.Guard | None = None, failure: Failed | None = None
+    ) -> None:
         """Offer an event that matches the handler's pattern, in log order. Hot path."""
         if (revision := delivery.revision) > self.matched_to:
             self.matched_to = revision
@@ -224,10 +224,49 @@ class HandlerWork:
         elif (
             self.buffer.events_left <= 0
             or self.buffer.bytes_left <= 0
-            or not self._accept(delivery, partition, "" if self._by_handler else key, guard)
+            or not self.accept(delivery, partition, guard, failure)
         ):
             self._stopped_at = revision
             self._in_pass = False
+
+    def accept(
+        self,
+        delivery: Delivery,
+        partition: PartitionWork,
+        guard: guards.Guard | None = None,
+        failure: Failed | None = None,
+    ) -> bool:
+        """Add or skip an event, whatever the limits. Return False if its filter is undecided."""
+        if failure is None:
+            verdict = self.selection.select(self.definition, delivery, guard, self.metrics)
+            if verdict is None:
+                return False
+            is_wanted, failure = verdict
+            if not is_wanted:
+                if delivery.is_change:
+                    self.finished.append(partition.add_filtered(delivery))
+                return True
+        shaped, key = self._starts.shaping, "" if self._by_handler else delivery.order_key
+        if delivery.redrives and failure is None:
+            failure = self.key_changes.check_redrive(delivery, partition)
+        losses = self.suspects.get(delivery.revision) if self.suspects else None
+        if shaped is not None and shaped.coalesces and failure is None and losses is None:
+            queue = partition.queues.get(key)
+            if queue and queue[-1].is_unstarted and guard is None:
+                self._coalesce(queue[-1], delivery)
+                return True
+        item = Item(delivery, partition, key, guard)
+        self.buffer.events_left -= 1
+        self.buffer.bytes_left -= item.size_bytes
+        if losses is not None:
+            suspects.isolate(item, losses)
+        if failure is not None:
+            item.failure = failure
+        if partition.add(item):
+            self._starts.make_ready(item)
+        if shaped is not None:
+            self._starts.note_arrival(item)
+        return True
 
     def advance(self, revision: int) -> None:
         """End a pass that offered events up to `revision`, or up to the first one not accepted."""
@@ -341,6 +380,8 @@ class HandlerWork:
         if newest.state is State.GONE:
             return
         if not isinstance(outcome, Failed):
+            if outcome.key_flags != newest.key_flags:
+                newest.key_flags = outcome.key_flags
             if outcome.took_us is not None:
                 self.pace.record(outcome.took_us)
             effects = outcome.effects and (
@@ -410,6 +451,10 @@ class HandlerWork:
             else:
                 item.state = State.QUEUED
 
+    def snooze_key(self, item: Item) -> None:
+        """See `StartQueue.snooze`."""
+        self._starts.snooze(item)
+
     def forget_settled(self) -> None:
         """Drop the finished events that are checkpointed or were lost with their partition."""
         unsettled = [item for item in self.finished if item.state is State.FINISHED]
@@ -459,72 +504,21 @@ class HandlerWork:
 
     # Private
 
-    def _classify(self, decision: routing.Decision) -> tuple[bool, Failed | None]:
-        """Return whether to accept an event, and its failure. A filter error is accepted as one."""
-        if decision.kind is not routing.Verdict.ERROR:
-            self.metrics.filtered += not decision.matches
-            return decision.matches, None
-        self.metrics.filter_failures += 1
-        error = keep_tail(f"filter: {decision.detail}", self._limits.error_bytes_max)
-        return True, Failed(error, kind=FailureKind.FILTER, final=True)
-
     def _refilter(self, item: Item, now_ms: int) -> None:
         """Evaluate the current filter again for an event that blocks its key.
 
         The event is blocked because this filter or an earlier one failed on it.
         """
         assert item.delivery is not None
-        decision = self._decide_filter(self.definition, item.delivery)
-        if decision is None:
+        verdict = self.selection.apply_filter(self.definition, item.delivery, self.metrics)
+        if verdict is None:
             self._starts.delay(item, State.WAITING, now_ms + FILTER_POLL_MS)
             return
-        is_wanted, item.failure = self._classify(decision)
+        is_wanted, item.failure = verdict
         if is_wanted:
             self._starts.make_ready(item, first=True)
         else:
             self._finish([item], now_ms)
-
-    def _accept(
-        self, delivery: Delivery, partition: PartitionWork, key: str, guard: guards.Guard | None
-    ) -> bool:
-        """Accept or skip an event. Returns False if its filter has no decision yet."""
-        if self.definition.key_prefixes and not self.definition.covers_key(delivery.event.key):
-            return True
-        shaped, failure = self._starts.shaping, None
-        if self.former or (self.definition.functions and delivery.fact):
-            has_function = self.definition.matches(delivery.topic)
-            if former_events.is_passed_over(self.former, delivery, has_function or bool(guard)):
-                return True
-            failure = None if has_function else former_events.without_function(delivery.topic)
-        if guard is not None:
-            failure = guard.check_policy(self.definition, delivery.topic)
-        if self.definition.filter is not None and failure is None and (not guard or guard.is_call):
-            if (decision := self._decide_filter(self.definition, delivery)) is None:
-                return False
-            is_wanted, failure = self._classify(decision)
-            if not is_wanted and guard is None:
-                return True
-            failure = failure if is_wanted else guards.FILTERED
-        if delivery.redrives and failure is None:
-            failure = self.key_changes.check_redrive(delivery, partition)
-        losses = self.suspects.get(delivery.revision) if self.suspects else None
-        if shaped is not None and shaped.coalesces and failure is None and losses is None:
-            queue = partition.queues.get(key)
-            if queue and queue[-1].is_unstarted and guard is None:
-                self._coalesce(queue[-1], delivery)
-                return True
-        item = Item(delivery, partition, key, guard)
-        self.buffer.events_left -= 1
-        self.buffer.bytes_left -= item.size_bytes
-        if losses is not None:
-            suspects.isolate(item, losses)
-        if failure is not None:
-            item.failure = failure
-        if partition.add(item):
-            self._starts.make_ready(item)
-        if shaped is not None:
-            self._starts.note_arrival(item)
-        return True
 
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
         size_bytes = item.size_bytes

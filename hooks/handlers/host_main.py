@@ -99,9 +99,8 @@ class _NodeSite(Site):
         handlers = []
         for each in code.registry.found:
             name, declaration = each.handler_id, each.to_wire()
-            if name in code.registry.groups:
-                handlers += handlers_of_group(code.registry.groups[name], declaration)
-            else:
+            handlers += handlers_of_group(code.registry.groups.get(name, ()), declaration)
+            if name in functions:
                 handlers.append(
                     Handler(None, name, functions[name], Policy(), declaration, isolation.get(name))
                 )

@@ -1,6 +1,6 @@
 """Apply checkpoints, and emit events about the outcomes of handlers.
 
-    group.checkpoint [group, member, partitions, effects, chains]   as in pubsub, for every group
+    group.checkpoint [group, member, partitions, effects, chains, notes]   for every group
 
 An event is emitted for each event that a handler failed for good and, with `report_executions`, for
 each that it handled. A webhook's checkpoint also carries its request outcomes (`deliveries`).
@@ -17,7 +17,7 @@ from hooks.configuration.definition import handler_of
 from hooks.replicated import attempt_log, key_feeds
 from hooks.replicated.folds import split_folds
 from hooks.replicated.handled_changes import split_changes
-from pubsub import groups
+from hooks.replicated.key_outcomes import KeyCheckpoint, validate_notes
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.group_state import failed_changes, inheritance
@@ -38,19 +38,31 @@ RETRY: Final = "retry"
 
 
 def checkpoint(
-    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any, chains: Any = None
+    apply: Apply,
+    group: Any,
+    member: Any,
+    partitions: Any,
+    effects: Any,
+    chains: Any = None,
+    notes: Any = None,
 ) -> list[list[Any]] | Rejection:
     """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
     records: list[attempt_log.AttemptRecord] = []
     changes: list[Any] = []
     folds: list[inheritance.Fold] = []
+    on_keys = rules = None
+    if notes is not None and (problem := validate_notes(notes)):
+        return problem
     if handler is not None:
+        if apply.version >= key_feeds.SINCE and (feed := key_feeds.find(apply.connection, group)):
+            on_keys = KeyCheckpoint(apply, feed, notes or ())
+            rules = on_keys if feed.is_exact else None
         partitions, folds = split_folds(apply.version, partitions)
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
     apply.source = sources.of_hook(handler) if handler else sources.of_group(group)
-    outcome = checkpoints.record(apply, group, member, partitions, effects, chains)
+    outcome = checkpoints.record(apply, group, member, partitions, effects, chains, rules)
     apply.source = None
     if isinstance(outcome, Rejection):
         return outcome
@@ -65,13 +77,8 @@ def checkpoint(
         node = member.rpartition("/")[0] or None
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
-        has_feeds = apply.version >= key_feeds.SINCE
-        if failed and has_feeds and (feed := key_feeds.find(apply.connection, group)):
-            key_feeds.hold_failed(apply, feed, [each.revision for each, _ in failed])
-            failed = [(each, RETRY) for each, _ in failed]
-            for refused in outcome.dead_letters:  # a redrive would bring back an old value
-                groups.delete_dead_letters(apply, group, [refused.revision])
-            key_feeds.uncount(apply, feed, len(outcome.skipped), len(outcome.dead_letters))
+        if on_keys is not None:
+            failed = [(each, RETRY) for each in on_keys.finish(outcome)]
         for dead_letter, verdict in sorted(failed):
             failure = (dead_letter.attempts, truncate_error(dead_letter.error), node, verdict)
             _emit_outcome(apply, HOOK_FAILED, group, dead_letter.revision, failure)

@@ -15,7 +15,7 @@ import msgpack
 from hooks.configuration import hook_groups
 from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
 from hooks.configuration.terms import Scope
-from hooks.replicated import key_feeds
+from hooks.replicated import key_passes
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
@@ -136,7 +136,7 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
             group_control.hold(apply, group)
         if not usage(apply.connection, handler, [group])[group]:
             group_control.protect(apply, group, False)
-        key_feeds.follow_policy(apply, [group])
+        key_passes.follow_policy(apply, [group])
     return floor
 
 

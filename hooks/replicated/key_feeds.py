@@ -1,42 +1,30 @@
-"""The replicated state of hooks on keys (docs/adr/0082-hooks-on-keys.md).
+"""The tables of hooks on keys (docs/adr/0082-hooks-on-keys.md and 0102-exact-hooks-on-keys.md).
 
-Each group of such a hook has a *feed*: a prefix, and the position of a pass over its keys. Apply
+Each group of such a hook has a *feed*: a prefix, and the position of a *pass* over its keys. Apply
 addresses one KEY_CHANGED event to the group for each existing key and each change (`key_events`).
-
-A key whose event has failed, or was removed unread, is *held*. Its row keeps the value that the
-hook handled last, so the group's position can move on, and the key's other events are obsolete. The
-next write, or else a timer, *resumes* the key with one event from that value to the current one.
+`key_passes` starts passes, and `failing_keys` explains the rows of *held* keys.
 """
 
-from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 import apsw
 import msgpack
 
-from hooks.configuration.definition import NODE_SEPARATOR, handler_of
-from hooks.configuration.terms import Scope
 from hooks.limits import (
     KEY_OUTAGE_FAILURES,
     KEY_OUTAGE_PAUSE_MS,
-    KEY_RETRY_FIRST_MS,
-    KEY_RETRY_MS_MAX,
     KEYS_COUNTED_MAX,
 )
-from pubsub import groups
-from pubsub.apply import Apply
 from pubsub.group_state import inheritance
-from pubsub.group_state.group_tables import Group, load_group, load_partitions
-from pubsub.group_state.heirs import heirs_of
-from pubsub.log import Batch
-from tremula.events.event import GROUP_KEY_CHANGED, Event
-from tremula.events.key_changes import KEY_CHANGED, KeyChange, Reason
-from tremula.groups.assignment import partition_of
+from pubsub.group_state.group_tables import load_group, load_partitions
+from tremula.events.key_changes import KeyChange, Reason
 from tremula.limits.events import INTEGER_MAX
 from tremula.protocol import prefix_range
 
 SINCE: Final = 13  # entry version
+EXACT_SINCE: Final = 14  # clean starts, reports, and retries without events
 NOT_RESUMED: Final = INTEGER_MAX
+RESET_KEY: Final = ""  # no key is empty, so a pending `on_reset` is held under this one
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS key_feeds(
     group_id INTEGER PRIMARY KEY,    -- the group may have been deleted
@@ -64,13 +52,41 @@ CREATE TABLE IF NOT EXISTS held_keys(
     UNIQUE(key, group_id)
 ) STRICT;
 CREATE INDEX IF NOT EXISTS held_keys_in_order ON held_keys(group_id, resumed_at, due_ms, key);
+CREATE TABLE IF NOT EXISTS key_feed_details(
+    group_id INTEGER PRIMARY KEY,    -- extends key_feeds from EXACT_SINCE on; see `Feed`
+    checked_revision INTEGER NOT NULL,
+    clean_revision INTEGER NOT NULL,
+    fence_token INTEGER,
+    has_reset INTEGER NOT NULL,
+    is_resetting INTEGER NOT NULL,
+    reads_old INTEGER NOT NULL,
+    needs_resync TEXT,
+    filter TEXT,
+    sources BLOB NOT NULL
+) STRICT;
+CREATE TABLE IF NOT EXISTS key_retries(
+    key TEXT NOT NULL,               -- extends held_keys from EXACT_SINCE on
+    group_id INTEGER NOT NULL,
+    event INTEGER NOT NULL,          -- the revision of the failed event, which its retries keep
+    slot INTEGER NOT NULL,           -- determines the partition
+    error TEXT NOT NULL,             -- empty if the hook has not failed
+    priority INTEGER,                -- the lowest runs first; NULL unless the retry is offered
+    offered_ms INTEGER,
+    next_event INTEGER,              -- the first event of the key since the offer
+    UNIQUE(key, group_id),
+    UNIQUE(group_id, event)
+) STRICT;
+CREATE INDEX IF NOT EXISTS offered_key_retries
+    ON key_retries(group_id, priority, offered_ms, event, slot) WHERE priority NOT NULL;
 """
-_FEEDS: Final = "SELECT name, f.* FROM key_feeds AS f CROSS JOIN consumer_groups ON id = group_id"
-_EVENT_START: Final = msgpack.packb([GROUP_KEY_CHANGED, None, None, None])[:2]
+_FEEDS: Final = "SELECT name, f.*, d.* FROM {} LEFT JOIN key_feed_details AS d ON d.group_id = id"
+_ALL: Final = _FEEDS.format("key_feeds AS f CROSS JOIN consumer_groups ON id = f.group_id")
+_BY_NAME: Final = _FEEDS.format("consumer_groups JOIN key_feeds AS f ON f.group_id = id")
+_DETAILS_AT: Final = 11  # the first field of a `Feed` that is stored in key_feed_details
 
 
 class Feed(NamedTuple):
-    """A row of `key_feeds`, after the name of its group."""
+    """The name of a group, and its rows in `key_feeds` and `key_feed_details`."""
 
     group: str
     group_id: int
@@ -83,6 +99,25 @@ class Feed(NamedTuple):
     round_failures: int = 0
     round_size: int = 0
     round_ms: int = 0
+    checked_revision: int | None = None  # of the last resync or dismissal; None before EXACT_SINCE
+    clean_revision: int = 0  # of the last clean start: the hook knows no value from before
+    fence_token: int | None = None  # a clean start waits for the owners with a token up to this
+    has_reset: bool = False  # the hook has `on_reset`
+    is_resetting: bool = False  # nothing else runs until that has committed
+    reads_old: bool = False  # an attempt has read `change.old`
+    needs_resync: str | None = None  # why its results may be wrong, apart from a restore
+    filter: str | None = None
+    sources: bytes = msgpack.packb({})  # the groups that had this feed, and until which revision
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the cluster has reached EXACT_SINCE."""
+        return self.checked_revision is not None
+
+    @property
+    def round_end(self) -> int:
+        """The last event of the latest round."""
+        return max((revision for _, revision in msgpack.unpackb(self.round_ends)), default=0)
 
     def with_new_pass(self, revision: int) -> "Feed":
         """Return the feed at the start of a pass."""
@@ -91,9 +126,14 @@ class Feed(NamedTuple):
         )
 
     def is_new_to_hook(self, key: str, revision: int) -> bool:
-        """Return whether the first pass has yet to list the value that a key got at `revision`."""
-        is_ahead = self.pass_number == 1 and self.next_key is not None and key >= self.next_key
+        """Return whether a clean pass has yet to list the value that a key got at `revision`."""
+        is_clean = self.pass_number == 1 or self.clean_revision == self.pass_revision
+        is_ahead = is_clean and self.next_key is not None and key >= self.next_key
         return is_ahead and revision <= self.pass_revision
+
+    def drops(self, revision: int, change: KeyChange) -> bool:
+        """Return whether a clean start has replaced an event. A pass cannot replace a removal."""
+        return revision <= self.clean_revision and not change.is_removal
 
     @property
     def next_round_ms(self) -> int:
@@ -116,24 +156,55 @@ class HeldKey(NamedTuple):
     old_revision: int
     old_value: bytes | None
 
+    @property
+    def has_recovered(self) -> bool:
+        """Whether the row remains only to mark the key's earlier events as obsolete."""
+        return self.resumed_at != NOT_RESUMED and not self.failures
+
+    def to_change(self, group: str, value: bytes | None) -> KeyChange:
+        """Return the change that was not handled."""
+        old = self.old_revision, self.old_value
+        return KeyChange(group, self.revision, self.reason, value, *old, self.failures)
+
+
+def _to_feed(row: Any) -> Feed:
+    has_details = row[_DETAILS_AT] is not None
+    return Feed(*row[:_DETAILS_AT], *(row[_DETAILS_AT + 1 :] if has_details else ()))
+
 
 def load_all(connection: apsw.Connection) -> list[Feed]:
     """Return the feeds of all groups, oldest first."""
-    return [Feed(*row) for row in connection.execute(f"{_FEEDS} ORDER BY group_id")]
+    return [*map(_to_feed, connection.execute(f"{_ALL} ORDER BY f.group_id"))]
 
 
 def find(connection: apsw.Connection, group: str) -> Feed | None:
     """Return the feed of a group, or None."""
-    query = (
-        "SELECT name, f.* FROM consumer_groups JOIN key_feeds AS f ON group_id = id WHERE name = ?"
-    )
-    row = connection.execute(query, (group,)).get
-    return None if row is None else Feed(*row)
+    row = connection.execute(f"{_BY_NAME} WHERE name = ?", (group,)).get
+    return None if row is None else _to_feed(row)
 
 
 def store(connection: apsw.Connection, feed: Feed) -> None:
     """Insert or replace a feed."""
-    connection.execute("REPLACE INTO key_feeds VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", feed[1:])
+    values = "VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+    connection.execute(f"REPLACE INTO key_feeds {values}", feed[1:_DETAILS_AT])
+    if feed.is_exact:
+        details = (feed.group_id, *feed[_DETAILS_AT:])
+        connection.execute(f"REPLACE INTO key_feed_details {values}", details)
+
+
+def addressees(connection: apsw.Connection, feed: Feed) -> dict[str, int]:
+    """Return the groups whose events belong to a feed, each with the last such revision."""
+    former: dict[str, int] = msgpack.unpackb(feed.sources)
+    if not feed.is_exact and (group := load_group(connection, feed.group)):
+        sources = inheritance.sources(connection, group, pending_only=False)
+        former = {each.name: INTEGER_MAX for each in sources}
+    return former | {feed.group: INTEGER_MAX}
+
+
+def has_held(connection: apsw.Connection, group_id: int) -> bool:
+    """Return whether `find_held` may find any key of a group."""
+    query = "SELECT 1 FROM held_keys WHERE group_id = ? LIMIT 1"
+    return bool(connection.execute(query, (group_id,)).get)
 
 
 def find_held(connection: apsw.Connection, group_id: int, key: str) -> HeldKey | None:
@@ -143,13 +214,15 @@ def find_held(connection: apsw.Connection, group_id: int, key: str) -> HeldKey |
     return None if row is None else HeldKey(*row)
 
 
-def resumed_at(connection: apsw.Connection, group: str, key: str) -> int:
+def resumed_at(connection: apsw.Connection, group_id: int, key: str) -> int:
     """Return the revision before which a group's events for a key are obsolete. Hot path."""
-    query = (
-        "SELECT resumed_at FROM held_keys"
-        " WHERE key = ? AND group_id = (SELECT id FROM consumer_groups WHERE name = ?)"
-    )
-    return int(connection.execute(query, (key, group)).get or 0)
+    query = "SELECT resumed_at FROM held_keys WHERE key = ? AND group_id = ?"
+    return int(connection.execute(query, (key, group_id)).get or 0)
+
+
+def current_revision(connection: apsw.Connection, key: str) -> int:
+    """Like `current_value`, without reading the value."""
+    return int(connection.execute("SELECT mod_revision FROM kv WHERE key = ?", (key,)).get or 0)
 
 
 def current_value(connection: apsw.Connection, key: str) -> tuple[int, bytes | None]:
@@ -165,98 +238,26 @@ def keys_ahead_sql(feed: Feed) -> tuple[str, tuple[object, ...]]:
 
 
 def is_round_finished(connection: apsw.Connection, feed: Feed) -> bool:
-    """Return whether the hook has got through the events of its latest round."""
+    """Return whether the hook has got through its latest round, except for keys that wait."""
     floors = [partition.floor for partition in load_partitions(connection, feed.group_id)]
-    ends = msgpack.unpackb(feed.round_ends)
-    return all(floors[number % len(floors)] >= revision for number, revision in ends)
+    marks = inheritance.inherited(connection, feed.group).floors if feed.is_exact else floors
+    return all(
+        max(floors[slot % len(floors)], marks[slot % len(marks)]) >= revision
+        for slot, revision in msgpack.unpackb(feed.round_ends)
+    )
 
 
-def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
-    """Return the progress of a group's pass and its number of failing keys, or None."""
-    if (feed := find(connection, group)) is None:
-        return None
-    remaining = 0
-    if feed.next_key is not None:
-        remaining = _count(connection, "kv", *keys_ahead_sql(feed))
-    return {
-        "pass_number": feed.pass_number,
-        "is_listing": feed.next_key is not None,
-        "listed": feed.listed,
-        "remaining": remaining,
-        "failing": count_failing(connection, feed),
-    }
+def count_remaining(connection: apsw.Connection, feed: Feed) -> int:
+    """Count the keys that a pass has not reached."""
+    return 0 if feed.next_key is None else count_rows(connection, "kv", *keys_ahead_sql(feed))
 
 
-def count_failing(connection: apsw.Connection, feed: Feed) -> int:
-    """Count the keys that are held, or whose retry the group's position has not passed yet."""
-    floor = min(each.floor for each in load_partitions(connection, feed.group_id))
-    condition = "group_id = ? AND resumed_at > ?"
-    return _count(connection, "held_keys", condition, (feed.group_id, floor))
-
-
-def _count(
+def count_rows(
     connection: apsw.Connection, table: str, condition: str, bindings: tuple[Any, ...]
 ) -> int:
+    """Count up to KEYS_COUNTED_MAX."""
     query = f"SELECT count(*) FROM (SELECT 1 FROM {table} WHERE {condition} LIMIT ?)"
     return int(connection.execute(query, (*bindings, KEYS_COUNTED_MAX)).get)
-
-
-# Deploys
-
-
-def follow_policy(apply: Apply, group_names: Iterable[str]) -> None:
-    """Start, change or end the feeds of a handler's groups, as its active policy requires."""
-    if apply.version < SINCE:
-        return
-    connection = apply.connection
-    for name in group_names:
-        group, feed = load_group(connection, name), find(connection, name)
-        prefix = _declared_prefix(connection, name)
-        if group is None or prefix == (feed and feed.prefix):
-            continue
-        if prefix is None:
-            _end(connection, group.id)
-        elif group.pattern == KEY_CHANGED and _is_in_use(connection, name):
-            feed = feed or _inherit(apply, group) or Feed(name, group.id, prefix)
-            if feed.prefix != prefix or not feed.pass_number:
-                connection.execute("DELETE FROM held_keys WHERE group_id = ?", (group.id,))
-                store(connection, feed._replace(prefix=prefix).with_new_pass(apply.revision))
-            apply.fed_prefixes = tuple({*apply.fed_prefixes, prefix})
-
-
-def _declared_prefix(connection: apsw.Connection, group: str) -> str | None:
-    packed = connection.execute("SELECT policy FROM hooks WHERE name = ?", (handler_of(group),)).get
-    prefix = None if packed is None else msgpack.unpackb(packed).get("keys")
-    return prefix if isinstance(prefix, str) else None
-
-
-def _is_in_use(connection: apsw.Connection, group: str) -> bool:
-    query = "SELECT scope FROM hooks WHERE name = ? AND name NOT IN (SELECT old FROM hook_renames)"
-    scope = connection.execute(query, (handler_of(group),)).get
-    return scope is not None and (scope == Scope.NODE) == (NODE_SEPARATOR in group)
-
-
-def _inherit(apply: Apply, group: Group) -> Feed | None:
-    """Pass the feeds of a group's sources to all of their heirs, and return that of `group`."""
-    connection = apply.connection
-    for source in inheritance.sources(connection, group, pending_only=False):
-        if (feed := find(connection, source.name)) is None:
-            continue
-        for name in heirs_of(connection, source.name):
-            heir, own = load_group(connection, name), find(connection, name)
-            assert heir is not None, "it was just listed"
-            if own is None:
-                store(connection, feed._replace(group_id=heir.id))
-            elif feed.next_key is not None:  # one of several sources has not had all keys
-                store(connection, own.with_new_pass(apply.revision))
-            connection.execute(
-                "INSERT OR IGNORE INTO held_keys SELECT key, ?, resumed_at, due_ms, failures,"
-                " revision, reason, meta, old_revision, old_value FROM held_keys"
-                " WHERE group_id = ? ORDER BY key",
-                (heir.id, source.id),
-            )
-        _end(connection, source.id)
-    return find(connection, group.name)
 
 
 def find_orphan(connection: apsw.Connection) -> int | None:
@@ -272,83 +273,11 @@ def find_orphan(connection: apsw.Connection) -> int | None:
 def end_orphan(connection: apsw.Connection) -> bool:
     """Delete the feed of one deleted group. Return whether there was one."""
     if (group_id := find_orphan(connection)) is not None:
-        _end(connection, group_id)
+        delete(connection, group_id)
     return group_id is not None
 
 
-def _end(connection: apsw.Connection, group_id: int) -> None:
-    for table in ("key_feeds", "held_keys"):
+def delete(connection: apsw.Connection, group_id: int) -> None:
+    """Delete a group's feed with its held keys."""
+    for table in ("key_feeds", "key_feed_details", "held_keys", "key_retries"):
         connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group_id,))
-
-
-# Failures and losses
-
-
-def hold_failed(apply: Apply, feed: Feed, revisions: Collection[int]) -> None:
-    """Hold the keys of the events for which a hook has failed."""
-    for event in filter(None, map(apply.event_at, sorted(revisions))):
-        if event.topic == KEY_CHANGED:
-            _hold(apply, feed.group_id, event)
-    apply.connection.execute(
-        "UPDATE key_feeds SET round_failures = round_failures + ? WHERE group_id = ?",
-        (len(revisions), feed.group_id),
-    )
-
-
-def uncount(apply: Apply, feed: Feed, skipped: int, dead: int) -> None:
-    """Take failed events out of their group's totals, because their keys are retried."""
-    apply.connection.execute(
-        "UPDATE consumer_groups SET completed = max(0, completed - ?), dead = dead - ?"
-        " WHERE id = ?",
-        (skipped, dead, feed.group_id),
-    )
-
-
-def hold_unread(apply: Apply, batch: Batch, kept: Collection[int]) -> None:
-    """Hold the keys of the events that retention removes before their hook has finished them."""
-    if apply.version < SINCE or _EVENT_START not in batch.blob:
-        return
-    connection = apply.connection
-    readers: dict[str, list[tuple[Feed, list[int]]]] = {}
-    for event in batch.events(batch.first_revision, batch.count):
-        if event.topic != KEY_CHANGED or event.revision in kept:
-            continue
-        key, addressee = str(event.key), event.data[0]
-        if addressee not in readers:
-            readers[addressee] = _readers(connection, addressee)
-        for feed, floors in readers[addressee]:
-            is_passed = event.revision <= floors[partition_of(key, len(floors))]
-            if not (is_passed or groups.is_completed(connection, feed.group, key, event.revision)):
-                _hold(apply, feed.group_id, event)
-
-
-def _readers(connection: apsw.Connection, addressee: str) -> list[tuple[Feed, list[int]]]:
-    """Return the feeds that get the events for a group, each with the floors of its partitions."""
-    feeds = (find(connection, name) for name in (addressee, *heirs_of(connection, addressee)))
-    return [
-        (feed, [each.floor for each in load_partitions(connection, feed.group_id)])
-        for feed in filter(None, feeds)
-    ]
-
-
-def _hold(apply: Apply, group_id: int, event: Event) -> None:
-    connection, key, change = apply.connection, str(event.key), KeyChange.of(event.data)
-    held = find_held(connection, group_id, key)
-    if held is not None and event.revision < held.resumed_at:
-        return  # an earlier event has the value that the hook handled last
-    stored = connection.execute("SELECT mod_revision FROM kv WHERE key = ?", (key,)).get
-    is_current = stored == (None if change.is_removal else change.revision)
-    delay_ms = min(KEY_RETRY_FIRST_MS << min(change.failures, 16), KEY_RETRY_MS_MAX)
-    held = HeldKey(
-        key=key,
-        group_id=group_id,
-        resumed_at=NOT_RESUMED,
-        due_ms=apply.elapsed_ms + (delay_ms if is_current else 0),
-        failures=change.failures + 1,
-        revision=change.revision,
-        reason=change.reason,
-        meta=msgpack.packb(apply.meta_at(event.revision)),
-        old_revision=change.old_revision,
-        old_value=change.old_value,
-    )
-    connection.execute("REPLACE INTO held_keys VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", held)

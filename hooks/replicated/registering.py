@@ -25,7 +25,7 @@ from hooks.limits import HOOKS_MAX
 from hooks.replicated import (
     deploys,
     handler_groups,
-    key_feeds,
+    key_passes,
     owners,
     policies,
     settings,
@@ -151,7 +151,7 @@ def migrate(apply: Apply, old_version: int) -> None:
         for name, registration in load(apply.connection, names).items():
             if not registration.removed:
                 _take_over(apply, name, registration.policy.get("renamed_from"))
-            key_feeds.follow_policy(apply, handler_groups.of_handler(apply.connection, name))
+            key_passes.follow_policy(apply, handler_groups.of_handler(apply.connection, name))
 
 
 def register_handler(
@@ -245,7 +245,7 @@ def _activate(apply: Apply, node: str, row: StoredHandler, packed: bytes) -> Non
         deploys.begin_transition(apply, msgpack.unpackb(row.policy), policy)
     elif apply.version < deploys.SINCE and not row.is_webhook:
         deploys.warn_without_transition(apply, msgpack.unpackb(row.policy), policy)
-    key_feeds.follow_policy(apply, handler_groups.of_handler(apply.connection, row.name))
+    key_passes.follow_policy(apply, handler_groups.of_handler(apply.connection, row.name))
 
 
 def _has_transitions(apply: Apply, row: StoredHandler) -> bool:
@@ -271,7 +271,7 @@ def _register_policy(
         )
         if not item.enabled:
             handler_groups.hold(apply, own_groups)
-        key_feeds.follow_policy(apply, own_groups)
+        key_passes.follow_policy(apply, own_groups)
         return [item.name, version, REGISTERED, None]
     reason = None
     if not policies.agrees(item.packed, row.policy):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from hooks.configuration.definition import group_name
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import abandoned, deploys, handler_groups, worker_hooks
+from hooks.replicated import abandoned, deploys, handler_groups, key_outcomes, worker_hooks
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
@@ -51,7 +51,7 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
             detail = f'handler "{handler}" has no group yet; enable it without a start'
             return Rejection("unknown_group", detail)
         for group in used:
-            floor = groups.seek(apply, group, start)
+            floor = key_outcomes.seek(apply, group, start)
             if isinstance(floor, Rejection):
                 return floor
     apply.connection.execute(

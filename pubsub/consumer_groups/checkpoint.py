@@ -5,8 +5,8 @@ member owns every named partition under the named fencing token. This fences a m
 paused and does not yet know that it has been replaced.
 """
 
-from collections.abc import Collection, Container, Iterable
-from typing import Any, NamedTuple
+from collections.abc import Collection, Container, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import apsw
 
@@ -18,6 +18,7 @@ from pubsub.group_state import inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
 from tremula.events.calls import OBSOLETE
+from tremula.events.event import Meta
 from tremula.groups import failures
 from tremula.groups.assignment import Partition
 from tremula.groups.failures import REPORTED_SINCE
@@ -96,6 +97,18 @@ class Outcome(NamedTuple):
     executed: list[Execution]  # successful attempts to report
 
 
+class CommitRules(Protocol):
+    """Further rules for the events of a group, which hooks on keys have."""
+
+    retried: dict[int, Meta]  # completed events that have run again, each with its meta
+
+    def admit(self, revisions: Sequence[int]) -> bool:
+        """Return whether the effects of an event or a batch apply, or else are discarded."""
+
+    def fail(self, revisions: Sequence[int], error: str) -> None:
+        """Note that their effects were rejected, before those of later events are admitted."""
+
+
 class _StoredPartition(NamedTuple):
     """A partition as it was before the checkpoint."""
 
@@ -103,6 +116,11 @@ class _StoredPartition(NamedTuple):
     completions: dict[int, None]
     mark: int = 0  # completions up to here may have been folded
     waiting: Container[int] = ()
+    retried: Container[int] = ()  # see `CommitRules`
+
+    def ignores(self, revision: int) -> bool:
+        """Return whether an outcome of this event was applied before."""
+        return self.is_completed(revision) and revision not in self.retried
 
     def is_completed(self, revision: int) -> bool:
         is_folded = revision <= self.mark and revision not in self.waiting
@@ -139,7 +157,13 @@ def checkpoint(
 
 
 def record(
-    apply: Apply, group: Any, member: Any, partitions: Any, effects: Any, chains: Any = None
+    apply: Apply,
+    group: Any,
+    member: Any,
+    partitions: Any,
+    effects: Any,
+    chains: Any = None,
+    rules: CommitRules | None = None,
 ) -> Outcome | Rejection:
     """Apply a `checkpoint`, and return the outcomes of its events."""
     row = tables.load_group(apply.connection, group)
@@ -155,11 +179,13 @@ def record(
     if isinstance(conflicts, Rejection):
         return conflicts
     stored = _load(apply.connection, row, progress)
+    if retried := rules.retried if rules else {}:
+        stored = {number: each._replace(retried=retried) for number, each in stored.items()}
     problem = _refusal(apply, row, member, progress, stored, units, conflicts)
     if problem is not None:
         return problem
 
-    refused = _apply_effects(apply, units, stored, conflicts)
+    refused = _apply_effects(apply, units, stored, conflicts, rules)
     for number, revisions in conflicts.undone.items():
         progress[number] = progress[number].without(revisions)
     letters, skipped = _settle_failures(apply, row, progress, stored, refused)
@@ -169,7 +195,7 @@ def record(
         tables.record_change(apply, row.name)
     completed = -len(refused)
     for item in progress.values():
-        if _advances(item, stored[item.partition]):
+        if retried or _advances(item, stored[item.partition]):
             completed += item.completed_count
     apply.completed_events += completed
     apply.connection.execute(
@@ -183,7 +209,7 @@ def record(
         for item in progress.values()
         for each in item.executed
         if each.revision not in refused_revisions
-        and not stored[item.partition].is_completed(each.revision)
+        and not stored[item.partition].ignores(each.revision)
     ]
     return Outcome(refused + conflicts.rows, [letter for _, letter in letters], skipped, executed)
 
@@ -201,10 +227,10 @@ def _settle_failures(
         for item in progress.values()
         for listed, is_skipped in ((item.dead_letters, False), (item.skipped, True))
         for letter in listed
-        if not stored[item.partition].is_completed(letter.revision)
+        if not stored[item.partition].ignores(letter.revision)
     ]
     for partition, revision, code, detail in refused:
-        letter = DeadLetter(revision, 1, f"{EFFECTS_REFUSED_PREFIX}{code}: {detail}")
+        letter = DeadLetter(revision, 1, _refusal_text(code, detail))
         failed.append((partition, letter, False))
     letters: list[tuple[int, DeadLetter]] = []
     skipped: list[DeadLetter] = []
@@ -214,6 +240,10 @@ def _settle_failures(
         else:
             skipped.append(letter)
     return letters, skipped
+
+
+def _refusal_text(code: str, detail: str) -> str:
+    return f"{EFFECTS_REFUSED_PREFIX}{code}: {detail}"
 
 
 def _refusal(
@@ -266,13 +296,16 @@ def _apply_effects(
     units: list[_EffectUnit],
     stored: dict[int, _StoredPartition],
     conflicts: Conflicts,
+    rules: CommitRules | None,
 ) -> list[list[Any]]:
     """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
-    metas = apply.metas_at([unit.revision for unit in units])
+    metas = apply.metas_at([unit.revision for unit in units]) | (rules.retried if rules else {})
     for unit in units:
         is_undone = unit.revision in conflicts.undone.get(unit.partition, ())
-        if is_undone or stored[unit.partition].is_completed(unit.revision):
+        if is_undone or stored[unit.partition].ignores(unit.revision):
+            continue
+        if rules is not None and not rules.admit(unit.revisions):
             continue
         result = apply_unit(
             apply,
@@ -286,6 +319,8 @@ def _apply_effects(
         if not isinstance(result, Rejection) or result.code == OBSOLETE.code:
             continue
         if not conflicts.cut(unit.revision, result):
+            if rules is not None:
+                rules.fail(unit.revisions, _refusal_text(result.code, result.detail))
             refused += [
                 [unit.partition, revision, result.code, result.detail]
                 for revision in unit.revisions

@@ -25,8 +25,8 @@ from cluster.core.node.node import Ports
 from cluster.core.system.logs import NodeLog
 from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
+from hooks.control import key_progress
 from hooks.execution.roster import NodeInfo, is_in_scope
-from hooks.replicated import key_feeds
 from pubsub import groups
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule
@@ -319,7 +319,7 @@ class Run(Hosts):
 
     def _unhandled_keys(self, handler: HandlerDefinition) -> Iterator[str]:
         for group in self._groups(handler):
-            progress = key_feeds.describe(self._connection(), group)
+            progress = key_progress.describe(self._connection(), group)
             if progress is None or progress["is_listing"]:
                 yield f"{handler.name}: its pass over the keys is not finished"
             elif progress["failing"]:

@@ -64,6 +64,8 @@ TABLES = (
     "loop_writes",
     "key_feeds",
     "held_keys",
+    "key_feed_details",
+    "key_retries",
     "key_reservations",
     "reservations",
     "contenders",

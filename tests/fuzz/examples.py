@@ -244,6 +244,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "hook.forget": ["gone"],
     "hook.release": ["gone"],
     "hook.resync": ["gone"],
+    "hook.dismiss": ["gone"],
     "hooks.attach": ["w", [{"name": "own", "pattern": "unused.b", "timeout": "1s"}], False],
     "hooks.report": [1, [["heartbeat", 1]]],
     "hooks.info": [Id.HOOK],

@@ -50,6 +50,7 @@ def test_codes_never_change() -> None:
         42: "hooks.group.key_changed",
         43: "hooks.group.called",
         44: "hooks.group.timer_fired",
+        45: "hooks.group.reset",
         50: "hooks.job.submitted",
         51: "hooks.job.completed",
         52: "hooks.job.dead",

@@ -79,6 +79,7 @@ ON_KEYS: Final = """
 [[hooks.handlers]]
 name = "on-keys"
 keys = "fed/"
+on_reset = true
 type = "shell"
 command = ["true"]
 """
@@ -287,6 +288,8 @@ class EventScenario:
         await self._vetoes()
         await self.client.put("fed/1", b"")
         await self.until("hooks.group.key_changed")
+        await self.client.hooks.resync("on-keys")
+        await self.until("hooks.group.reset")
         await self.client.call("called", True)
         await self.until("hooks.group.timer_fired")
         await self._locks()

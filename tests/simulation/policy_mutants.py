@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
-from hooks.execution import batches, coalescing, key_hooks, retry, roster
+from hooks.execution import batches, coalescing, retry, roster
 from hooks.execution.lanes import Lanes
 from hooks.execution.predecessors import Predecessors
 from hooks.execution.rates import KeyRate, SharedRate
@@ -87,7 +87,7 @@ POLICY_MUTANTS += [
          "next_key = key", "next_key = key + ' '", "on_keys: the copy differs"),
         ("an_unlisted_key_has_an_old_value", Feed.is_new_to_hook,
          "return is_ahead and", "return False and", "on_keys: .* had None"),
-        ("a_change_passes_its_failed_predecessor", key_hooks.hand_over,
+        ("a_change_passes_its_failed_predecessor", retry.drop_later_changes,
          "partition.discard(later)", "pass", "on_keys: .* had"),
     )
 ]  # fmt: skip

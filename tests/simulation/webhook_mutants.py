@@ -138,9 +138,9 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "a_key_has_no_queue",
-            HandlerWork.offer,
-            '"" if self._by_handler else key',
-            "str(revision)",
+            HandlerWork.accept,
+            '"" if self._by_handler else delivery.order_key',
+            "str(delivery.revision)",
         ),
         "overtakes",
         pinned=WEBHOOKS,

@@ -18,7 +18,11 @@ from tremula import Change, hook, increment
 class Account:
     balance: int = 0
 
-@hook(keys="accounts/")
+async def zero(context):
+    context.store.put("total", 0)
+    context.store.increment("resets")
+
+@hook(keys="accounts/", on_reset=zero)
 def total(context, change: Change[Account]):
     new, old = change.new or Account(), change.old or Account()
     return increment("total", new.balance - old.balance)
@@ -28,6 +32,7 @@ COMMAND = """
 name = "export"
 type = "shell"
 keys = "accounts/a"
+on_reset = true
 command = "sh -c 'cat >> {path}'"
 """
 
@@ -43,7 +48,9 @@ def test_a_worker_and_a_command_get_the_keys(tmp_path: Path) -> None:
     ):
         for name in "abc":
             client.put(f"accounts/{name}", {"balance": 5})
-        until_sync(exported.exists)
+        until_sync(
+            lambda: exported.exists() and "accounts/a" in exported.read_text().partition("\n")[2]
+        )
         with WorkerProcess(address, tmp_path, *SUPERVISED, "app"):
             until_sync(lambda: getattr(client.get("total"), "value", None) == b"15")
             revision = client.delete("accounts/a")
@@ -51,6 +58,10 @@ def test_a_worker_and_a_command_get_the_keys(tmp_path: Path) -> None:
             for name in ("total", "export"):
                 assert client.hooks.wait(name, revision, timeout="90s").state == "done"
             assert getattr(client.get("total"), "value", None) == b"10"
+            client.hooks.resync("total")
+            until_sync(lambda: client.hooks.info("total")["lag"] == 0)
+            assert (client.get("total", type=int), client.get("resets", type=int)) == (10, 2)
+    assert json.loads(exported.read_text().splitlines()[0])["type"] == "hooks.group.reset"
     data = json.loads(exported.read_text().splitlines()[-1])["data"]
     assert (data["key"], data["reason"], data["value"]) == ("accounts/a", "deleted", None)
     assert json.loads(data["old_value"]) == {"balance": 5}

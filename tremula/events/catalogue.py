@@ -366,6 +366,17 @@ _TYPES: Final = (
                 "string|null", "How `old_value` encodes the bytes.", ("utf-8", "base64")
             ),
             "failures": Field("integer", "How often in a row the hook has failed for this key."),
+            "is_old_unknown": Field(
+                "boolean", "Whether `old_value` is null because it was erased or not captured."
+            ),
+        },
+    ),
+    EventType(
+        "hooks.group.reset",
+        "A hook on keys with `on_reset` must clear its results, and then gets all keys again.",
+        {
+            "group": Field("string", "The hook's consumer group."),
+            "prefix": Field("string", "Its `keys`."),
         },
     ),
     EventType("hooks.job.submitted", "A job was submitted.", _JOB_FIELDS),

@@ -45,6 +45,7 @@ GROUP_EVENT_REDRIVEN: Final = 41
 GROUP_KEY_CHANGED: Final = 42
 GROUP_CALLED: Final = 43
 GROUP_TIMER_FIRED: Final = 44
+GROUP_RESET: Final = 45
 JOB_SUBMITTED: Final = 50
 JOB_COMPLETED: Final = 51
 JOB_DEAD: Final = 52
@@ -127,6 +128,7 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     GROUP_CALLED: "hooks.group.called",
     # [group, topic, data, name]
     GROUP_TIMER_FIRED: "hooks.group.timer_fired",
+    GROUP_RESET: "hooks.group.reset",
     # [queue, id, name]: the id is this event's revision
     JOB_SUBMITTED: "hooks.job.submitted",
     # [queue, id, name, attempt], also for the next two

@@ -2,10 +2,19 @@
 
 from typing import Final, Literal, NamedTuple
 
-from tremula.events.event import GROUP_KEY_CHANGED, SYSTEM_TOPICS
+from tremula.events.event import GROUP_KEY_CHANGED, GROUP_RESET, SYSTEM_TOPICS
 
 KEY_CHANGED: Final = SYSTEM_TOPICS[GROUP_KEY_CHANGED]
+RESET: Final = SYSTEM_TOPICS[GROUP_RESET]
 Reason = Literal["existing", "written", "deleted", "expired"]
+NO_RESET_WARNING: Final = (
+    "the hook reads `old` but has no on_reset, so a resync adds every key to its results again"
+)
+
+# The flags of a successful attempt:
+READ_OLD: Final = 1  # it has read `change.old`
+READ_UNKNOWN: Final = 2  # although that was unknown
+CONTINUES: Final = 4  # `on_reset` has asked for another transaction
 
 
 class KeyChange(NamedTuple):
@@ -28,6 +37,19 @@ class KeyChange(NamedTuple):
     def is_removal(self) -> bool:
         """Whether the key no longer exists."""
         return self.reason in ("deleted", "expired")
+
+    @property
+    def is_old_unknown(self) -> bool:
+        """Whether the hook has handled a previous value, but the log does not have it."""
+        return self.old_value is None and self.old_revision > 0
+
+    def is_current(self, stored_revision: int) -> bool:
+        """Return whether the key is unchanged since. The revision of an absent key is 0."""
+        return stored_revision == (0 if self.is_removal else self.revision)
+
+    def without_old(self) -> "KeyChange":
+        """Return the change for a hook to which the key is new."""
+        return self._replace(old_revision=0, old_value=None)
 
     def without_values(self) -> "KeyChange":
         """Return the change as the log keeps it after an erasure, or under a capture rule."""

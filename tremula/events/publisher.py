@@ -197,6 +197,7 @@ def _key_changed(event: Event) -> Payload:
         "old_value": old,
         "old_value_encoding": old_encoding,
         "failures": change.failures,
+        "is_old_unknown": change.is_old_unknown,
     }
 
 

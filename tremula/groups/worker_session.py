@@ -11,6 +11,7 @@ ATTACHED: Final = "attached"  # heartbeat_ms, refusals, limits
 READY: Final = "ready"
 STANDBY: Final = "standby"  # handler, reason or nil
 LEASE: Final = "lease"  # stamp, lease_ms
+WARNING: Final = "warning"  # handler, text
 GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
@@ -22,7 +23,7 @@ DRAIN: Final = "drain"
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]
 
 
-GROUPS_TOO_OLD: Final = "a HookGroup needs release 0.7: finish the upgrade of all nodes"
+GROUPS_TOO_OLD: Final = "on_reset or a HookGroup needs release 0.7: finish the upgrade of all nodes"
 
 
 class Refusal(NamedTuple):

@@ -183,7 +183,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     vetoed=ALL_EFFECTS,
     also="named events",
     halve="cluster.core.server.splitting:halve_checkpoint",
-    arguments_since=(13,),
+    arguments_since=(13, 14),
     is_urgent=True,
 )
 def group_checkpoint(
@@ -192,12 +192,14 @@ def group_checkpoint(
     partitions: list[t.PartitionProgress],
     effects: list[t.CheckpointEffects],
     chains: list[list[int]] | None = None,
+    notes: list[list[int]] | None = None,
 ) -> list[list[Any]]:
     """Commit a member's progress together with its effects. Return the rejected effects. It is
     atomic and safe to retry. It must complete each revision whose attempt it reports. A chain is a
     partition followed by events that depend on each other, in order. If the `kv.check` of one
     fails, that one and the rest are returned and not completed. The progress of such a partition
-    must list all completed events, also below its floor."""
+    must list all completed events, also below its floor. Only the nodes send `notes`, for hooks on
+    keys."""
 
 
 @Request("group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()")
@@ -279,7 +281,7 @@ def lease_expire(elapsed_ms: Count) -> int:
 @Request(
     "group.seek",
     MUTATION,
-    "pubsub.groups:seek",
+    "hooks.replicated.key_outcomes:seek",
     "group.manage()",
     BOUNDED,
     revocable=True,
@@ -319,7 +321,7 @@ def group_resume(group: str) -> Changed:
 @Request(
     "group.skip",
     MUTATION,
-    "pubsub.consumer_groups.group_control:skip",
+    "hooks.replicated.key_outcomes:skip",
     "group.manage()",
     BOUNDED,
     also="contents",

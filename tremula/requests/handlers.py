@@ -150,7 +150,20 @@ def hook_release(handler: str) -> Changed:
     for_deployer="handler",
 )
 def hook_resync(handler: str) -> Done:
-    """Send a hook on keys all of its keys again. A pass that is running starts over."""
+    """Run the `on_reset` of a hook on keys, and send it all keys again as new ones."""
+
+
+@Request(
+    "hook.dismiss",
+    MUTATION,
+    "cluster.features.handlers.key_rounds:dismiss",
+    "handlers",
+    BOUNDED,
+    since=14,
+    for_deployer="handler",
+)
+def hook_dismiss(handler: str) -> Changed:
+    """Clear the report that a hook on keys needs a resync."""
 
 
 @Request(
@@ -193,7 +206,7 @@ def hook_retrying(group: str, revisions: list[Count]) -> None:
     """Record that the `retry_for` of these events has begun."""
 
 
-@Request("hook.lost", INTERNAL, "pubsub.group_state.worker_losses:record", "", BOUNDED, since=14)
+@Request("hook.lost", INTERNAL, "hooks.replicated.key_outcomes:record_loss", "", BOUNDED, since=14)
 def hook_lost(group: str, revisions: list[Count], was_alone: bool) -> None:
     """Record that a worker was lost while it ran these events."""
 

@@ -303,6 +303,8 @@ def _validate(name: str, function: Callable[..., Any], mark: Mark) -> None:
         raise TypeError(f"{name} has no pattern; for a job, use run_jobs")
     for key in options.keys() - known.keys():
         raise TypeError(f'{name}: @hook has no option "{key}"{did_you_mean(key, known)}')
+    if mark.on_reset is not None:
+        raise unsupported(f"the on_reset of {name}")
     problem = validate_function(function) or validate_hook(function, options.get("batch_max"))
     if problem := problem or missing_context(function):
         raise TypeError(f"{name} {problem}")

@@ -172,6 +172,8 @@ class HookSession:
                     log.info('the hook "%s" gets events again', name)
                 case [worker_session.STANDBY, name, reason, *_]:
                     log.warning('the hook "%s" gets no events in this worker: %s', name, reason)
+                case [worker_session.WARNING, name, text, *_]:
+                    log.warning('the hook "%s": %s', name, text)
                 case [worker_session.GAVE_UP, name, revision, error, fate, *_]:
                     verdict = _FATES.get(fate, "has failed")
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
@@ -179,7 +181,7 @@ class HookSession:
     def _refusal_of(self, fields: Sequence[Any]) -> Refusal:
         """A node of release 0.6 takes the functions of a group for a misspelled option."""
         refusal = Refusal(*fields[: len(Refusal._fields)])
-        groups = [each["name"] for each in self._hooks if "functions" in each]
+        groups = [each["name"] for each in self._hooks if each.keys() & {"functions", "on_reset"}]
         is_old = self.link is not None and not self.link.node_info.get("accepts_runs_on")
         return (
             refusal._replace(text=GROUPS_TOO_OLD) if is_old and refusal.name in groups else refusal

@@ -71,7 +71,8 @@ class _WorkerSite(Site):
         return self._clients[queue]
 
     def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
-        log_failure(context, outcome)
+        if context.delivery.logs_failure(context.attempt):
+            log_failure(context, outcome)
         return outcome
 
     def log(self, request: Request, event: Event, channel: JobChannel) -> Log:

@@ -48,7 +48,7 @@ METRICS_COLUMNS = (
 
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
-    "defined_here",
+    "defined_here", "failing_keys", "warnings",
     "enabled", "registered", "removed", "groups", "key_progress", "functions",
 )  # fmt: skip
 
@@ -108,6 +108,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
             ("functions", handler.get("functions")),
             ("nodes that have it", handler["nodes"]),
             ("its keys", handler.get("key_progress")),
+            ("failing keys", handler.get("failing_keys")),
             ("partitions", handler["partitions"]),
             ("dead letters", handler["dead_letters"]),
             ("on the connected node", [counters]),
@@ -116,6 +117,8 @@ async def _info(cli: Cli, name: HandlerName) -> None:
                 cli.out.line(f"\n{title}")
                 columns = tuple(dict.fromkeys(name for row in rows for name in row))
                 cli.out.table(columns, _rows(rows, columns))
+        for warning in handler.get("warnings", ()):
+            cli.out.note(warning, style="yellow")
 
     cli.out.show(handler, print_text)
 
@@ -253,7 +256,8 @@ COMMANDS = {
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
     "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),
     "hook release": Lazy("hooks.switches", "Let another token or the nodes take over a handler."),
-    "hook resync": Lazy("hooks.switches", "Send a hook on keys all of its keys again."),
+    "hook resync": Lazy("hooks.switches", "Reset a hook on keys, and send it all keys again."),
+    "hook dismiss": Lazy("hooks.switches", "Clear the report that a hook needs a resync."),
     "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
     "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
     "hook test": Lazy("hooks.history", "Test a handler on past events."),

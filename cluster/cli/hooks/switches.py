@@ -58,11 +58,20 @@ async def _release(cli: Cli, name: HandlerName) -> None:
 
 
 async def _resync(cli: Cli, name: HandlerName) -> None:
-    """Send a hook on keys all of its keys again. `cluster hook info` shows the progress."""
+    """Reset a hook on keys, and send it all keys again. `cluster hook info` shows the progress."""
     async with cli.client() as client:
         await _require_handler(client, name)
         await client.hooks.resync(name)
     cli.out.print_result(f"{name} gets all of its keys again", {"handler": name})
+
+
+async def _dismiss(cli: Cli, name: HandlerName) -> None:
+    """Clear the report that a hook on keys needs a resync, because its results are right."""
+    async with cli.client() as client:
+        await _require_handler(client, name)
+        was_reported = await client.hooks.dismiss(name)
+    text = f"{name} is no longer reported" if was_reported else f"{name} was not reported"
+    cli.out.print_result(text, {"handler": name, "changed": was_reported})
 
 
 async def _settings(
@@ -122,5 +131,6 @@ COMMANDS = {
     "hook forget": _forget,
     "hook release": _release,
     "hook resync": _resync,
+    "hook dismiss": _dismiss,
     "hook settings": _settings,
 }

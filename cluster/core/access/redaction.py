@@ -39,6 +39,7 @@ from tremula.errors import Rejected, TremulaError
 from tremula.events.event import Event
 from tremula.events.packed_events import PackedEvents
 from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.protocol import prefix_range
 from tremula.requests import REQUESTS, Request
 from tremula.values.rejection import split_hint
 
@@ -203,7 +204,18 @@ def _handler(handler: Row, request: Redacting) -> Row:
         group = letter.get("group") or handler["groups"][0]
         is_shown = _is_listed(group, letter["revision"], request)
         letters.append(letter if is_shown else without(letter, "error"))
-    return {**without_reason(handler), "letters": letters, "dead_letters": letters}
+    shown = {**without_reason(handler), "letters": letters, "dead_letters": letters}
+    if failing := handler.get("failing_keys"):
+        prefix = handler["definition"]["keys"]
+        shown["failing_keys"] = [_failing_key(each, prefix, request) for each in failing]
+    return shown
+
+
+def _failing_key(failing: Row, prefix: str, request: Redacting) -> Row:
+    """The error of `on_reset`, which has no key, needs the grant for the whole prefix."""
+    keys = prefix_range(prefix) if failing["key"] is None else (failing["key"],)
+    is_shown = request.allows([Need("keys.read", *keys)])
+    return failing if is_shown else without(failing, "key", "error")
 
 
 def _is_listed(group: str, revision: int, request: Redacting) -> bool:

@@ -24,6 +24,7 @@ from hooks.configuration.terms import Problem
 from hooks.configuration.toml_files import UnreadableFile, read_toml
 from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.routing import view_warning
 from hooks.schedules.cron_syntax import step_warning
 from tremula.runtime.loading.plans import Plan
 from tremula.runtime.loading.sources import CodeSources
@@ -142,6 +143,7 @@ def _result(
     conditions = [(handler.name, handler.filter) for handler in found.handlers]
     conditions += [(veto.name, veto.rule.require) for veto in config.vetoes]
     warnings += [f"{name}: {each}" for name, text in conditions if (each := load_warning(text))]
+    warnings += [f"{each.name}: {text}" for each in found.handlers if (text := view_warning(each))]
     elsewhere = [problem.handler for problem in found.problems if problem.may_be_elsewhere]
     return ValidationResult(
         problems=[*problems, *_template_problems(found)],

@@ -12,7 +12,7 @@ from cluster.core.machine.key_history.deferred import DeferredValues
 from cluster.core.machine.key_history.history import Recorder, restart
 from cluster.core.machine.sessions import Sessions
 from hooks import capture, routing
-from hooks.replicated import key_feeds, settings
+from hooks.replicated import failing_keys, key_feeds, settings
 from hooks.replicated.reports import AUDITED_SINCE
 from pubsub.apply import Apply, Run
 from pubsub.consumer_groups import sleeping
@@ -98,7 +98,7 @@ class ApplyContext(Apply):
         self.key_changes: list[tuple[str, KeyChange, Meta | None, str | None]] = []  # `key_events`
         self.key_event_bytes = 0  # the values that this entry has copied into those events
         self.fed_prefixes = tuple({feed.prefix for feed in key_feeds.load_all(connection)})
-        self.events_removed = key_feeds.hold_unread
+        self.events_removed = failing_keys.hold_unread
 
     @property
     def actor(self) -> str | None:

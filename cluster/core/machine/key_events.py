@@ -11,7 +11,7 @@ from cluster.core.machine.access.quota_table import Account
 from cluster.core.machine.apply_context import ApplyContext
 from hooks import capture
 from hooks.configuration.definition import handler_of
-from hooks.replicated import key_feeds, worker_hooks
+from hooks.replicated import failing_keys, key_feeds, worker_hooks
 from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
 from tremula.events.event import GROUP_KEY_CHANGED, Meta
 from tremula.events.key_changes import KeyChange, Reason
@@ -41,25 +41,32 @@ def emit_noted(apply: ApplyContext) -> None:
             if not key.startswith(feed.prefix):
                 continue
             first_event = len(apply.packed_events)
-            held = key_feeds.find_held(apply.connection, feed.group_id, key)
-            if held is not None and held.resumed_at == NOT_RESUMED:
-                resume(apply, feed, held, change, meta)
-            elif feed.is_new_to_hook(key, change.old_revision):
-                emit(apply, feed, key, change._replace(old_revision=0, old_value=None), meta)
-            else:
-                emit(apply, feed, key, change, meta)
+            is_new = feed.is_new_to_hook(key, change.old_revision)
+            send(apply, feed, key, change.without_old() if is_new else change, meta)
             if apply.quotas:
                 charge(apply, account_of(apply, feed, writer), first_event)
     apply.key_changes.clear()
 
 
-def account_of(apply: ApplyContext, feed: Feed, writer: str | None = None) -> Account | None:
-    """Return the quota that pays for a hook's events: that of its owner, or else of the writer.
+def send(apply: ApplyContext, feed: Feed, key: str, change: KeyChange, meta: Meta | None) -> None:
+    """Emit the change of a key that may be held."""
+    held = key_feeds.find_held(apply.connection, feed.group_id, key)
+    if held is None or held.resumed_at != NOT_RESUMED:
+        emit(apply, feed, key, change, meta)
+    elif held.due_ms == failing_keys.OFFERED:
+        emit(apply, feed, key, change, meta)
+        failing_keys.note_next_event(apply, feed, key)
+    else:
+        resume(apply, feed, held, change, meta)
 
-    So a token with a quota cannot use up those of others by adding hooks on their keys.
+
+def account_of(apply: ApplyContext, feed: Feed, writer: str | None = None) -> Account | None:
+    """Return the quota that pays for a hook's events, which is that of its owner.
+
+    In older entries, the writer pays if the owner has no quota.
     """
     owner = worker_hooks.owner_of(apply.connection, handler_of(feed.group) or "")
-    payer = owner if owner in apply.quotas else writer
+    payer = owner if owner in apply.quotas or feed.is_exact else writer
     return quota_table.find(apply.connection, payer or "", apply.wall_ms)
 
 

@@ -13,7 +13,7 @@ from cluster.core.access.worker_view import FilterView
 from cluster.core.storage.indexing import IndexView
 from hooks.configuration.definition import handler_of
 from hooks.control.selection import selector_of
-from hooks.replicated import key_feeds
+from hooks.replicated import failing_keys, key_feeds
 from pubsub.event_summaries import SummaryCache
 from pubsub.group_state import competing_tables, group_settings, inheritance, job_tables
 from pubsub.group_state.group_tables import Group, load_group
@@ -74,10 +74,16 @@ def lag_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> i
     """Return the unfinished events of a group, or the ready and held jobs of a queue."""
     if job_tables.is_queue(state, group):
         return job_tables.count_due(state, group.removeprefix(QUEUE_PREFIX))
+    return events_of(state, count_backlog, group)
+
+
+def events_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> int:
+    """Return a group's unfinished events. Failing keys and the rest of a pass may have none yet."""
     lag = count_backlog(group).events
-    if (feed := key_feeds.find(state, group)) is not None:  # a failing key may have no event
-        return max(lag, key_feeds.count_failing(state, feed))
-    return lag
+    if (feed := key_feeds.find(state, group)) is None:
+        return lag
+    keys = max(lag, failing_keys.count(state, feed)) + key_feeds.count_remaining(state, feed)
+    return max(keys, int(feed.is_resetting))
 
 
 class _BudgetedReader:

@@ -71,10 +71,15 @@ def halve_settle(group: str, member: str, items: Args, effects: Args) -> list[Ar
 
 
 def halve_checkpoint(
-    group: str, member: str, rows: Args, effects: Args, chains: Args | None = None
+    group: str,
+    member: str,
+    rows: Args,
+    effects: Args,
+    chains: Args | None = None,
+    notes: Args | None = None,
 ) -> list[Args]:
     """Keep the order of the effects, and the events of a batch together."""
-    if chains:  # the second half would depend on the result of the first
+    if chains or notes:  # the second half would depend on the result of the first
         return []
     if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated
         return []

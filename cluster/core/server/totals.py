@@ -6,7 +6,7 @@ from typing import Final
 
 import apsw
 
-from cluster.core.server.backlogs import backlog_counter
+from cluster.core.server.backlogs import backlog_counter, events_of
 from cluster.core.server.context import ReadContext
 from hooks.attempts.history import RECENT_S
 from hooks.configuration.definition import GROUP_PREFIX
@@ -22,7 +22,7 @@ def totals(context: ReadContext, connection: apsw.Connection) -> dict[str, int]:
     """Handle `totals`. A sleeping group has no lag, so it is not visited."""
     with backlog_counter(connection, context.node.open_index) as count_backlog:
         lag = sum(
-            count_backlog(name).events
+            events_of(connection, count_backlog, name)
             for name in (*groups.patterns(connection), *sleeping.awake(connection))
         )
     dead_letters, failed_events = connection.execute(

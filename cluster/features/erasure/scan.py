@@ -74,6 +74,7 @@ class Slice:
         at, erasure = self._at, self._erasure
         places = self._places()
         self._held_keys()
+        self._key_errors()
         self._call_outcome()
         while at["place"] < len(places) and places[at["place"]](self):
             at.update(place=at["place"] + 1, after=None, log_end=None)
@@ -173,6 +174,16 @@ class Slice:
                 self._connection.execute(statement, (row_id,))
                 self._at["repeat"] = True
                 self._count_copy()
+
+    def _key_errors(self) -> None:
+        """Erase the errors of failing keys, which may quote any of their recent values."""
+        erasure = self._erasure
+        of_event = "key IN (SELECT key FROM held_keys WHERE ?2 BETWEEN old_revision AND revision)"
+        self._connection.execute(
+            "UPDATE key_retries SET error = ?1 WHERE error NOT IN ('', ?1)"
+            f" AND {of_event if erasure.subject is None else 'key = ?2'}",
+            (ERASED_TEXT, erasure.last_revision if erasure.subject is None else erasure.subject),
+        )
 
     def _call_outcome(self) -> None:
         """Delete the outcome of an erased call, which may quote its payload."""

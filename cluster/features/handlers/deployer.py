@@ -140,7 +140,10 @@ class Deployer:
                 handler = parse_declaration(declared, self._node.config.limits.hooks)
                 if isinstance(handler, str):
                     refusals.append(Refusal(name, "invalid", handler))
-                elif handler.functions and self._node.machine.entry_version < hook_groups.SINCE:
+                elif (
+                    handler.needs_version_14
+                    and self._node.machine.entry_version < hook_groups.SINCE
+                ):
                     refusals.append(Refusal(name, "invalid", GROUPS_TOO_OLD))
                 else:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)

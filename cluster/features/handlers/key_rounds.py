@@ -1,11 +1,13 @@
-"""Send hooks on keys their existing keys and their retries, in bounded rounds.
+"""The operations that send hooks on keys their existing keys and their retries.
 
-The leader proposes a round when the hook has finished the previous one. So a pass goes at the
-hook's pace, and a new change never waits for more than one round.
+The leader proposes a *round* of a pass when the hook has finished the previous one. So a pass runs
+at the hook's pace, and a new change never waits for more than one round. Retries wait only for
+their backoff. In entries before `EXACT_SINCE` they are a part of the rounds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import apsw
@@ -19,15 +21,18 @@ from hooks.limits import (
     KEY_ROUND_BYTES_MAX,
     KEY_ROUND_KEYS_MAX,
 )
-from hooks.replicated import handler_groups, key_feeds, registrations
-from hooks.replicated.key_feeds import NOT_RESUMED, Feed, HeldKey
+from hooks.replicated import failing_keys, handler_groups, key_feeds, key_passes, registrations
+from hooks.replicated.key_feeds import NOT_RESUMED, RESET_KEY, Feed, HeldKey
 from pubsub import log
-from pubsub.group_state.group_tables import load_partitions
+from pubsub.group_state.group_tables import load_partitions, record_change
 from tremula.events.key_changes import KeyChange
 from tremula.groups.assignment import partition_of
 from tremula.limits.events import PARTITIONS_MAX
 from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
+
+_Step = Callable[[ApplyContext, Feed], int | None]
+"""Returns the number of events that it has emitted, if any."""
 
 
 class _Round:
@@ -42,7 +47,8 @@ class _Round:
 
     def run(self) -> int:
         """Emit the events, store the feed, and return their number."""
-        self._retry_held_keys()
+        if not self._feed.is_exact:
+            self.retry_held_keys()
         feed = self._feed if self._feed.next_key is None else self._list_keys()
         feed = feed._replace(
             round_ends=msgpack.packb(sorted(self._ends.items())),
@@ -53,30 +59,42 @@ class _Round:
         key_feeds.store(self._apply.connection, feed)
         return self._size
 
-    def _retry_held_keys(self) -> None:
-        """Use at most half of the round, so that bad values cannot stop a pass."""
+    def retry_held_keys(self) -> int:
+        """Retry the keys that are due, up to half of a round. Return the number of events."""
         apply, feed = self._apply, self._feed
         keys = apply.execute(
-            "SELECT key FROM held_keys WHERE group_id = ? AND resumed_at = ? AND due_ms <= ?"
-            " ORDER BY due_ms, key LIMIT ?",
-            (feed.group_id, NOT_RESUMED, apply.elapsed_ms, (KEY_ROUND_KEYS_MAX + 1) // 2),
+            f"SELECT key FROM {_held_sql(feed)} AND due_ms <= ? ORDER BY due_ms, key LIMIT ?",
+            (feed.group_id, apply.elapsed_ms, (KEY_ROUND_KEYS_MAX + 1) // 2),
         ).fetchall()
         for (key,) in keys:
             if 2 * self._bytes >= KEY_ROUND_BYTES_MAX:
-                return
+                break
             held = key_feeds.find_held(apply.connection, feed.group_id, key)
             assert held is not None, "its row was just read"
+            if feed.is_exact and self._retry_without_event(held):
+                self._bytes += len(held.old_value or b"")
+                continue
             change = self._current_change(held)
             # A retry keeps the hop count of its change, or a loop would start over with it.
             is_newer = change.revision != held.revision
             meta = (is_newer and apply.meta_at(change.revision)) or msgpack.unpackb(held.meta)
             key_events.resume(apply, feed, held, change, meta)
             self._count(key, len(change.value or b"") + len(held.old_value or b""))
+        return self._size
+
+    def _retry_without_event(self, held: HeldKey) -> bool:
+        apply, feed, key = self._apply, self._feed, held.key
+        revision = key_feeds.current_revision(apply.connection, key)
+        if revision and (not key.startswith(feed.prefix) or feed.is_new_to_hook(key, revision)):
+            failing_keys.recover(apply, held)  # it failed before a clean start
+            return True
+        is_current = held.to_change(feed.group, None).is_current(revision)
+        return is_current and failing_keys.offer(apply, held)
 
     def _current_change(self, held: HeldKey) -> KeyChange:
         revision, value = key_feeds.current_value(self._apply.connection, held.key)
-        failed = KeyChange("", held.revision, held.reason, value, 0, None, 0)
-        if revision == (0 if failed.is_removal else held.revision):
+        failed = held.to_change("", value)
+        if failed.is_current(revision):
             return failed
         if value is None:  # nothing records when it was removed, or how
             return failed._replace(revision=self._apply.revision + 1, reason="deleted")
@@ -92,6 +110,8 @@ class _Round:
             (feed.pass_revision, *bindings),
         )
         listed, next_key = feed.listed, None
+        may_be_held = feed.is_exact and key_feeds.has_held(apply.connection, feed.group_id)
+        send = key_events.send if may_be_held else key_events.emit
         for scanned, (key, revision, value) in enumerate(rows, self._size):
             if scanned >= KEY_ROUND_KEYS_MAX or self._bytes >= KEY_ROUND_BYTES_MAX:
                 next_key = key
@@ -100,7 +120,7 @@ class _Round:
             listed += 1
             if value is not None:
                 change = KeyChange("", revision, "existing", value, 0, None, 0)
-                key_events.emit(apply, feed, key, change, apply.meta)
+                send(apply, feed, key, change, apply.meta)
                 self._count(key, len(value))
         return feed._replace(listed=listed, next_key=next_key)
 
@@ -117,32 +137,65 @@ def next_due(connection: apsw.Connection) -> int | None:
         return 0
     if any(_recovered_rows(connection, feed, 1) for feed in feeds):
         return 0
-    times = (_round_due_ms(connection, feed) for feed in feeds)
-    return min((each for each in times if each is not None), default=None)
+    return min((due_ms for feed in feeds for due_ms, _ in _steps(connection, feed)), default=None)
 
 
 def feed_hooks(apply: ApplyContext, elapsed_ms: Any) -> int:
-    """Apply `hook.feed`: run the round that is due first, and return the number of its events."""
+    """Apply `hook.feed`: take the step that is due first, and return the number of its events."""
     connection = apply.connection
     if key_feeds.end_orphan(connection):
         return 0
-    due: list[tuple[int, Feed]] = []
+    due: list[tuple[int, Feed, _Step]] = []
     deletions_left = 2 * KEY_ROUND_KEYS_MAX
     for feed in key_feeds.load_all(connection):
         recovered = _recovered_rows(connection, feed, deletions_left)
-        connection.executemany("DELETE FROM held_keys WHERE key = ? AND group_id = ?", recovered)
+        failing_keys.delete(connection, recovered)
         deletions_left -= len(recovered)
-        due_ms = _round_due_ms(connection, feed)
-        if due_ms is not None and due_ms <= apply.elapsed_ms:
-            due.append((due_ms, feed))
-    return _run_round(apply, min(due)[1]) if due else 0
+        steps = _steps(connection, feed)
+        due += [(due_ms, feed, step) for due_ms, step in steps if due_ms <= apply.elapsed_ms]
+    if not due:
+        return 0
+    _, feed, step = min(due, key=lambda each: (each[0], each[1].group))
+    return step(apply, feed) or 0
+
+
+def _steps(connection: apsw.Connection, feed: Feed) -> Iterator[tuple[int, _Step]]:
+    """Yield what a feed can do next, and from when."""
+    if feed.fence_token is not None:
+        if key_passes.must_fence(connection, feed):
+            yield 0, key_passes.fence
+        return
+    query = f"SELECT min(due_ms) FROM {_held_sql(feed)} AND due_ms < {failing_keys.OFFERED}"
+    retry_ms: int | None = connection.execute(query, (feed.group_id,)).get
+    if feed.is_exact and retry_ms is not None:
+        yield retry_ms, _run_retries
+    round_ms = None if feed.is_exact else retry_ms
+    if feed.next_key is not None and not feed.is_resetting:
+        round_ms = 0
+    if round_ms is not None and key_feeds.is_round_finished(connection, feed):
+        paced_ms = feed.round_ms + _yield_ms(connection, feed)
+        yield max(round_ms, feed.next_round_ms, paced_ms), _run_round
+
+
+def _held_sql(feed: Feed) -> str:
+    """Return the table and the condition for a group's keys that may be retried."""
+    keys = f"key = '{RESET_KEY}'" if feed.is_resetting else f"resumed_at = {NOT_RESUMED}"
+    return f"held_keys WHERE group_id = ? AND {keys}"
+
+
+def _run_retries(apply: ApplyContext, feed: Feed) -> int:
+    first_event = len(apply.packed_events)
+    size = _Round(apply, feed).retry_held_keys()
+    key_events.charge(apply, key_events.account_of(apply, feed), first_event)
+    record_change(apply, feed.group)  # its members then look for offers
+    return size
 
 
 def _run_round(apply: ApplyContext, feed: Feed) -> int:
     """Run a round at the cost of the hook's owner, or postpone it if that has no quota left."""
     account, first_event = key_events.account_of(apply, feed), len(apply.packed_events)
     if account is not None and account.refusal(1):
-        message = "the first pass and the retries of a hook wait: its owner's quota is used up"
+        message = "the pass of a hook on keys waits: its owner's quota is used up"
         apply.warn(message, group=feed.group, owner=account.principal)
         later_ms = apply.elapsed_ms + KEY_RETRY_MS_MAX
         key_feeds.store(apply.connection, feed._replace(round_ms=later_ms))
@@ -154,35 +207,41 @@ def _run_round(apply: ApplyContext, feed: Feed) -> int:
 
 def resync(apply: ApplyContext, handler: Any) -> bool | Rejection:
     """Apply `hook.resync`: begin another pass over all keys of a hook."""
+    feeds = _feeds_of(apply.connection, handler)
+    if isinstance(feeds, Rejection):
+        return feeds
+    for feed in feeds:
+        key_passes.restart(apply, feed)
+    return True
+
+
+def dismiss(apply: ApplyContext, handler: Any) -> bool | Rejection:
+    """Apply `hook.dismiss`, and return whether the hook was reported."""
+    feeds = _feeds_of(apply.connection, handler)
+    if isinstance(feeds, Rejection):
+        return feeds
+    reported = [feed for feed in feeds if key_passes.resync_reason(apply.connection, feed)]
+    for feed in reported:
+        cleared = feed._replace(needs_resync=None, checked_revision=apply.revision)
+        key_feeds.store(apply.connection, cleared)
+    return bool(reported)
+
+
+def _feeds_of(connection: apsw.Connection, handler: Any) -> list[Feed] | Rejection:
     if not isinstance(handler, str):
         return malformed("handler: expected a string")
-    connection = apply.connection
     if registrations.find(connection, handler) is None:
         return Rejection("unknown_handler", f'there is no handler "{handler}"')
     names = handler_groups.of_handler(connection, handler)
     feeds = [feed for name in names if (feed := key_feeds.find(connection, name))]
     if not feeds:
         return malformed(f'handler: "{handler}" is not a hook on keys, or has not started yet')
-    for feed in feeds:
-        key_feeds.store(connection, feed.with_new_pass(apply.revision))
-    apply.wakeups.leader_work += 1
-    return True
-
-
-def _round_due_ms(connection: apsw.Connection, feed: Feed) -> int | None:
-    due_ms: int | None = 0
-    if feed.next_key is None:
-        query = "SELECT min(due_ms) FROM held_keys WHERE group_id = ? AND resumed_at = ?"
-        due_ms = connection.execute(query, (feed.group_id, NOT_RESUMED)).get
-    if due_ms is None or not key_feeds.is_round_finished(connection, feed):
-        return None
-    return max(due_ms, feed.next_round_ms, feed.round_ms + _yield_ms(connection, feed))
+    return feeds
 
 
 def _yield_ms(connection: apsw.Connection, feed: Feed) -> int:
     """Return the least duration of a round. It is 0 unless much was written meanwhile."""
-    end = max((revision for _, revision in msgpack.unpackb(feed.round_ends)), default=0)
-    is_busy = log.last_revision(connection) - end > feed.round_size // 4
+    is_busy = log.last_revision(connection) - feed.round_end > feed.round_size // 4
     return 1000 * feed.round_size // KEY_PASS_BUSY_RATE if is_busy else 0
 
 

@@ -75,7 +75,7 @@ class WorkerPort:
 
     def redact(self, delivery: Delivery) -> Delivery | None:
         """Return an event as a subscriber with the same grants would get it. Hot path."""
-        if self._grants is None or self._reads_topic(delivery.topic):
+        if self._grants is None or self._reads_topic(delivery.topic) or delivery.is_reset:
             return delivery
         return redact_delivery(delivery, self._grants)
 

@@ -21,6 +21,7 @@ from hooks.conditions.evaluator import Evaluator
 from hooks.configuration.definition import group_name
 from hooks.execution.session import lease_clock_ms
 from hooks.ports import Unavailable
+from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
 from pubsub.group_state import worker_losses
@@ -74,6 +75,9 @@ class WorkerSession:
         handlers, refusals = await deployer.accept(hooks, is_resumed=is_resumed)
         limits = {name: getattr(self._limits, name) for name in _SHARED_LIMITS}
         self._send((messages.ATTACHED, self._heartbeat_ms, refusals, limits))
+        for handler in handlers:
+            if not is_resumed and (warning := view_warning(handler)):
+                self._send((messages.WARNING, handler.name, warning))
         if handlers and not self._draining.is_set():
             node_service = self._node.hooks.runtime.service
             assert node_service is not None, "requests come after the start"

@@ -17,7 +17,7 @@ import msgpack
 import trio
 
 from hooks.configuration.definition import group_name
-from hooks.replicated import key_feeds
+from hooks.control import key_progress
 from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.hook_worker import HookWorker
@@ -88,13 +88,12 @@ class Mirrors(ClientsWorkload):
         if node is None or not super().is_done():
             return False
         connection, group = node.machine.connection, group_name(NAME)
-        progress = key_feeds.describe(connection, group)
-        if progress is None or progress["is_listing"]:
+        progress = key_progress.describe(connection, group)
+        if progress is None or progress["is_listing"] or progress["failing"]:
             return False
         newest = {e.key: e.revision for e in self.world.archive.events if e.topic == KEY_CHANGED}
         return all(
             groups.is_completed(connection, group, str(key), revision)
-            and key_feeds.resumed_at(connection, group, str(key)) <= revision
             for key, revision in newest.items()
         )
 

@@ -29,6 +29,7 @@ UNANSWERED = {
     "hook.forget",
     "hook.release",
     "hook.resync",
+    "hook.dismiss",
 }
 """Requests that cannot succeed here: they need a second node, or a certain kind of handler."""
 

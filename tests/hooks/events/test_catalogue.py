@@ -44,9 +44,11 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.group.event_redriven": (1, "group revision topic data redrives"),
     "hooks.group.called": (1, "group topic data timeout_ms"),
     "hooks.group.timer_fired": (1, "group topic data name"),
+    "hooks.group.reset": (1, "group prefix"),
     "hooks.group.key_changed": (
         1,
-        "group key revision reason value value_encoding old_value old_value_encoding failures",
+        "group key revision reason value value_encoding old_value old_value_encoding failures"
+        " is_old_unknown",
     ),
     "hooks.job.submitted": (1, "queue id name"),
     "hooks.job.completed": (1, "queue id name attempt"),

@@ -44,6 +44,7 @@ SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
     "hooks.group.key_changed": ("hook.h", 5, "written", b"new", 4, b"\xff", 0),
     "hooks.group.called": ("hook.h", "t", (b"v", None, None), 1_000),
     "hooks.group.timer_fired": ("hook.h", "t", (b"v", None, None), "idle"),
+    "hooks.group.reset": ("hook.h", "accounts/"),
     "hooks.job.submitted": ("mail", 7, "send"),
     "hooks.job.completed": ("mail", 7, "send", 1),
     "hooks.job.dead": ("mail", 7, "send", 5, "boom"),

@@ -312,7 +312,7 @@ def test_a_loop_stays_stopped_although_its_key_is_retried() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("loop/a", 0)
-            await cluster.eventually(lambda: len(cluster.events("hooks.hook.failed")) >= 3)
+            await cluster.eventually(lambda: len(cluster.attempts("again")) > EFFECT_HOPS_MAX + 3)
         assert len(cluster.events("hooks.kv.write_committed")) <= 1 + EFFECT_HOPS_MAX
         assert 'key "loop/a"' in cluster.events("hooks.hook.failed")[-1].data[5]
 

@@ -21,6 +21,7 @@ class HooksFacade(Facade[Hooks]):
     forget = SharedMethod(Hooks.forget)
     release = SharedMethod(Hooks.release)
     resync = SharedMethod(Hooks.resync)
+    dismiss = SharedMethod(Hooks.dismiss)
     settings = SharedMethod(Hooks.settings)
     set_publish_topics = SharedMethod(Hooks.set_publish_topics)
     events = SharedMethod(Hooks.events)

@@ -75,7 +75,7 @@ Counters = Annotated[
 
 
 class KeyProgress(TypedDict):
-    """How far a group of a hook on keys has got. The last two counts stop at 100,000."""
+    """How far a group of a hook on keys has got. `remaining` and `failing` stop at 100,000."""
 
     group: str
     pass_number: Annotated[int, Doc("1 for the first pass; `hook.resync` starts another.")]
@@ -83,6 +83,17 @@ class KeyProgress(TypedDict):
     listed: Annotated[int, Doc("The keys that it has passed.")]
     remaining: int
     failing: Annotated[int, Doc("The keys that are being retried.")]
+    is_resetting: Annotated[bool, Doc("Whether the pass waits for `on_reset`.")]
+    needs_resync: Annotated[str | None, Doc("Why the hook's results may be wrong.")]
+
+
+class FailingKey(TypedDict):
+    """A key that a hook on keys retries. It names its group if the handler has several."""
+
+    group: NotRequired[str]
+    key: Annotated[str | None, Doc("Null for `on_reset`.")]
+    failures: int
+    error: Annotated[str | None, Doc("That of the last attempt, if it is known.")]
 
 
 class GroupFunction(TypedDict):
@@ -102,6 +113,8 @@ class HandlerDetails(_HandlerFields):
     partitions: list[HandlerPartition]
     member_names: list[str]
     key_progress: NotRequired[Annotated[list[KeyProgress], Doc("Only for a hook on keys.")]]
+    failing_keys: NotRequired[Annotated[list[FailingKey], Doc("Up to 100 of them.")]]
+    warnings: NotRequired[list[str]]
     functions: NotRequired[list[GroupFunction]]
     letters: list[HandlerDeadLetter]
     dead_letters: Annotated[list[HandlerDeadLetter], Doc("The same as `letters`.")]

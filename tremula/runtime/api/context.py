@@ -80,6 +80,8 @@ class Usage:
     has_client = False
     client_reads = 0  # requests for keys, which no commit validates
     in_workflow = False  # the store belongs to its steps
+    changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
+    continues_reset = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +160,12 @@ class HookContext:
                 on_writes=self._warn_of_client_reads,
             )
         return self.usage.store
+
+    def continue_reset(self) -> None:
+        """In `on_reset`: run the function again after this transaction, and before the pass."""
+        if not self.delivery.is_reset:
+            raise RuntimeError("only the on_reset function of a hook on keys can continue a reset")
+        self.usage.continues_reset = True
 
     def _note_key_read(self) -> None:
         self.usage.client_reads += 1

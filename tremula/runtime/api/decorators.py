@@ -32,7 +32,7 @@ from tremula.jobs.options import JobOptions, check_default_options
 from tremula.jobs.periodic import Schedules
 from tremula.runtime.api.hook_options import HookKeywords, Scope
 from tremula.runtime.api.injected import parse_injected
-from tremula.runtime.api.marks import Mark, set_mark, with_attributes
+from tremula.runtime.api.marks import MARK, Mark, set_mark, with_attributes
 from tremula.runtime.project import Isolation, Loop, validate
 from tremula.runtime.tasks.callables import is_async, validate_callable
 from tremula.values.units import format_timedeltas
@@ -83,7 +83,11 @@ def hook(
     given = given_options(options)
     if pattern is None and "keys" in given:
         pattern = KEY_CHANGED
-    declared = Mark(pattern, name, given)
+    on_reset = None
+    if callable(reset := options.get("on_reset")):
+        on_reset = with_attributes(reset)  # several hooks may share the function
+        vars(on_reset).update({MARK: Mark(None, name, {}), LOOP: loop})
+    declared = Mark(pattern, name, given, on_reset=on_reset)
 
     def mark(function: _F) -> _F:
         set_mark(function, declared)
@@ -97,6 +101,8 @@ def given_options(options: Mapping[str, object]) -> dict[str, object]:
     """Return a hook's options as a table would have them."""
     known = HookKeywords.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
+    if "on_reset" in given:
+        given["on_reset"] = True
     return dict(format_timedeltas(given))
 
 

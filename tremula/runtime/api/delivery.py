@@ -17,7 +17,7 @@ from tremula.events import publisher
 from tremula.events.addressing import TIMER_FIRED, resolve
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from tremula.events.event import Event
-from tremula.events.key_changes import KEY_CHANGED, KeyChange
+from tremula.events.key_changes import KEY_CHANGED, RESET, KeyChange
 from tremula.events.topics import is_reserved
 from tremula.values import exact_json, zoned_json
 
@@ -58,7 +58,16 @@ class Delivery(NamedTuple):
     @property
     def is_call(self) -> bool:
         """Whether a caller waits for the result."""
-        return self.fact == self.event.revision and self.topic != KEY_CHANGED
+        return self.fact == self.event.revision and self.topic not in (KEY_CHANGED, RESET)
+
+    @property
+    def is_reset(self) -> bool:
+        """Whether this runs the `on_reset` of a hook on keys."""
+        return self.fact == self.event.revision and self.topic == RESET
+
+    def logs_failure(self, attempt: int) -> bool:
+        """Return False for the retries of a key, which never end. `hooks.info` has their errors."""
+        return attempt == 1 or not self.is_change
 
     @property
     def failures(self) -> int:

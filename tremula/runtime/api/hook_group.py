@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, Unpack
 
+from tremula.events.key_changes import RESET
 from tremula.runtime.api.decorators import LOOP, given_options
 from tremula.runtime.api.hook_options import HookKeywords
 from tremula.runtime.api.marks import MARK, Mark, function_name, set_mark
@@ -92,3 +93,9 @@ def options_of(group: HookGroup) -> dict[str, object]:
     """Return the options of a group's handler, with the pattern and name of each function."""
     functions = [[each.pattern, each.name] for each in functions_of(group)]
     return {**group._options, "functions": functions}
+
+
+def reset_of(name: str, function: Callable[..., Any]) -> list[GroupFunction]:
+    """Return the `on_reset` of a hook, if any. A runner finds it by its topic, as in a group."""
+    on_reset = getattr(function, MARK).on_reset
+    return [] if on_reset is None else [GroupFunction(name, RESET, on_reset)]

@@ -1,7 +1,7 @@
 """The options of `@hook`. Those that jobs have too are named as in `JobOptions`."""
 
-from collections.abc import Mapping, Sequence
-from typing import Final, Literal, TypedDict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Literal, TypedDict
 
 from tremula.values.units import Duration
 
@@ -14,6 +14,7 @@ class HookOptions(TypedDict, total=False):
     """The options of a hook; see docs/guides/hooks.md. None means the default."""
 
     keys: str | None  # instead of a pattern: get the keys with this prefix, and their changes
+    on_reset: Callable[[Any], object] | None  # with `keys`: clears its results before each pass
     filter: str | None  # a condition; events for which it is false are skipped
     start: Literal["latest", "earliest"] | int | None  # where a new handler starts in the log
     order_by: Literal["key", "handler"] | None  # which events run one at a time, in order

@@ -20,6 +20,7 @@ class Mark:
     below: Callable[..., Any] | None = None  # the function as the next decorator has marked it
     number: int = field(default_factory=count().__next__, compare=False)  # in order of creation
     group: Any = None  # the `HookGroup` of a function, whose name and options these are
+    on_reset: Callable[..., Any] | None = None  # of a hook on keys; its option is then True
 
 
 MARKS_BY_MODULE: Final = WeakKeyDictionary[ModuleType, dict[tuple[str, int, str], Mark]]()

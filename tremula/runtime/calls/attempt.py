@@ -13,10 +13,12 @@ from typing import Any, ClassVar, Final, Self
 
 from tremula.effects import Effect
 from tremula.errors import Rejected
+from tremula.events.key_changes import CONTINUES
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
 from tremula.runtime import project
 from tremula.runtime.api import store
+from tremula.runtime.api.change import read_flags
 from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import (
     GiveUp,
@@ -160,6 +162,9 @@ class _Attempt:
             usage = self._context.usage
             if usage.store is not None or usage.has_client:
                 self.outcome = _with_usage(self.outcome, usage)
+            if (usage.changes or usage.continues_reset) and isinstance(self.outcome, Succeeded):
+                flags = CONTINUES if usage.continues_reset else read_flags(usage.changes)
+                self.outcome = replace(self.outcome, key_flags=flags) if flags else self.outcome
         finally:
             CURRENT.set(self._outer_context)
             causes.CURRENT.set(self._outer_hook)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from tremula.effects import Effect
 from tremula.events.event import Event
+from tremula.events.key_changes import CONTINUES, READ_OLD, READ_UNKNOWN
 from tremula.jobs.backoff import Backoff
 from tremula.jobs.definition import Policy
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
@@ -38,6 +39,7 @@ class Succeeded:
     exchange: Exchange | None = None  # webhooks only
     took_us: int | None = field(default=None, compare=False)  # set by runners that run series
     used_client: bool = field(default=False, compare=False)  # set only if it has effects
+    key_flags: int = 0  # of a hook on keys; see tremula/events/key_changes.py
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,7 @@ class Postponed:
 
 Outcome = Succeeded | Failed | Postponed
 DONE: Final = Succeeded()  # the most frequent outcome, which has a faster path
+_KEY_FLAGS: Final = READ_OLD | READ_UNKNOWN | CONTINUES
 _TOOK_US_MAX: Final = 1 << 50  # longer than any timeout
 _SENT_FIELDS: Final[dict[str, Any]] = {
     "error": str,
@@ -116,7 +119,8 @@ def outcome_to_wire(outcome: Outcome | None, took_us: int | None = None) -> obje
     if isinstance(outcome, Succeeded):
         effects = [each.to_wire() for each in outcome.effects]
         took_us = outcome.took_us if took_us is None else took_us
-        return "succeeded", effects, outcome.result, outcome.exchange, took_us, outcome.used_client
+        usage = outcome.used_client, outcome.key_flags
+        return "succeeded", effects, outcome.result, outcome.exchange, took_us, *usage
     if isinstance(outcome, Failed):
         return "failed", outcome.kind.value, {name: getattr(outcome, name) for name in _SENT_FIELDS}
     return None if outcome is None else ("postponed", outcome.delay_ms)
@@ -132,7 +136,9 @@ def outcome_from_wire(wire: Any, output: str = "") -> Outcome | None:
         case ["succeeded", effects, None | str() | bytes() as result, exchange, took_us, *more]:
             if took_us is None or (type(took_us) is int and 0 <= took_us < _TOOK_US_MAX):
                 effects = tuple(map(_effect_from_wire, effects))
-                return Succeeded(effects, output, result, exchange, took_us, more[:1] == [True])
+                used_client, flags, *_ = (*more, 0, 0)  # older releases send fewer
+                usage = used_client is True, flags & _KEY_FLAGS
+                return Succeeded(effects, output, result, exchange, took_us, *usage)
         case ["failed", kind, dict(sent), *_]:
             fields = {name: sent[name] for name in _SENT_FIELDS if name in sent}
             if all(isinstance(fields[name], _SENT_FIELDS[name]) for name in fields):

@@ -14,9 +14,10 @@ from tremula.runtime.api.change import Change
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.exceptions import Refused
-from tremula.runtime.api.marks import MARK
+from tremula.runtime.api.marks import MARK, Mark
 from tremula.runtime.api.value_types import ValueType
 from tremula.runtime.calls.logs import log
+from tremula.runtime.tasks.callables import validate_callable
 from tremula.values import typed_json
 from tremula.values.signatures import signature_of
 from tremula.values.typed_json import hints
@@ -69,6 +70,7 @@ class PayloadType:
             raise Refused("a parameter of the type Change and the option `keys` need each other")
         change = KeyChange.of(delivery.event.data)
         new = old = None
+        is_old_unknown = change.is_old_unknown
         if change.value is not None:
             try:
                 new = self._value.decode(change.value)
@@ -78,12 +80,14 @@ class PayloadType:
             try:
                 old = self._value.decode(change.old_value)
             except Exception as error:  # not refused, or no write could repair the key
-                log.warning(
-                    "change.old of %r is None, because the previous value does not fit: %s",
-                    delivery.order_key,
-                    error,
-                )
-        return Change(delivery.order_key, new, old, change.revision, change.reason)
+                is_old_unknown = True
+                if not change.failures:
+                    log.warning(
+                        "change.old of %r is None, because the previous value does not fit: %s",
+                        delivery.order_key,
+                        error,
+                    )
+        return Change(delivery.order_key, new, old, change.revision, change.reason, is_old_unknown)
 
 
 class PayloadParameter:
@@ -113,12 +117,14 @@ class PayloadParameter:
 
     def call(self, function: Callable[..., Any], context: HookContext) -> object:
         """Hot path."""
-        payload: object
+        payload: Any
         if context.is_batch:
             payload = list(map(self.item_type().decode, context.deliveries))
         else:
             (delivery,) = context.deliveries
             payload = self._single.decode(delivery)
+        if context.deliveries[0].is_change:
+            context.usage.changes = (*payload,) if context.is_batch else (payload,)
         if self._parameter.kind is Parameter.KEYWORD_ONLY:
             return function(context, **{self._parameter.name: payload})
         return function(context, payload)
@@ -147,11 +153,21 @@ def validate_hook(function: Callable[..., Any], batch_max: object = None) -> str
         return f"cannot get its payload: {error}"
     if not takes_changes and "keys" in getattr(getattr(function, MARK, None), "options", ()):
         return "gets the changes of keys: annotate its parameter as Change[...]"
+    if problem := _reset_problem(getattr(function, MARK, None)):
+        return f"has an on_reset that {problem}"
     if parameter is None and not _takes_only_a_context(function):
         return "takes no event: a handler has one argument, the context, or also the payload"
     if parameter is None and definition is None and not is_decorated(function):
         _report_unfilled(function)
     return None
+
+
+def _reset_problem(mark: Mark | None) -> str | None:
+    if mark is None or "on_reset" not in mark.options:
+        return None
+    if mark.on_reset is None or not _takes_only_a_context(mark.on_reset):
+        return "is not a function with one argument, the context"
+    return validate_callable(mark.on_reset)
 
 
 def missing_context(function: Callable[..., Any]) -> str | None:

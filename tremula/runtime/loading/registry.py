@@ -13,6 +13,7 @@ from tremula.runtime.api.hook_group import (
     functions_of,
     group_of,
     options_of,
+    reset_of,
 )
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
@@ -117,12 +118,14 @@ class Registry:
         if group is None:
             _check(function, where, options)
             self.functions[handler_id] = function
+            members = reset_of(handler_id, function)
         else:
             members = functions_of(group)
             if not members:
                 raise ValueError(f"{where} is a group without functions")
             for each in members:
                 _check(each.function, f"{where}: {each.name}", {})
+        if members:
             self.groups[handler_id] = members
             self.functions |= {each.id: each.function for each in members}
         self._declared[handler_id] = declared

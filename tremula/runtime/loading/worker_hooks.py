@@ -11,6 +11,7 @@ from tremula.runtime.api.hook_group import (
     functions_of,
     group_of,
     options_of,
+    reset_of,
 )
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
@@ -66,7 +67,8 @@ def _of_function(name: str, function: Function) -> list[Handler]:
     declaration = _declare(name, function.__module__, {**mark.options, "pattern": mark.pattern})
     if problem := _problem_of(function, mark.options.get("batch_max")):
         declaration = f"it {problem}"
-    return [Handler(None, name, function, Policy(), declaration)]
+    on_reset = handlers_of_group(reset_of(name, function), declaration)
+    return [Handler(None, name, function, Policy(), declaration), *on_reset]
 
 
 def _of_group(name: str, group: HookGroup) -> list[Handler]:

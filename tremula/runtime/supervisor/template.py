@@ -155,7 +155,7 @@ class Template(trio.abc.AsyncResource):
         self.plan_by_route = {each.route: each for each in self.plans if each.route}
         for route, functions in self.dispatch.groups.items():
             own = [each for each in self.plans if each.route in functions.by_name.values()]
-            self.plan_by_route[route] = plan_of_group(str(route[1]), own)
+            self.plan_by_route.setdefault(route, plan_of_group(str(route[1]), own))
 
     @property
     def warnings(self) -> list[str]:

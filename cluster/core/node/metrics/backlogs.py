@@ -17,7 +17,7 @@ from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.node.metrics import groups
 from cluster.core.node.metrics.groups import Values
 from cluster.core.node.metrics.handlers import shown_handlers
-from cluster.core.server.backlogs import backlog_counter
+from cluster.core.server.backlogs import backlog_counter, events_of
 from cluster.core.server.node import ServedNode
 from cluster.core.server.reads import read_in_thread
 from hooks.configuration.definition import group_name
@@ -78,7 +78,7 @@ def _collect(
 ) -> dict[str, Values]:
     with backlog_counter(reader, node.open_index) as count_backlog:
         lags: Values = {
-            (name,): max(count_backlog(group).events for group in own)
+            (name,): max(events_of(reader, count_backlog, group) for group in own)
             + job_counts(reader, name).unfinished
             for name, own in handler_groups.items()
         }

@@ -15,7 +15,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.metrics.registry import CORE_METRICS
-from cluster.core.server.backlogs import CountBacklog
+from cluster.core.server.backlogs import CountBacklog, events_of
 from hooks.configuration.definition import group_name, handler_of
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
@@ -131,8 +131,8 @@ def _backlog(
     if tables.is_queue(connection, described["name"]):
         jobs = tables.backlog_of(connection, described["name"].removeprefix(QUEUE_PREFIX), now_ms)
         return jobs.ready + jobs.held, jobs.oldest_ms / 1000
-    waiting = count_backlog(described["name"])
-    return waiting.events, age_s(connection, waiting.oldest, now_ms)
+    lag = events_of(connection, count_backlog, described["name"])
+    return lag, age_s(connection, count_backlog(described["name"]).oldest, now_ms)
 
 
 def _count_owned(connection: apsw.Connection, node_name: str) -> dict[str, int]:

@@ -10,12 +10,16 @@ node's name. `cluster hook explain` queries every node.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Unpack
 
 from tremula.client.api.events.subscription import Start
 from tremula.client.api.requesting import Requesting, TimeoutOptions, join_pages, wait_for
+from tremula.errors import TremulaError
+from tremula.events.key_changes import NO_RESET_WARNING
 
 PENDING: Final = "pending"
 
@@ -113,8 +117,18 @@ class Hooks:
         return bool(await self._requesting.request("hook.release", [name], **wait))
 
     async def resync(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
-        """Send a hook on keys all of its keys again. `info` shows the progress."""
+        """Run the `on_reset` of a hook on keys, and send it all keys again as new ones.
+
+        It logs a warning if the hook reads `old` and has no `on_reset`. `info` shows the progress.
+        """
         await self._requesting.request("hook.resync", [name], **wait)
+        with suppress(TremulaError):  # the resync has begun, and the nodes log the warning too
+            if NO_RESET_WARNING in (await self.info(name, **wait)).get("warnings", ()):
+                logging.getLogger("tremula").warning("%s: %s", name, NO_RESET_WARNING)
+
+    async def dismiss(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Clear the report that a hook on keys needs a resync. Return False if there was none."""
+        return bool(await self._requesting.request("hook.dismiss", [name], **wait))
 
     async def settings(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the cluster-wide hook settings."""
