@@ -18,7 +18,8 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
 from hooks.execution.partition import Item, State
 from hooks.execution.roster import ActiveConfig
-from hooks.execution.work import DecideFilter, HandlerWork
+from hooks.execution.selection import DecideFilter
+from hooks.execution.work import HandlerWork
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
 from tremula.groups.assignment import partition_of

@@ -405,7 +405,8 @@ class HookService:
         if lane in agenda:
             return
         feed = None if self._stopping else self._reader.key_feeds.get(work)
-        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms, feed and feed.due_ms()):
+        feed_ms = None if feed is None else feed.due_ms()
+        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms, feed_ms):
             if due_ms is not None:
                 agenda.add_at(lane, due_ms)
         is_full = self._attempts.in_flight >= self.limits.attempts_in_flight_max

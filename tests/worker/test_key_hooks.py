@@ -60,7 +60,7 @@ def test_a_worker_and_a_command_get_the_keys(tmp_path: Path) -> None:
             assert getattr(client.get("total"), "value", None) == b"10"
             client.hooks.resync("total")
             until_sync(lambda: client.hooks.info("total")["lag"] == 0)
-            assert (client.get("total", type=int), client.get("resets", type=int)) == (10, 2)
+            assert (client.get("total", int), client.get("resets", int)) == (10, 2)
     assert json.loads(exported.read_text().splitlines()[0])["type"] == "hooks.group.reset"
     data = json.loads(exported.read_text().splitlines()[-1])["data"]
     assert (data["key"], data["reason"], data["value"]) == ("accounts/a", "deleted", None)
