@@ -28,6 +28,9 @@ Plain = Enum("Plain", {"A": "a", "B": 2, "C": 0.5})
 Bits = IntFlag("Bits", "A B")
 TEXTS = st.sampled_from(LIKE_JSON) | st.text().filter(lambda text: text != "null")
 REPEATED_HOUR = [datetime(2027, 10, 31, 2, 30, tzinfo=PARIS, fold=fold) for fold in (0, 1)]
+TIMES = st.datetimes(datetime(1970, 1, 1), timezones=st.sampled_from([None, UTC, PARIS]))
+CENTURY = timedelta(days=36_500)
+PERIOD = make_dataclass("Period", [("start", datetime), ("length", timedelta)])
 MEETING = create_model("Meeting", x=(datetime, ...))
 
 
@@ -40,13 +43,16 @@ IN_MODELS: list[Typed] = [
     (str, TEXTS),
     (float, st.floats(allow_nan=False, allow_infinity=False)),
     (Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
-    (datetime, st.datetimes(datetime(1970, 1, 1), timezones=st.sampled_from([None, UTC, PARIS]))),
-    (datetime, st.sampled_from(REPEATED_HOUR)),
+    (
+        datetime,
+        TIMES.filter(lambda t: t.replace(fold=0).utcoffset() == t.replace(fold=1).utcoffset()),
+    ),
 ]
 LEAVES = st.sampled_from(
     [
         *IN_MODELS,
-        *((kind, st.from_type(kind)) for kind in (bytes, timedelta, Plain)),
+        *((kind, st.from_type(kind)) for kind in (bytes, Plain)),
+        (timedelta, st.timedeltas(-CENTURY, CENTURY)),
         (float, st.integers()),
         (Name, TEXTS.map(Name)),
         (PurePosixPath, TEXTS.map(PurePosixPath)),
@@ -88,9 +94,8 @@ def read(value: object, hint: Any) -> Any:
 
 @settings(max_examples=150)
 @given(TYPES.flatmap(lambda typed: st.tuples(st.just(typed[0]), typed[1])))
-@example((timedelta, timedelta.max))
-@example((datetime, REPEATED_HOUR[0]))
-@example((deque[MEETING], deque([MEETING(x=REPEATED_HOUR[0])])))
+@example((PERIOD, PERIOD(REPEATED_HOUR[1], timedelta.max)))
+@example((list[MEETING], [MEETING(x=REPEATED_HOUR[0])]))
 @example((float, 2**53 + 1))
 @example((Word, Word('"1"')))
 @example((bytearray, bytearray(b"1")))
@@ -113,9 +118,14 @@ def test_a_decimal_gets_all_digits_of_a_number(text: str) -> None:
     assert [read(f'{{"x": {text}}}', kind).x for kind in PRICES] == [Decimal(text)] * 2
 
 
-def test_an_ordinary_time_is_stored_as_plain_iso_8601() -> None:
-    """Other programs parse it."""
-    assert read(datetime(2027, 1, 1, tzinfo=PARIS), bytes) == b'"2027-01-01T00:00:00+01:00"'
+def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Other programs parse it. It keeps its instant, and a warning says how to keep its zone."""
+    warn_once.cache_clear()
+    assert read(REPEATED_HOUR[1], bytes) == b'"2027-10-31T02:30:00+01:00"'
+    assert read(REPEATED_HOUR[1], datetime) == REPEATED_HOUR[1].astimezone(UTC)
+    assert "use a dataclass to keep its zone" in caplog.text
 
 
 def test_putting_none_warns_once(caplog: pytest.LogCaptureFixture) -> None:

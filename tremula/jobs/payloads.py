@@ -13,7 +13,7 @@ def encode_payload(payload: object, content_type: str | None = None) -> tuple[by
         return bytes(payload), content_type
     if isinstance(payload, str) and content_type is not None:
         return payload.encode(), content_type
-    return _as_json(payload, is_stored=False), content_type or JSON
+    return _as_json(payload), content_type or JSON
 
 
 def encode_value(value: object) -> bytes:
@@ -29,18 +29,16 @@ def encode_value(value: object) -> bytes:
             'put(key, None) stores the same bytes as the string "null", and the key still exists:'
             " use delete(key) to remove it"
         )
-    return _as_json(value, is_stored=True)
+    return _as_json(value)
 
 
-def _as_json(payload: object, *, is_stored: bool) -> bytes:
+def _as_json(payload: object) -> bytes:
     try:
         text = as_json(payload)
     except TypeError:
         from tremula.values import typed_json  # slow to import
 
         data = typed_json.encode_members(payload)
-        if is_stored and typed_json.needs_exact_times(payload):
-            data = typed_json.encode(payload, exact_times=True)
         typed_json.report_lost_zones(payload, data, "a payload without an annotation")
         text = as_json(data)
     return text.encode()

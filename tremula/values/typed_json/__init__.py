@@ -4,7 +4,6 @@ The data never names a class. The reader's annotation alone decides what is cons
 writer reads its own data back, and refuses or reports a value that would arrive changed.
 """
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -12,10 +11,9 @@ from tremula.values import zoned_json
 from tremula.values.typed_json.changes import Severity, ValueChanged, report, warn_once
 from tremula.values.typed_json.comparison import find_changes
 from tremula.values.typed_json.decoding import decode
-from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode, is_json
+from tremula.values.typed_json.encoding import encode, is_json
 from tremula.values.typed_json.hints import annotation
-from tremula.values.typed_json.records import fields_of, is_model, is_record
-from tremula.values.typed_json.times import needs_exact_notation
+from tremula.values.typed_json.records import is_record
 
 __all__ = [
     "Severity",
@@ -26,7 +24,6 @@ __all__ = [
     "encode_as_own_type",
     "encode_members",
     "is_json",
-    "needs_exact_times",
     "report_lost_zones",
 ]
 
@@ -70,21 +67,6 @@ def _with_encoded_records(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _with_encoded_records(item) for key, item in value.items()}
     return list(map(_with_encoded_records, value)) if isinstance(value, list | tuple) else value
-
-
-def needs_exact_times(value: Any) -> bool:
-    """Whether a value contains a time that is read back as equal only from the exact notation."""
-    if type(value) in SCALARS:
-        return False
-    if is_model(type(value)):
-        value = value.model_dump()  # without excluded fields, which may refer to a parent
-    elif is_record(value):
-        value = list(fields_of(value).values())
-    if isinstance(value, Mapping):
-        value = list(value.items())
-    if isinstance(value, COLLECTIONS):
-        return any(map(needs_exact_times, value))
-    return needs_exact_notation(value)
 
 
 def report_lost_zones(value: Any, data: Any, subject: str) -> None:

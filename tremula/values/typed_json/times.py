@@ -54,15 +54,6 @@ def parse_moment(kind: type[datetime] | type[time], text: Any) -> datetime | tim
     return local
 
 
-def needs_exact_notation(value: object) -> bool:
-    """Whether a value is a time that would not even be equal after the plain notation."""
-    if isinstance(value, datetime):  # in an hour that repeats, it equals no time of another zone
-        return value.replace(fold=0).utcoffset() != value.replace(fold=1).utcoffset()
-    if isinstance(value, timedelta):
-        return abs(value) >= _EXACT_AS_FLOAT and value.microseconds != 0
-    return False
-
-
 def exact_seconds(duration: timedelta) -> float | str:
     if abs(duration) < _EXACT_AS_FLOAT:
         return duration.total_seconds()
