@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple, NoReturn, Protocol
 
 from tremula.client.blocking import BlockingClient
 from tremula.events.decoded import Event
+from tremula.events.key_changes import CONTINUES
 from tremula.events.topics import Pattern, did_you_mean
 from tremula.jobs.backoff import HOOK_RETRIES, Retries
 from tremula.limits.events import EFFECT_HOPS_MAX
@@ -85,6 +86,7 @@ class _Hook:
     ) -> None:
         options: dict[str, Any] = mark.options
         self.function = function
+        self.on_reset = mark.on_reset
         self.name = str(mark.name or getattr(function, "__name__", type(function).__name__))
         _validate(self.name, function, mark)
         self._rules = _node_rules(self.name, mark)
@@ -97,7 +99,7 @@ class _Hook:
         if "keys" in options:
             self._on_failure = "block"
             self.progress.feed = self.progress.feed or FakeFeed(
-                options["keys"], f"hook.{self.name}"
+                options["keys"], f"hook.{self.name}", reset_revision=-1 if mark.on_reset else 0
             )
         self._has_one_order = options.get("order_by") == "handler"
         after = options.get("after", ())
@@ -116,6 +118,8 @@ class _Hook:
             failed = {revision for revision, count in progress.failures.items() if count}
             feed.supersede([*filter(self.needs, feed.changes(log))], failed)
             log = feed.changes(log)
+            if feed.reset_revision:
+                return log
         unstarted: dict[str, int] = {}  # the newest such revision of each key
         for delivery in filter(self.needs, log):
             revision, key = delivery.revision, self._key(delivery)
@@ -140,7 +144,7 @@ class _Hook:
 
     def needs(self, delivery: Delivery) -> bool:
         is_open = delivery.revision not in self.progress.finished
-        return is_open and self.pattern.matches(delivery.topic)
+        return is_open and (self.pattern.matches(delivery.topic) or delivery.is_reset)
 
     def batches(self, log: Sequence[Delivery], hooks: Sequence[_Hook]) -> Iterator[list[Delivery]]:
         """Yield the events of each attempt. The caller runs it before it takes the next."""
@@ -162,6 +166,8 @@ class _Hook:
 
     def settle(self, revisions: Sequence[int], outcome: Outcome) -> _State:
         state: _State = "completed" if isinstance(outcome, Succeeded) else "scheduled"
+        if isinstance(outcome, Succeeded) and (feed := self.progress.feed):
+            feed.reset_revision = feed.reset_revision - 1 if outcome.key_flags & CONTINUES else 0
         if isinstance(outcome, Failed):
             state = self._count_failure(revisions, outcome)
             if state == "dead":
@@ -228,6 +234,8 @@ class HookAttempt(FakeAttempt[HookRun]):
         )
         error = hook.progress.filter_errors.get(revision)
         function = hook.function if error is None else partial(_refuse, error)
+        if hook.on_reset is not None and context.delivery.is_reset:
+            function = hook.on_reset
         super().__init__(state, lambda: client, function, context)
 
     def settle(self, outcome: Outcome, *, raise_errors: bool) -> HookRun:
@@ -303,8 +311,6 @@ def _validate(name: str, function: Callable[..., Any], mark: Mark) -> None:
         raise TypeError(f"{name} has no pattern; for a job, use run_jobs")
     for key in options.keys() - known.keys():
         raise TypeError(f'{name}: @hook has no option "{key}"{did_you_mean(key, known)}')
-    if mark.on_reset is not None:
-        raise unsupported(f"the on_reset of {name}")
     problem = validate_function(function) or validate_hook(function, options.get("batch_max"))
     if problem := problem or missing_context(function):
         raise TypeError(f"{name} {problem}")

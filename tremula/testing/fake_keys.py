@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tremula.events.key_changes import KEY_CHANGED, KeyChange, Reason
+from tremula.events.key_changes import KEY_CHANGED, RESET, KeyChange, Reason
 from tremula.runtime.api.delivery import Delivery
+from tremula.testing.fake_state import make_event
 
 
 @dataclass
@@ -15,9 +16,13 @@ class FakeFeed:
     group: str
     pass_revision: int | None = None  # the end of the log when the hook first ran
     superseded: set[int] = field(default_factory=set)  # these followed a failure, or have failed
+    reset_revision: int = 0  # of a pending `on_reset`; negative, to be that of no event
 
     def changes(self, log: Sequence[Delivery]) -> list[Delivery]:
         """Return the keys that existed when the hook first ran, and then their changes."""
+        if self.reset_revision:
+            event = make_event(self.reset_revision, RESET, None, (self.group, self.prefix))
+            return [Delivery(event, RESET, triggered=False, fact=event.revision)]
         if self.pass_revision is None:
             self.pass_revision = log[-1].revision if log else 0
         own = [

@@ -16,6 +16,7 @@ import pytest
 
 from hooks.conditions.condition import problem
 from hooks.configuration.handlers import parse_handler
+from simulation.testing import Cluster, SimulatedCluster
 from tests.cluster.cli_node import running_node
 from tests.hooks.conditions.test_conditions import evaluate_condition, written
 from tests.hooks.workbench import write_event
@@ -189,7 +190,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     """A new one needs a test here, or where its page is run."""
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
-    here |= {"pay_interest", "migrate_accounts"}
+    here |= {"pay_interest", "migrate_accounts", "overdrawn"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
     elsewhere |= {"spend"}  # tests/hooks/calls/
     elsewhere |= {"admit", "assign"}  # tests/hooks/transactions/test_ranges_simulated.py
@@ -256,10 +257,20 @@ def test_the_hooks_on_keys_follow_the_store(
     """The guide's own test passes too."""
     index: dict[str, Any] = {}
     search = SimpleNamespace(
-        index=index.__setitem__, delete=lambda key: index.pop(key, None), is_empty=lambda: not index
+        clear=index.clear,
+        index=index.__setitem__,
+        delete=lambda key: index.pop(key, None),
+        is_empty=lambda: not index,
     )
     monkeypatch.setitem(sys.modules, "search", search)
-    bank = program("docs/guides/key-hooks.md", tmp_path, "def mirror", "def total", "def test_")
+    bank = program(
+        "docs/guides/key-hooks.md",
+        tmp_path,
+        "def mirror",
+        "def total",
+        "def overdrawn",
+        "def test_",
+    )
     with FakeCluster() as cluster:
         bank["test_mirror"](cluster)
     account = bank["Account"]
@@ -272,6 +283,18 @@ def test_the_hooks_on_keys_follow_the_store(
         cluster.run_hooks(bank["mirror"], bank["total"])
         assert index == {"accounts/a": account(3), "accounts/c": account(0)}
         assert values(cluster, "totals/balance") == [3]
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.batch([put(f"overdrawn/stale/{number}", 0) for number in range(60)])
+            await client.hooks.resync("overdrawn")
+            for balance, count in [(-1, 1), (1, 0)]:
+                await client.hooks.wait(
+                    "overdrawn", await client.put("accounts/a", account(balance))
+                )
+                assert await client.count(prefix="overdrawn/") == count
+
+    SimulatedCluster(1).run(scenario, hooks=[bank["overdrawn"]], nodes=1)
 
 
 def test_the_test_of_the_testing_guide_passes(tmp_path: Path) -> None:
