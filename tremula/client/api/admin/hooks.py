@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple, Unpack
 from tremula.client.api.events.subscription import Start
 from tremula.client.api.requesting import Requesting, TimeoutOptions, join_pages, wait_for
 from tremula.errors import TremulaError
-from tremula.events.key_changes import NO_RESET_WARNING
 
 PENDING: Final = "pending"
 
@@ -123,8 +122,8 @@ class Hooks:
         """
         await self._requesting.request("hook.resync", [name], **wait)
         with suppress(TremulaError):  # the resync has begun, and the nodes log the warning too
-            if NO_RESET_WARNING in (await self.info(name, **wait)).get("warnings", ()):
-                logging.getLogger("tremula").warning("%s: %s", name, NO_RESET_WARNING)
+            for warning in (await self.info(name, **wait)).get("warnings", ()):
+                logging.getLogger("tremula").warning("%s: %s", name, warning)
 
     async def dismiss(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
         """Clear the report that a hook on keys needs a resync. Return False if there was none."""
