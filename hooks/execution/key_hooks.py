@@ -91,6 +91,8 @@ class KeyFeed:
         delivery, failure = self._to_delivery(event, change)
         if failure is None or feed.is_exact:
             work.offer(delivery, failure=failure)
+        if resumed_at and (item := partition.open.get(revision)):
+            item.resumed_at = resumed_at
 
     def _to_delivery(self, event: Event, stored: KeyChange) -> tuple[Delivery, Failed | None]:
         """Add a missing value from the store, or return the failure that hands the change back."""

@@ -100,6 +100,7 @@ class Item:
     traceparent: str | None = None
     # Of a hook on keys:
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
+    resumed_at = 0  # the events of its key before this were obsolete when it was read
     key_flags = 0  # see `Succeeded.key_flags`
     is_filtered = False  # it is completed without an attempt
     # See `transactions`:

@@ -90,7 +90,7 @@ def drop_later_changes(item: Item) -> None:
         assert later.delivery is not None
         if later.delivery.order_key != key:
             continue
-        if later.delivery.failures:
+        if later.retry or later.resumed_at > item.revision:
             return  # the cluster has held the key for another reason, and has resumed it already
         partition.discard(later)
     partition.failed_keys[key] = item

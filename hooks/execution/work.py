@@ -40,8 +40,10 @@ from tremula.effects import Effect
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
+from tremula.values.read_sets import CHECK
 
 FILTER_POLL_MS: Final = 20  # how often a blocked event polls for its filter's decision
+_EMPTY_COMMIT: Final = (Effect(CHECK, ([], 0)),)
 
 
 class SharedPosition:
@@ -417,6 +419,8 @@ class HandlerWork:
         newest = items[-1]
         if newest.guard is not None:
             effects = newest.guard.protect(effects)
+        if not effects and newest.key_flags and len(items) > 1:
+            effects = _EMPTY_COMMIT  # an obsolete change may have cancelled those of other keys
         if effects:
             if self.transactions.repeats_success(items, effects, now_ms, took_ms):
                 return
@@ -568,6 +572,7 @@ class HandlerWork:
             self._starts.shaping.cancel(items[-1])
         if items[-1].state is not State.GONE:
             for item in items:
+                item.alone |= self.definition.keys is not None  # or one key would hold its batch
                 self._starts.snooze(item)
             self._starts.wait(items, min(due_ms, items[0].deadline_ms))
 

@@ -116,6 +116,11 @@ class KeyCheckpoint:
             if not self._flags[offer.event] & CONTINUES:
                 return key_passes.end_reset(apply, feed)
             failing_keys.hold_reset(apply, feed)
+            # The floors wait for the reset, so its earlier runs would add up to COMPLETIONS_MAX.
+            apply.connection.execute(
+                "DELETE FROM group_completions WHERE group_id = ? AND revision BETWEEN ? AND ?",
+                (feed.group_id, feed.clean_revision + 1, offer.event - 1),
+            )
         elif offer.next_event and (next_event := apply.event_at(offer.next_event)):
             failing_keys.hold_at(apply, feed, next_event, NOT_RUN)
         else:
