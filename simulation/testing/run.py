@@ -242,12 +242,11 @@ class Run(Hosts):
         ]
         nodes = [node for node in serving if node is not None]
         newest = max(nodes, key=lambda node: node.machine.revision, default=None)
-        if newest is None or newest.machine.revision <= len(self.log):
+        read_to = self.log[-1].revision if self.log else 0
+        if newest is None or newest.machine.revision <= read_to:
             return
         self.cluster_id = newest.cluster_id or ""
-        found = newest.read_events(len(self.log) + 1, 1 << 30, 1 << 40)
-        assert isinstance(found, list), "nothing removes events"
-        for event in found:
+        for event in newest.read_events(read_to + 1, 1 << 30, 1 << 40):
             self.log.append(event)
             self.record("log", f"{event.revision} {event.topic} {event.key or ''}".rstrip())
 
