@@ -8,7 +8,7 @@ import trio
 
 from pubsub.consumer_groups import checkpoint
 from simulation.testing import Cluster, SimulatedCluster
-from tremula import Change, Effect, HookContext, Snooze, effects, hook
+from tremula import AsyncHookContext, Change, Effect, Snooze, effects, hook
 from tremula.client import Client
 
 REFUSED = effects.put("k", b"", lease=404)
@@ -29,7 +29,7 @@ def test_a_batch_without_effects_runs_again_if_a_change_was_obsolete() -> None:
     """In the second batch, the obsolete change of one key cancels the change of another."""
 
     @hook(keys="n/", batch_max=2, partitions=1, concurrency=1)
-    async def total(context: HookContext, changes: list[Change[int]]) -> Effect | None:
+    async def total(context: AsyncHookContext, changes: list[Change[int]]) -> Effect | None:
         if any(each.new == 50 for each in changes):
             return REFUSED
         difference = sum((each.new or 0) - (each.old or 0) for each in changes)
@@ -44,7 +44,7 @@ def test_the_failure_of_an_obsolete_change_drops_no_valid_one() -> None:
     """The change that has resumed the key is filtered, so it is not between them."""
 
     @hook(keys="n/", filter='data.value != "3"')
-    async def copy(context: HookContext, change: Change[int]) -> Effect:
+    async def copy(context: AsyncHookContext, change: Change[int]) -> Effect:
         if change.new == 2:
             await trio.sleep(2)
             raise ConnectionError
@@ -62,13 +62,13 @@ def test_a_reset_may_have_any_number_of_transactions(monkeypatch: pytest.MonkeyP
     """The floor does not move meanwhile, and only so many completions fit above it."""
     monkeypatch.setattr(checkpoint, "COMPLETIONS_MAX", 4)
 
-    async def reset(context: HookContext) -> None:
+    async def reset(context: AsyncHookContext) -> None:
         context.store.increment("total")
         if await context.store.get("total", int) != 10:
             context.continue_reset()
 
     @hook(keys="n/", on_reset=reset)
-    async def total(context: HookContext, change: Change[int]) -> Effect:
+    async def total(context: AsyncHookContext, change: Change[int]) -> Effect:
         return effects.increment("total", change.new or 0)
 
     assert total_after(total, lambda client: client.put("n/a", 100)) == 110
@@ -78,7 +78,7 @@ def test_a_snoozing_key_does_not_hold_its_batch() -> None:
     """A snooze does not say which key it is for, so each change then runs alone."""
 
     @hook(keys="n/", batch_max=2, partitions=1)
-    async def total(context: HookContext, changes: list[Change[int]]) -> Effect:
+    async def total(context: AsyncHookContext, changes: list[Change[int]]) -> Effect:
         if changes[0].key == "n/a" and not await context.store.get("total"):
             raise Snooze("1s")
         return effects.increment("total", len(changes))

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from tremula import Change, Effect, HookContext, Retry, Snooze, effects, hook
+from tremula import AsyncHookContext, Change, Effect, Retry, Snooze, effects, hook
 
 KINDS: Final = ("total", "index", "mirror")
 TROUBLES: Final = ("fails", "is refused", "snoozes", "retries", "hangs")
@@ -88,12 +88,12 @@ class Application:
         return module
 
     def _declare(self, kind: str, release: Release) -> object:
-        async def reset(context: HookContext) -> list[Effect]:
+        async def reset(context: AsyncHookContext) -> list[Effect]:
             refused = await self._suffer(self.troubles.get(None))
             await getattr(self, f"_reset_{kind}")(context)
             return refused
 
-        async def handle(context: HookContext, changes: Any) -> list[Effect]:
+        async def handle(context: AsyncHookContext, changes: Any) -> list[Effect]:
             refused = []
             for change in changes if context.is_batch else [changes]:
                 of_value = change.new and change.new.trouble
@@ -118,17 +118,17 @@ class Application:
                 await trio.sleep_forever()
         return [self._random.choice(REFUSED)] if trouble else []
 
-    async def _update_total(self, context: HookContext, change: Change[Account]) -> None:
+    async def _update_total(self, context: AsyncHookContext, change: Change[Account]) -> None:
         new, old = (each.balance if each else 0 for each in (change.new, change.old))
         if self._reads_total:
             context.store.put("total", (await context.store.get("total", int) or 0) + new - old)
         else:
             context.store.increment("total", new - old)
 
-    async def _reset_total(self, context: HookContext) -> None:
+    async def _reset_total(self, context: AsyncHookContext) -> None:
         context.store.put("total", 0)
 
-    async def _update_index(self, context: HookContext, change: Change[Account]) -> None:
+    async def _update_index(self, context: AsyncHookContext, change: Change[Account]) -> None:
         await context.store.get("contended")
         if change.old is not None:
             context.store.delete(f"index/{change.old.email}")
@@ -138,7 +138,7 @@ class Application:
                 raise ValueError(f"{entry} is taken")
             context.store.put(entry, change.key)
 
-    async def _reset_index(self, context: HookContext) -> None:
+    async def _reset_index(self, context: AsyncHookContext) -> None:
         await context.store.get("contended")
         entries = await context.store.range(prefix="index/", limit=RESET_KEYS_MAX)
         for entry in entries:
@@ -146,7 +146,7 @@ class Application:
         if len(entries) == RESET_KEYS_MAX:
             context.continue_reset()
 
-    async def _update_mirror(self, context: HookContext, change: Change[Account]) -> None:
+    async def _update_mirror(self, context: AsyncHookContext, change: Change[Account]) -> None:
         if change.revision < self._revisions.get(change.key, 0):
             return
         self._revisions[change.key] = change.revision
@@ -154,7 +154,7 @@ class Application:
         if change.new is not None:
             self.mirrored[change.key] = change.new.balance
 
-    async def _reset_mirror(self, context: HookContext) -> None:
+    async def _reset_mirror(self, context: AsyncHookContext) -> None:
         self.mirrored.clear()
         if not self._keeps_revisions:
             self._revisions.clear()

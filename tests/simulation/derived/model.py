@@ -158,7 +158,7 @@ class Model:
             derived = await client.get("total", int)
         elif kind == "index":
             entries = (await client.range(prefix="index/")).entries
-            derived = {each.key: each.value.decode() for each in entries}
+            derived = {each.key: (each.value or b"").decode() for each in entries}
         expected = self._release.compute(kind, await self._accounts())
         return None if derived == expected else f"{name} is wrong: {derived}, not {expected}"
 
@@ -178,7 +178,7 @@ class Model:
 
     async def _accounts(self) -> dict[str, dict[str, Any]]:
         page = await self._client.range(prefix="accounts/")
-        return {each.key: json.loads(each.value) for each in page.entries}
+        return {each.key: json.loads(each.value or b"") for each in page.entries}
 
     async def _heal(self) -> None:
         """End all troubles, and replace only the values that the hooks cannot handle."""

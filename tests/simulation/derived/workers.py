@@ -57,6 +57,7 @@ class Worker:
     async def _handle(self, client: Client, request: Request, delivery: Delivery) -> Outcome:
         on_change, on_reset = self._hooks[request.handler]
         site: Any = SimpleNamespace(of_async=lambda origin: client)
+        assert request.timeout_ms is not None
         deadline = Deadline(request.timeout_ms, trio.current_time)
         context = HookContext(
             deliveries=tuple(map(Delivery.from_wire, request.deliveries)),
