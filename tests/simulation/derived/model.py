@@ -73,7 +73,7 @@ class Model:
         self._random = random
         self._operations = operations
         # A new hook does not know that a restore has lost revisions.
-        starts_anew = not {"forget", "remove_group"}.isdisjoint(operations)
+        starts_anew = "forget" in operations
         self._application = Application(Random(random.random()), keeps_revisions=not starts_anew)
         excluded = random.choice([None, None, KEYS[1]])
         self._release = Release(batch_max=random.choice([1, 1, 3]), excluded=excluded)
@@ -296,7 +296,8 @@ class Model:
             await self._request("group.skip", f"hook.{name}", event.revision)
 
     async def remove_group(self) -> None:
-        await self._request("group.remove", f"hook.{self._any_name()}")
+        with pytest.raises(Rejected, match="belongs to a handler"):
+            await self._client.request("group.remove", [f"hook.{self._any_name()}"])
 
     async def forget(self) -> None:
         await self._stop(self._workers)
