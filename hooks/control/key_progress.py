@@ -1,11 +1,13 @@
 """What queries say about a hook on keys: its pass, and its failing keys."""
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 import apsw
 
 from hooks.control.known_handlers import KnownHandler
+from hooks.execution.service import HookService
 from hooks.limits import FAILING_KEYS_LISTED_MAX, KEYS_COUNTED_MAX
 from hooks.ports import ClusterPort
 from hooks.replicated import failing_keys, key_feeds, key_passes
@@ -28,13 +30,14 @@ def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
     }
 
 
-def details(connection: apsw.Connection, handler: KnownHandler) -> dict[str, Any]:
+def details(service: HookService, handler: KnownHandler) -> dict[str, Any]:
     """Return the fields that `hooks.info` has only for a hook on keys."""
     if handler.definition.keys is None:
         return {}
+    connection = service.port.connection
     feeds = _feeds_of(connection, handler)
     warnings = [view_warning(handler.definition)]
-    if any(feed.reads_old and not feed.has_reset for feed in feeds):
+    if any(feed.lacks_reset for feed in feeds):
         warnings.append(NO_RESET_WARNING)
     failing = [
         ({"group": feed.group} if len(feeds) > 1 else {}) | each
@@ -45,9 +48,21 @@ def details(connection: apsw.Connection, handler: KnownHandler) -> dict[str, Any
         "key_progress": [
             {"group": f.group, **(describe(connection, f.group) or {})} for f in feeds
         ],
-        "failing_keys": failing,
+        "failing_keys": [*failing, *_retrying(service, handler)][:FAILING_KEYS_LISTED_MAX],
         "warnings": [*filter(None, warnings)],
     }
+
+
+def _retrying(service: HookService, handler: KnownHandler) -> Iterator[dict[str, Any]]:
+    """Yield the keys that wait on this node for the delay of a `Retry`, and so have no row."""
+    for lane in service.lanes_of(handler.name):
+        for partition in lane.work.partitions.values():
+            for item in islice(partition.open.values(), FAILING_KEYS_LISTED_MAX):
+                if item.delivery and item.failures and not (item.retry or item.delivery.failures):
+                    key, last = item.delivery.event.key, item.failures[-1]
+                    may_be_erased = item.revision <= service.history.erased_to
+                    error = None if may_be_erased else last.error.partition("\n")[0]
+                    yield {"key": key, "failures": max(1, item.attempt - 1), "error": error}
 
 
 def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
@@ -65,11 +80,14 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
             "its on_reset has not succeeded" if is_reset else f"failing keys: {_counted(count)}"
         )
         yield f"{problem}; see `cluster hook info {name}`"
+    if any(feed.is_over_quota for feed in feeds):
+        yield "its pass waits, because the daily quota of its owner is used up"
     reasons = (key_passes.resync_reason(connection, feed) for feed in feeds)
     if reason := next(filter(None, reasons), None):
+        first = "" if handler.definition.on_reset else "add on_reset and "
         yield (
-            f"its results may be wrong, because {reason}: run `cluster hook resync {name}`, or"
-            f" `cluster hook dismiss {name}` if they are right"
+            f"its results may be wrong, because {reason}: {first}run `cluster hook resync {name}`,"
+            f" or `cluster hook dismiss {name}` if they are right"
         )
 
 

@@ -99,7 +99,7 @@ def handler_info(service: HookService, name: str, counted: Counted) -> dict[str,
             for node, report in reports
         ],
         "groups": handler.groups_in_use,
-        **key_progress.details(service.port.connection, handler),
+        **key_progress.details(service, handler),
         "partitions": partitions,
         "member_names": sorted(members),
         "dead_letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],  # as in earlier releases

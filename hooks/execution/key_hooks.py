@@ -15,7 +15,7 @@ from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
 from hooks.limits import KEY_OUTAGE_FAILURES, KEY_OUTAGE_RETRY_RATE
 from hooks.ports import ClusterPort
-from hooks.replicated import failing_keys, key_feeds
+from hooks.replicated import failing_keys, key_feeds, key_passes
 from hooks.replicated.failing_keys import Offer
 from hooks.replicated.key_feeds import RESET_KEY, Feed
 from pubsub import history
@@ -173,6 +173,8 @@ class KeyFeed:
         is_owned = work.partitions.get(partition.number) is partition and not partition.is_quiet
         if not is_owned or not work.buffer.has_room_for_retry():
             return False
+        if self.stored.is_resetting and key_passes.is_restored(self._port.connection, self.stored):
+            return False  # this may be a copy of the cluster in which the reset was requested
         offer = failing_keys.find_offer(self._port.connection, self.stored.group_id, revision)
         if offer is None:
             return True

@@ -236,8 +236,14 @@ def count(connection: apsw.Connection, feed: Feed) -> int:
     return key_feeds.count_rows(connection, "held_keys AS h", *_failing_sql(connection, feed))
 
 
+def count_held(connection: apsw.Connection, feed: Feed) -> int:
+    """Count the keys that wait without an event, and a pending reset."""
+    condition = "group_id = ? AND resumed_at = ?"
+    return key_feeds.count_rows(connection, "held_keys", condition, (feed.group_id, NOT_RESUMED))
+
+
 def listing(connection: apsw.Connection, feed: Feed, limit: int) -> list[dict[str, Any]]:
-    """Return some of those keys that have failed. Errors from before EXACT_SINCE are None."""
+    """Return some of the keys that have failed. Errors from before EXACT_SINCE are None."""
     condition, bindings = _failing_sql(connection, feed)
     rows = connection.execute(
         "SELECT key, failures, error FROM held_keys AS h LEFT JOIN key_retries USING(key, group_id)"

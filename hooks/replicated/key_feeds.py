@@ -59,6 +59,7 @@ CREATE TABLE IF NOT EXISTS key_feed_details(
     fence_token INTEGER,
     has_reset INTEGER NOT NULL,
     is_resetting INTEGER NOT NULL,
+    is_over_quota INTEGER NOT NULL,
     reads_old INTEGER NOT NULL,
     needs_resync TEXT,
     filter TEXT,
@@ -104,6 +105,7 @@ class Feed(NamedTuple):
     fence_token: int | None = None  # a clean start waits for the owners with a token up to this
     has_reset: bool = False  # the hook has `on_reset`
     is_resetting: bool = False  # nothing else runs until that has committed
+    is_over_quota: bool = False  # the pass waits for its owner's quota
     reads_old: bool = False  # an attempt has read `change.old`
     needs_resync: str | None = None  # why its results may be wrong, apart from a restore
     filter: str | None = None
@@ -113,6 +115,11 @@ class Feed(NamedTuple):
     def is_exact(self) -> bool:
         """Whether the cluster has reached EXACT_SINCE."""
         return self.checked_revision is not None
+
+    @property
+    def lacks_reset(self) -> bool:
+        """Whether a resync would add every key to the hook's results again."""
+        return self.reads_old and not self.has_reset
 
     @property
     def round_end(self) -> int:
@@ -185,11 +192,11 @@ def find(connection: apsw.Connection, group: str) -> Feed | None:
 
 def store(connection: apsw.Connection, feed: Feed) -> None:
     """Insert or replace a feed."""
-    values = "VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-    connection.execute(f"REPLACE INTO key_feeds {values}", feed[1:_DETAILS_AT])
+    rows: dict[str, tuple[Any, ...]] = {"key_feeds": feed[1:_DETAILS_AT]}
     if feed.is_exact:
-        details = (feed.group_id, *feed[_DETAILS_AT:])
-        connection.execute(f"REPLACE INTO key_feed_details {values}", details)
+        rows["key_feed_details"] = (feed.group_id, *feed[_DETAILS_AT:])
+    for table, row in rows.items():
+        connection.execute(f"REPLACE INTO {table} VALUES({', '.join('?' * len(row))})", row)
 
 
 def addressees(connection: apsw.Connection, feed: Feed) -> dict[str, int]:

@@ -19,7 +19,13 @@ from pubsub.consumer_groups import group_control
 from pubsub.consumer_groups.checkpoint import Outcome
 from pubsub.group_state import worker_losses
 from pubsub.group_state.group_tables import DeadLetter
-from tremula.events.key_changes import CONTINUES, KEY_CHANGED, READ_OLD, READ_UNKNOWN
+from tremula.events.key_changes import (
+    CONTINUES,
+    KEY_CHANGED,
+    NO_RESET_WARNING,
+    READ_OLD,
+    READ_UNKNOWN,
+)
 from tremula.limits.events import COMPLETIONS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -97,8 +103,10 @@ class KeyCheckpoint:
             if self.admit([revision]):
                 feed = self._complete_retry(feed, offer)
         for revision, flags in self._flags.items():
-            if flags & READ_OLD:
+            if flags & READ_OLD and not feed.reads_old:
                 feed = feed._replace(reads_old=True)
+                if feed.lacks_reset and feed.pass_number > 1:  # its resync could not know that
+                    apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
             if flags & READ_UNKNOWN and revision > feed.clean_revision:
                 feed = key_passes.report(
                     apply, feed, f"it read an unknown `old` in event {revision}"

@@ -32,7 +32,7 @@ def restart(apply: Apply, feed: Feed) -> None:
     connection = apply.connection
     feed = feed.with_new_pass(apply.revision)
     if apply.version >= EXACT_SINCE:
-        if feed.reads_old and not feed.has_reset:
+        if feed.lacks_reset:
             apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
         _keep_only_removals(connection, feed)
         owned = [each for each in load_partitions(connection, feed.group_id) if each.owner]
@@ -110,9 +110,13 @@ def report(apply: Apply, feed: Feed, reason: str) -> Feed:
 
 def resync_reason(connection: apsw.Connection, feed: Feed) -> str | None:
     """Return why a hook's results may be wrong, or None."""
-    if history.restored_at(connection) > (feed.checked_revision or feed.pass_revision):
-        return "the cluster was restored or recovered"
-    return feed.needs_resync
+    is_behind = is_restored(connection, feed)
+    return "the cluster was restored or recovered" if is_behind else feed.needs_resync
+
+
+def is_restored(connection: apsw.Connection, feed: Feed) -> bool:
+    """Return whether the cluster was restored since the last resync or dismissal."""
+    return history.restored_at(connection) > (feed.checked_revision or feed.pass_revision)
 
 
 # Deploys
@@ -166,7 +170,7 @@ def _follow(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
     )
     if stored is None or stored.prefix != feed.prefix:
         restart(apply, feed)
-        if feed.reads_old and not feed.has_reset:  # a deploy has no one to show a warning to
+        if feed.lacks_reset:  # a deploy has no one to show a warning to
             restarted = key_feeds.find(connection, group.name)
             assert restarted is not None, "it was just stored"
             reason = "its `keys` have changed, and it reads `old` but has no on_reset"

@@ -82,8 +82,7 @@ def events_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -
     lag = count_backlog(group).events
     if (feed := key_feeds.find(state, group)) is None:
         return lag
-    keys = max(lag, failing_keys.count(state, feed)) + key_feeds.count_remaining(state, feed)
-    return max(keys, int(feed.is_resetting))
+    return lag + failing_keys.count_held(state, feed) + key_feeds.count_remaining(state, feed)
 
 
 class _BudgetedReader:

@@ -53,6 +53,7 @@ class _Round:
         feed = feed._replace(
             round_ends=msgpack.packb(sorted(self._ends.items())),
             round_failures=0,
+            is_over_quota=False,
             round_size=self._size,
             round_ms=self._apply.elapsed_ms,
         )
@@ -198,7 +199,7 @@ def _run_round(apply: ApplyContext, feed: Feed) -> int:
         message = "the pass of a hook on keys waits: its owner's quota is used up"
         apply.warn(message, group=feed.group, owner=account.principal)
         later_ms = apply.elapsed_ms + KEY_RETRY_MS_MAX
-        key_feeds.store(apply.connection, feed._replace(round_ms=later_ms))
+        key_feeds.store(apply.connection, feed._replace(round_ms=later_ms, is_over_quota=True))
         return 0
     size = _Round(apply, feed).run()
     key_events.charge(apply, account, first_event)
@@ -210,6 +211,11 @@ def resync(apply: ApplyContext, handler: Any) -> bool | Rejection:
     feeds = _feeds_of(apply.connection, handler)
     if isinstance(feeds, Rejection):
         return feeds
+    account = key_events.account_of(apply, feeds[0]) if feeds[0].has_reset else None
+    if account is not None and account.refusal(1):  # the results would stay empty
+        return Rejection(
+            "limit_exceeded", "the daily quota of the hook's owner is used up: raise it"
+        )
     for feed in feeds:
         key_passes.restart(apply, feed)
     return True
@@ -224,6 +230,7 @@ def dismiss(apply: ApplyContext, handler: Any) -> bool | Rejection:
     for feed in reported:
         cleared = feed._replace(needs_resync=None, checked_revision=apply.revision)
         key_feeds.store(apply.connection, cleared)
+        record_change(apply, feed.group)  # a reset may have waited for this
     return bool(reported)
 
 

@@ -183,14 +183,26 @@ async def test_a_hook_does_not_use_the_quota_of_a_writer(teams: Teams) -> None:
     assert await result(teams) == (1, None)
 
 
+@simulated()
+async def test_a_used_up_quota_refuses_a_resync(teams: Teams) -> None:
+    """The reset would run, but not the pass. A pass that waits for the quota is a problem."""
+    await put_all(teams, 30, "1".rjust(1_000))
+    token = await teams.admin.tokens.create("shop", GRANTS, quota_bytes=5_000)
+    await teams.start(token["token"], {"name": "total", "keys": "shop/", "on_reset": True})
+    assert "quota" in (await info_once(teams, lambda info: info["problem"]))["problem"]
+    with pytest.raises(Rejected, match="quota"):
+        await teams.admin.hooks.resync("total")
+
+
 @dataclass
 class Account:
     balance: int
     owner: str
 
 
-def zero(context: HookContext) -> None:
+def zero(context: HookContext) -> object:
     context.store.put("sum", 0)
+    return True  # ignored
 
 
 @hook(keys="shop/", name="total", on_reset=zero, timeout="30s", partitions=1)
@@ -226,6 +238,8 @@ async def test_keys_that_wait_hold_no_pass(teams: Teams) -> None:
     await teams.admin.hooks.enable("total")
     await teams.cluster.sleep(5)
     assert await teams.admin.get("sum", int) == 47
+    info = await teams.admin.hooks.info("total")
+    assert (info["lag"], [each["key"] for each in info["failing_keys"]]) == (3, ["shop/002"])
 
 
 def test_only_an_access_to_old_counts_as_a_read() -> None:

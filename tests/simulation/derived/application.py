@@ -75,6 +75,7 @@ class Application:
         """With `keeps_revisions`, the mirror refuses older revisions even after a reset."""
         self.troubles: dict[str | None, str] = {}  # by key; None stands for `on_reset`
         self.mirrored: dict[str, int] = {}
+        self.reset_attempts = 0
         self._revisions: dict[str, int] = {}
         self._keeps_revisions = keeps_revisions
         self._random = random
@@ -89,6 +90,7 @@ class Application:
 
     def _declare(self, kind: str, release: Release) -> object:
         async def reset(context: AsyncHookContext) -> list[Effect]:
+            self.reset_attempts += 1
             refused = await self._suffer(self.troubles.get(None))
             await getattr(self, f"_reset_{kind}")(context)
             return refused

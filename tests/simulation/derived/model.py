@@ -337,7 +337,10 @@ class Model:
         vars(run.observer)["watch"] = lambda machine: None  # it knows only one history of Raft
         machine.start()
         await self._cluster.wait_leader()
+        resets = self._application.reset_attempts
         await self._deploy(self._release)
+        await trio.sleep(1)
+        assert self._application.reset_attempts == resets, "a restore has run on_reset"
 
     # Deploys
 

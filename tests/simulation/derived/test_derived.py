@@ -47,7 +47,7 @@ def test_results_are_exact_or_reported(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "operations", ["write_bad_value trouble_key trouble_reset cap", "restore outage capture"]
+    "operations", ["write_bad_value trouble_key trouble_reset cap", "restore trouble_reset capture"]
 )
 def test_failures_meet_resets_and_restores(operations: str) -> None:
     """A few random seeds would miss these combinations."""

@@ -101,7 +101,7 @@ def given_options(options: Mapping[str, object]) -> dict[str, object]:
     """Return a hook's options as a table would have them."""
     known = HookKeywords.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
-    if "on_reset" in given:
+    if given.pop("on_reset", None):
         given["on_reset"] = True
     return dict(format_timedeltas(given))
 

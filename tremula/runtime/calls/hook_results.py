@@ -52,7 +52,8 @@ def _is_result(function: Callable[..., Any], delivery: Delivery, returned: objec
     if isinstance(returned, list | tuple) and any(isinstance(each, Effect) for each in returned):
         return False
     if not are_effects(returned):
-        return delivery.is_call or _declared_type(function) not in (Any, object, NoneType)
+        is_expected = delivery.is_call or delivery.is_reset  # as in `lambda _: redis.flushdb()`
+        return is_expected or _declared_type(function) not in (Any, object, NoneType)
     return delivery.is_call and _declared_type(function) is not NoneType
 
 
