@@ -68,6 +68,9 @@ def hold_at(apply: Apply, feed: Feed, event: Event, error: str) -> None:
     if event.revision <= feed.clean_revision:
         change = change.without_old()
     is_current = change.is_current(key_feeds.current_revision(apply.connection, key))
+    if is_current and change.is_removal and feed.is_exact:
+        # The key may have existed again since, and a mirror that saw that refuses older revisions.
+        change = change._replace(revision=apply.revision)
     failures = change.failures + 1
     held = HeldKey(
         key=key,

@@ -85,3 +85,20 @@ def test_a_snoozing_key_does_not_hold_its_batch() -> None:
 
     puts = [effects.put(key, 1) for key in ("n/a", "n/b")]
     assert total_after(total, lambda client: client.batch(puts)) == 2
+
+
+def test_a_retried_delete_is_newer_than_the_values_that_followed_it() -> None:
+    """Otherwise a mirror that refuses older revisions would keep such a value."""
+    seen: list[Change[int]] = []
+
+    @hook(keys="n/")
+    async def mirror(context: AsyncHookContext, change: Change[int]) -> Effect | None:
+        if change.old == 2:
+            raise ConnectionError
+        seen.append(change)
+        return REFUSED if len(seen) == 2 else None
+
+    writes = [each for n in (1, 2) for each in (effects.put("n/a", n), effects.delete("n/a"))]
+    total_after(mirror, lambda client: client.batch(writes))
+    assert [each.new for each in seen] == [1, None, 2, None]
+    assert seen[3].revision > seen[2].revision
