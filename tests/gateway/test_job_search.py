@@ -37,6 +37,7 @@ def test_bulk_actions_change_exactly_the_matches(guarded: DashboardWithTokens) -
     dashboard.open_screen("search", "Sign in")
     dashboard.sign_in(guarded.token("op", grants=["jobs.manage:mail*", "jobs.read:readable"]))
     page.wait_for("62 jobs, newest first")
+    page.wait(f"{first_cells('Queues')} === 'readable'")
     assert "secret" not in page.text()
     page.fill("Search jobs", "ANN")
     page.click("Search the jobs")
@@ -80,6 +81,7 @@ def test_the_overview_leads_to_a_dead_job(guarded: DashboardWithTokens) -> None:
     page.wait_for("Attempt 1 failed")
     error = "document.querySelector('pre.problem')"
     assert page.evaluate(f"{error}.scrollWidth <= {error}.clientWidth")
+    assert page.evaluate(first_cells("Jobs of mail")) == str(mail)
 
 
 def test_metrics_count_attempts_by_queue_and_name(live: LiveGateway) -> None:

@@ -241,7 +241,7 @@ export function detailHeader(title, close) {
   return inline(
     h("h2", { class: "breaks" }, title),
     spacer(),
-    h("a", { class: "button", href: close, "aria-label": "Close the details" }, "Close"),
+    h("a", { class: "button close", href: close, "aria-label": "Close the details" }, "Close"),
   );
 }
 

@@ -46,7 +46,7 @@ export function jobDetail(view, { job, run }, onChange) {
   const isFinished = ["completed", "cancelled", "dead"].includes(job.state);
   return detailCard(
     { key: `job ${id}`, label: `Job ${id}` },
-    detailHeader(`${job.name} ${id}`, view.link({ ...NO_TIMELINE, job: null })),
+    detailHeader(`${job.name} ${id}`, view.link({ ...NO_TIMELINE, queue: null, job: null })),
     inline(
       stateBadge(job.state, job.due_ms),
       run.is_cancelling && badge("is being cancelled", "warning"),

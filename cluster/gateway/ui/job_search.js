@@ -19,30 +19,35 @@ const REST_MS_MAX = 60_000;
 const CHEAP_MS = 250; // a faster one is repeated with every poll
 
 /** The URL parameters of a search, for links that leave it. */
-export const NO_SEARCH = { search: null, name: null, from: null, to: null, state: null, after: null };
+export const NO_SEARCH = {
+  in: null,
+  search: null,
+  name: null,
+  from: null,
+  to: null,
+  state: null,
+  after: null,
+};
 
 export class JobSearch {
   #view;
   #list;
   #noun;
-  #isInQueue;
   #onlyRuns;
   #result = null; // {key, expiresAt}, and {page, counts} or {problem}
 
-  /** With `isInQueue`, the screen selects the queue. Otherwise the form has a field for it. */
-  constructor(view, { isInQueue = false, onlyRuns = false }) {
+  constructor(view, { onlyRuns }) {
     this.#view = view;
     this.#noun = onlyRuns ? "run" : "job";
     this.#list = new PagedList(view, `${this.#noun}s`, (job) => job.id);
-    this.#isInQueue = isInQueue;
     this.#onlyRuns = onlyRuns;
   }
 
   /** The query parameters of the API. */
   get #filters() {
-    const { search, name, from, to, state, ...rest } = Object.fromEntries(this.#view.parameters);
+    const { search, name, from, to, state, in: queue } = Object.fromEntries(this.#view.parameters);
     return {
-      queue: this.#isInQueue ? rest.queue : rest.in,
+      queue,
       state,
       name,
       text: search,
@@ -123,7 +128,7 @@ export class JobSearch {
         type: "search",
         placeholder: "Payload, id, name, key, tag or error",
       }),
-      !this.#isInQueue && field("Queue", "in", { placeholder: "All queues" }),
+      field("Queue", "in", { placeholder: "All queues" }),
       field("Exact name", "name"),
       field("Submitted from", "from", { type: "datetime-local" }),
       field("Submitted until", "to", { type: "datetime-local" }),
@@ -145,7 +150,7 @@ export class JobSearch {
           [RETRY, CANCEL].map((change) => bulkButton(change, filters, counts, onChange)),
         ),
       page.rows.length
-        ? jobTable(this.#view, page.rows, { label, showsQueue: !this.#isInQueue })
+        ? jobTable(this.#view, page.rows, { label, showsQueue: !queue })
         : emptyState(emptyText(this.#noun, filters)),
       this.#list.pageLinks(page),
       commandLine(command("job", "list", ...(queue ? [queue] : []), ...flagsOf(filters))),

@@ -17,28 +17,34 @@ import { jobs } from "./screens/jobs.js";
 import { keys } from "./screens/keys.js";
 import { leases } from "./screens/leases.js";
 import { overview } from "./screens/overview.js";
-import { findJobs, runs } from "./screens/search.js";
+import { runs } from "./screens/runs.js";
 import { tokens } from "./screens/tokens.js";
 import { vetoes } from "./screens/vetoes.js";
 import { webhooks } from "./screens/webhooks.js";
 import { number } from "./text.js";
 
 // Each screen requires at least one of its grants.
-const SCREENS = [
-  ["overview", "Overview", overview, ["observe"]],
-  ["events", "Events", events, ["topics.read"]],
-  ["groups", "Groups", groups, ["observe", "groups.read", "handlers.manage"]],
-  ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
-  ["search", "Find jobs", findJobs, ["jobs.read"]],
-  ["runs", "Runs", runs, ["jobs.read"]],
-  ["handlers", "Handlers", handlers, ["observe", "handlers.manage"]],
-  ["webhooks", "Webhooks", webhooks, ["observe", "webhooks.read"]],
-  ["vetoes", "Veto rules", vetoes, ["observe"]],
-  ["keys", "Keys", keys, ["keys.read"]],
-  ["leases", "Leases", leases, ["leases.read"]],
-  ["tokens", "Tokens", tokens, ["admin"]],
-  ["audit", "Audit", audit, ["topics.read"]],
-];
+const MENU = {
+  Cluster: [["overview", "Overview", overview, ["observe"]]],
+  Application: [
+    ["handlers", "Handlers", handlers, ["observe", "handlers.manage"]],
+    ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
+    ["runs", "Runs", runs, ["jobs.read"]],
+    ["webhooks", "Webhooks", webhooks, ["observe", "webhooks.read"]],
+  ],
+  Data: [
+    ["events", "Events", events, ["topics.read"]],
+    ["groups", "Groups", groups, ["observe", "groups.read", "handlers.manage"]],
+    ["keys", "Keys", keys, ["keys.read"]],
+    ["leases", "Leases", leases, ["leases.read"]],
+  ],
+  Access: [
+    ["tokens", "Tokens", tokens, ["admin"]],
+    ["vetoes", "Veto rules", vetoes, ["observe"]],
+    ["audit", "Audit", audit, ["topics.read"]],
+  ],
+};
+const SCREENS = Object.values(MENU).flat();
 const STATUS_MS = 3_000;
 const NARROW = matchMedia("(max-width: 1079px)"); // as in style.css
 
@@ -95,17 +101,26 @@ function drawNavigation() {
     navigation,
     !app.isSignedOut &&
       !identity.isPortal() &&
-      SCREENS.map(([name, title, , requiredGrants]) =>
+      Object.entries(MENU).map(([group, screens]) =>
         h(
-          "a",
-          {
-            href: `#/${name}`,
-            "aria-current": name === app.name && "page",
-            class: !identity.can(...requiredGrants) && "quiet",
-          },
-          title,
+          "div",
+          { role: "group", "aria-label": group },
+          h("span", { "aria-hidden": "true" }, group),
+          screens.map(menuLink),
         ),
       ),
+  );
+}
+
+function menuLink([name, title, , requiredGrants]) {
+  return h(
+    "a",
+    {
+      href: `#/${name}`,
+      "aria-current": name === app.name && "page",
+      class: !identity.can(...requiredGrants) && "quiet",
+    },
+    title,
   );
 }
 
@@ -163,15 +178,24 @@ function ownGrants() {
   ];
 }
 
+/** Return the URL's screen and parameters. Bookmarks of release 0.6 are translated. */
+function parseLocation() {
+  const [name, query] = location.hash.replace(/^#\/?/, "").split("?");
+  const parameters = new URLSearchParams(query);
+  if (name === "jobs" && parameters.has("queue") && !parameters.has("job"))
+    parameters.set("in", parameters.get("queue"));
+  if (!parameters.has("job")) parameters.delete("queue");
+  return [name === "search" ? "jobs" : name, parameters];
+}
+
 function route() {
   if (app.isSignedOut || !app.hasIdentity) return; // the URL keeps the screen to return to
-  const [screenName, query] = location.hash.replace(/^#\/?/, "").split("?");
+  const [screenName, parameters] = parseLocation();
   const entry =
     SCREENS.find(([name]) => name === (identity.isPortal() ? "webhooks" : screenName)) ??
     SCREENS.find(([, , , requiredGrants]) => identity.can(...requiredGrants)) ??
     SCREENS[0];
   const [name, title, screen, requiredGrants] = entry;
-  const parameters = new URLSearchParams(query);
   if (view && app.name === name) {
     view.setParameters(parameters);
     if (NARROW.matches) scrollTo(0, 0); // on narrow screens the details are above the list
@@ -224,7 +248,7 @@ connection.addEventListener("restored", (event) => {
 addEventListener("hashchange", route);
 addEventListener("keydown", (event) => {
   if (event.key === "Escape" && !document.querySelector("dialog[open]"))
-    document.querySelector(".detail a.button")?.click();
+    document.querySelector("a.close")?.click();
 });
 document.querySelector(".skip").onclick = (event) => {
   event.preventDefault(); // the URL selects the screen

@@ -1,4 +1,4 @@
-// The jobs screen: queues, their jobs by state, and one job with its attempts.
+// The jobs screen: queues and schedules, a search for jobs, and one job with its attempts.
 
 import { openActionDialog } from "../actions.js";
 import { getIfExists, request, get, path } from "../api.js";
@@ -32,27 +32,32 @@ export function jobs(view) {
     queues: new PagedList(view, "queues", (item) => item.queue, "queues_"),
     schedules: new PagedList(view, "schedules", (item) => item.name, "schedules_"),
   };
-  const search = new JobSearch(view, { isInQueue: true });
+  const search = new JobSearch(view, { onlyRuns: false });
   const state = { queues: null, queue: null, job: null, schedule: null, problem: null };
 
   const load = async (parameters, update, options) => {
-    const { queue, job, schedule } = Object.fromEntries(parameters);
+    const { in: queue, job, schedule } = Object.fromEntries(parameters);
     [update.queues, update.schedules] = await fetchLists(lists, options);
     if (parameters !== view.parameters) return;
     if (schedule) update.schedule = await fetchSchedule(schedule, options);
     update.queue = queue && (await getIfExists(path`/queues/${queue}`, options));
-    if (!update.queue) return;
     if (job) Object.assign(update, await fetchJob(parameters, options));
-    else
+    else if (update.queue)
       [update.history, update.group] = await Promise.all([
         get(path`/queues/${queue}/history`, {}, options),
         get(path`/groups/${`job.${queue}`}`, {}, options),
-        search.load(options),
       ]);
+  };
+
+  const loadMatches = async (parameters, _, options) => {
+    if (can("jobs.read") && showsSearch(parameters)) await search.load(options);
   };
 
   const draw = () => {
     const { queue, job, schedule } = state;
+    const matches =
+      showsSearch(view.parameters) &&
+      (can("jobs.read") ? search.render(onChange) : missingGrant(["jobs.read"]));
     view.show(
       screenLayout({
         title: "Jobs and schedules",
@@ -60,23 +65,25 @@ export function jobs(view) {
           submit(queue?.queue, onChange),
         ),
         problem: state.problem,
-        list: state.queues && listCards(view, lists, state),
+        list: job && matches ? card(matches) : state.queues && listCards(view, lists, state),
         detail: job
           ? jobDetail(view, state, onChange)
-          : queue
-            ? queueDetail(view, search, state, onChange)
-            : schedule && scheduleDetail(view, schedule, refresh),
+          : schedule
+            ? scheduleDetail(view, schedule, refresh)
+            : matches && searchCard(view, state, matches, onChange),
       }),
     );
   };
 
-  const refresh = view.poll(POLL_MS, state, load, draw);
+  // A slow search does not delay the lists.
+  const polls = [view.poll(POLL_MS, state, load, draw), view.poll(POLL_MS, {}, loadMatches, draw)];
+  const refresh = () => polls.forEach((poll) => poll());
   const onChange = () => {
     search.expire();
     refresh();
   };
   view.onNavigate(() => {
-    if (state.queue?.queue !== view.parameters.get("queue"))
+    if (state.queue?.queue !== view.parameters.get("in"))
       Object.assign(state, { queue: null, history: null, group: null });
     if (String(state.job?.id) !== view.parameters.get("job")) state.job = null;
     state.schedule = null;
@@ -84,6 +91,12 @@ export function jobs(view) {
     refresh();
   });
   draw();
+}
+
+/** A search stays beside the job that it found, but a plain link to a job starts none. */
+function showsSearch(parameters) {
+  if (parameters.has("job")) return Object.keys(NO_SEARCH).some((name) => parameters.has(name));
+  return !parameters.has("schedule");
 }
 
 function fetchLists({ queues, schedules }, options) {
@@ -165,16 +178,23 @@ function queueTable(queues, selected, link) {
       key: (item) => item.queue,
       selected,
       label: "Queues",
-      href: (item) => link({ queue: item.queue }),
+      href: (item) => link({ in: item.queue }),
     },
   );
 }
 
-function queueDetail(view, search, { queue: { queue, paused }, history, group }, onChange) {
-  const need = `jobs.manage:${queue}`;
+function searchCard(view, state, matches, onChange) {
   return detailCard(
-    { key: `queue ${queue}`, label: `Queue ${queue}` },
-    detailHeader(queue, view.link({ ...NO_SEARCH, queue: null })),
+    { key: "search", label: "Jobs" },
+    state.queue ? queueSummary(view, state, onChange) : h("h2", {}, "Jobs"),
+    matches,
+  );
+}
+
+function queueSummary(view, { queue: { queue, paused }, history, group }, onChange) {
+  const need = `jobs.manage:${queue}`;
+  return [
+    detailHeader(queue, view.link(NO_SEARCH)),
     inline(
       pauseButton(
         {
@@ -191,8 +211,7 @@ function queueDetail(view, search, { queue: { queue, paused }, history, group },
     ),
     history && historyChart(history),
     group && workerList(group),
-    search.render(onChange),
-  );
+  ];
 }
 
 /** Render the members of a queue's group. A group has at most 100. */

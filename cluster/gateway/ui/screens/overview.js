@@ -7,7 +7,7 @@ import { card, remark, spacer, titleBar } from "../layout.js";
 import { commandLine, badge, table } from "../components.js";
 import { SPAN_MS, fetchPastRevisions, rates } from "../rates.js";
 import { command, count, duration, number } from "../text.js";
-import { can, canReadLog } from "../identity.js";
+import { canReadLog } from "../identity.js";
 
 const POLL_MS = 3_000;
 const SHOWN_MAX = 3; // findings shown before the list is expanded
@@ -122,8 +122,7 @@ async function countDead(total, options) {
 /** Dead jobs and the dead letters of groups are on different screens. */
 function deadLinks({ total, jobs }) {
   const links = [];
-  const jobsUrl = can("jobs.read:*") ? "#/search?state=dead" : "#/jobs";
-  if (jobs > 0) links.push({ text: count(jobs, "dead job"), url: jobsUrl });
+  if (jobs > 0) links.push({ text: count(jobs, "dead job"), url: "#/jobs?state=dead" });
   if (total > jobs) links.push({ text: count(total - jobs, "dead letter"), url: "#/groups" });
   return links;
 }

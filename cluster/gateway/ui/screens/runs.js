@@ -1,4 +1,4 @@
-// The screens that search all queues: one for all jobs, and one for workflow runs.
+// The runs screen: a search for workflow runs in all queues.
 
 import { screenLayout } from "../components.js";
 import { fetchJob, jobDetail } from "../job_detail.js";
@@ -7,11 +7,8 @@ import { card } from "../layout.js";
 
 const POLL_MS = 2_000;
 
-export const findJobs = (view) => searchScreen(view, "Find jobs", { onlyRuns: false });
-export const runs = (view) => searchScreen(view, "Workflow runs", { onlyRuns: true });
-
-function searchScreen(view, title, searchOptions) {
-  const search = new JobSearch(view, searchOptions);
+export function runs(view) {
+  const search = new JobSearch(view, { onlyRuns: true });
   const state = { job: null, run: null, problem: null };
 
   const load = async (parameters, update, options) => {
@@ -22,7 +19,7 @@ function searchScreen(view, title, searchOptions) {
   const draw = () =>
     view.show(
       screenLayout({
-        title,
+        title: "Workflow runs",
         problem: state.problem,
         list: card(search.render(onChange)),
         detail: state.job && jobDetail(view, state, onChange),
