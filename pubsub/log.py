@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import apsw
 import msgpack
 
+from tremula.events import sources
 from tremula.events.event import Event, Meta, array_header, decode, topic_name
 from tremula.limits.events import (
     SEGMENT_BYTES_MAX,
@@ -184,6 +185,22 @@ def columns(
         return None
     topics, keys, _, metas = zip(*events, strict=True)
     return Columns(revisions, topics, keys, metas, *last)
+
+
+def newest(
+    connection: apsw.Connection, events_max: int, bytes_max: int
+) -> list[tuple[Event, str | None]]:
+    """Return the newest events in order, with their sources. One entry may exceed `bytes_max`."""
+    found: list[tuple[Event, str | None]] = []
+    for row in connection.execute("SELECT * FROM event_batches ORDER BY first_revision DESC"):
+        batch = Batch(*row)
+        stored = msgpack.unpackb(batch.blob, use_list=False, strict_map_key=False)
+        for event in reversed(batch.events(batch.first_revision, batch.count)):
+            found.append((event, sources.in_meta(stored[event.ordinal][-1])))
+        bytes_max -= len(batch.blob)
+        if len(found) >= events_max or bytes_max <= 0:
+            break
+    return found[:events_max][::-1]
 
 
 def event_at(connection: apsw.Connection, revision: int) -> Event | None:

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
+from tremula.events import sources
 from tremula.events.event import Event, Meta, array_header, decode
 from tremula.limits.events import LOOKUP_BATCHES_MAX, LOOKUP_BYTES_MAX
 
@@ -72,6 +73,10 @@ class EventLookup:
             if stored is not None and stored[-1] is not None:
                 metas[revision] = stored[-1]
         return metas
+
+    def source_at(self, connection: apsw.Connection, revision: int) -> str | None:
+        """Return the handler, job or group that wrote an event, if any."""
+        return sources.in_meta(self.metas_at(connection, [revision]).get(revision))
 
     def _batch_of(self, connection: apsw.Connection, revision: int) -> _CachedBatch | None:
         row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()

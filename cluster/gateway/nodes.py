@@ -27,6 +27,7 @@ from cluster.features.support.diagnosis import (
 )
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient, receive_on_loop
+from hooks.attempts.activity import merge_activity
 from hooks.control.stage import merge
 from tremula.client import ClientOptions, Endpoint, open_trio_client
 from tremula.client.asyncio import AsyncioClient
@@ -192,7 +193,7 @@ async def history(call: Call) -> Response:
         {**each, "node": result["node"]} for result in reached for each in result["attempts"]
     ]
     attempts.sort(key=lambda attempt: -int(attempt.get("started_ms") or 0))
-    fields = {"nodes_asked": queried, "nodes_answered": len(reached)}
+    fields = {"nodes_asked": queried, "nodes_answered": len(reached), **merge_activity(reached)}
     return json_response({"handler": name, "attempts": attempts[:limit], **fields})
 
 
@@ -201,7 +202,10 @@ async def explain(call: Call) -> Response:
     query = {"revision": call.revision()}
     reached, queried = await _query_all(call, "hooks.explain", query)
     rows = merge(result["handlers"] for result in reached)
-    return json_response({"handlers": rows, "nodes_asked": queried, "nodes_answered": len(reached)})
+    fields = {"handlers": rows, "nodes_asked": queried, "nodes_answered": len(reached)}
+    if source := reached[0]["event"].get("source"):
+        fields["source"] = source
+    return json_response(fields)
 
 
 async def _query_all(call: Call, name: str, *arguments: Any) -> tuple[list[dict[str, Any]], int]:

@@ -402,6 +402,8 @@ ROUTES: Final = (
           "-X POST $api/schedules/nightly/resume", result="changed", errors="404"),
     Route("POST", "/schedules/{name}/run", "schedule.run", "-X POST $api/schedules/nightly/run",
           result="times", errors="404 409"),
+    Route("GET", "/map", "hooks.map", "$api/map", errors="404"),
+    Route("GET", "/story", "hooks.story", '"$api/story?key=ann"'),
     Route("GET", "/handlers", "hooks.list", "$api/handlers"),
     Route("GET", "/handlers/{handler}", "hooks.info", "$api/handlers/charge_card", errors="404"),
     Route("GET", "/handlers/{handler}/history", nodes.history, "$api/handlers/charge_card/history",

@@ -549,11 +549,14 @@ class _NodeCounts(TypedDict):
 
 class EventStages(_NodeCounts):
     handlers: list[handlers.HandlerStage]
+    source: NotRequired[handlers.Source]
 
 
 class HandlerHistory(_NodeCounts):
     handler: str
     attempts: list[handlers.Attempt]
+    interval_ms: int
+    activity: handlers.Activity
 
 
 class ReachableNode(nodes.Status):

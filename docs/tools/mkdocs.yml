@@ -129,6 +129,7 @@ nav:
       - reference/configuration.md
       - reference/conditions.md
       - reference/calls-and-timers.md
+      - reference/views.md
       - reference/etcd.md
       - reference/processes.md
       - reference/guessed-runtime.md

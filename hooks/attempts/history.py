@@ -6,10 +6,11 @@ effects and coalesced events are recorded here once their checkpoint is confirme
 no I/O.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from hooks.attempts.activity import Activity
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.limits import HookLimits
@@ -38,6 +39,7 @@ class PastAttempt:
     error: str | None
     output: str  # the tail of a command's output
     function: str | None = None  # which one of a group
+    key: str | None = None  # if all of its events have the same
 
     @property
     def revision(self) -> int:
@@ -60,6 +62,7 @@ class History:
         self._past: dict[str, deque[PastAttempt]] = {}
         self._coalesced: dict[str, dict[int, int]] = {}  # handler -> revision -> newer revision
         self._metrics: dict[str, HandlerMetrics] = {}
+        self._activity: defaultdict[str, Activity] = defaultdict(Activity)
         self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
         self.failed_attempts = 0  # of all handlers together, without jobs
         self._failures: deque[list[int]] = deque(maxlen=RECENT_S + 1)  # [second, count] of those
@@ -88,6 +91,9 @@ class History:
             kind = POSTPONED
         if failed is not None and attempt.handler.queue is None:
             self._count_failure(started_ms + duration_ms)
+        interval = self._activity[attempt.handler.name].count(started_ms, duration_ms)
+        interval.failures += failed is not None
+        keys = {delivery.event.key for delivery in attempt.deliveries}
         self._past_of(attempt.handler.name).append(
             PastAttempt(
                 revisions=tuple([delivery.revision for delivery in attempt.deliveries]),
@@ -98,6 +104,7 @@ class History:
                 error=None if failed is None else keep_tail(failed.error, limits.error_bytes_max),
                 output="" if outcome is None else keep_tail(outcome.output, limits.error_bytes_max),
                 function=attempt.handler.function_of(attempt.delivery.topic),
+                key=keys.pop() if len(keys) == 1 else None,
             )
         )
 
@@ -109,11 +116,19 @@ class History:
         started_ms: int,
         duration_ms: int,
         function: str | None = None,
+        key: str | None = None,
     ) -> None:
         """Record that the first attempt for one event has succeeded. Hot path."""
         output = output and keep_tail(output, self._limits.error_bytes_max)
-        done = PastAttempt((revision,), 1, started_ms, duration_ms, DONE, None, output, function)
+        done = PastAttempt(
+            (revision,), 1, started_ms, duration_ms, DONE, None, output, function, key
+        )
         self._past_of(handler).append(done)
+        self._activity[handler].count(started_ms, duration_ms)
+
+    def activity_of(self, handler: str, wall_ms: int) -> list[dict[str, int]]:
+        """Return a handler's attempts in each recent interval."""
+        return self._activity[handler].recent(wall_ms) if handler in self._activity else []
 
     def _past_of(self, handler: str) -> deque[PastAttempt]:
         past = self._past.get(handler)
@@ -135,11 +150,13 @@ class History:
 
     def record_refused(self, handler: str, revision: int, reason: str) -> None:
         """Record that the cluster rejected the effects of the latest attempt for an event."""
+        self._activity[handler].count_refused()
         if attempt := self._revoke_success(handler, revision, EFFECTS_REFUSED, reason):
             self._count_failure(attempt.started_ms + attempt.duration_ms)
 
     def record_conflict(self, handler: str, revision: int, reason: str) -> None:
         """Record that the latest attempt for an event has conflicted."""
+        self._activity[handler].count_conflict()
         self._revoke_success(handler, revision, CONFLICT, reason)
 
     def _revoke_success(
@@ -191,15 +208,16 @@ class History:
         if len(self._idle) > IDLE_HANDLERS_MAX:
             del self._idle[oldest := next(iter(self._idle))]
             self._past.pop(oldest, None)
+            self._activity.pop(oldest, None)
             self._coalesced.pop(oldest, None)
 
     def forget(self, handler: str) -> None:
         """Drop the history of a handler that was deleted."""
-        for table in (self._past, self._coalesced, self._metrics):
+        for table in (self._past, self._coalesced, self._metrics, self._activity):
             table.pop(handler, None)
 
     def forget_all_but(self, handlers: set[str]) -> None:
         """Drop the history of handlers that this node no longer has."""
-        for table in (self._past, self._coalesced, self._metrics):
+        for table in (self._past, self._coalesced, self._metrics, self._activity):
             for name in [name for name in table if name not in handlers]:
                 del table[name]

@@ -41,6 +41,8 @@ from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
 from hooks.replicated.settings import PUBLISH_TOPICS
 from hooks.routing import Decision, Verdict
+from pubsub.lookup import EventLookup
+from tremula.events import sources
 from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
 from tremula.events.topics import is_reserved
 from tremula.limits.events import INTEGER_MAX
@@ -120,10 +122,14 @@ async def explain(
             found = await _rows(service, handlers, handler, event, changes)
             rows += (_with_pass(service, handler, row) for row in found)
             await trio.lowlevel.checkpoint()
+    fields = _event_fields(delivery, revision)
+    source = revision and EventLookup().source_at(service.port.connection, revision)
+    if source and (visible is None or source in map(sources.of_hook, visible)):
+        fields["source"] = source
     return {
         "node": service.port.node,
         "applied_revision": service.port.revision,
-        "event": _event_fields(delivery, revision),
+        "event": fields,
         "publish_topics": list(publish_topics(service)),
         "handlers": rows,
     }

@@ -159,7 +159,8 @@ def handler_history(
         return handler
     results_max = service.limits.answers_shown_max if limit is None else limit
     found = [past.as_dict() for past in service.history.of(name)[:results_max]]
-    return {"handler": name, "node": service.port.node, "attempts": found}
+    activity = service.history.activity_of(name, service.port.wall_ms())
+    return {"handler": name, "node": service.port.node, "attempts": found, "activity": activity}
 
 
 def cluster_settings(service: HookService) -> dict[str, Any]:

@@ -151,8 +151,9 @@ class Attempts:
             is_erased = item.revision <= history.erased_to and self._drop_erased_values([item])
             output = "" if is_erased else outcome.output
             function = functions.find(item.delivery.topic) if functions and item.delivery else None
+            key = item.delivery.event.key if item.delivery else None
             history.record_success(
-                name, item.revision, output, wall_ms + offset_ms, took_ms, function
+                name, item.revision, output, wall_ms + offset_ms, took_ms, function, key
             )
             work.metrics.record(outcome, took_ms)
             work.end((item,), outcome, now_ms, 0.0, took_ms)

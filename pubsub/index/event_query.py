@@ -11,7 +11,7 @@ says where to continue, and may hold few events or none.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import apsw
@@ -42,6 +42,7 @@ class Filter(NamedTuple):
     actor: str | None = None
     correlation_id: Identifier | None = None
     causation_id: Identifier | None = None
+    accepts: Callable[[Event], bool] | None = None  # a further test, which uses no index
 
     def matches(self, event: Event) -> bool:
         return (
@@ -50,6 +51,7 @@ class Filter(NamedTuple):
             and (self.correlation_id is None or event.correlation_id == self.correlation_id)
             and (self.causation_id is None or event.causation_id == self.causation_id)
             and (self.pattern is None or self.pattern.matches(event.topic))
+            and (self.accepts is None or self.accepts(event))
         )
 
     def terms(self) -> list[Term]:

@@ -355,4 +355,8 @@ async def test_box_office(tmp_path: Path) -> None:
         pay = f"{post}/ticket?guest=ann' -H 'Idempotency-Key: order-1'"
         assert json.loads(await office.run_documented(pay)) == {"guest": "ann", "cents": 2_000}
         assert "A-1" not in await office.do("cluster hook timers seats")
+        story = await office.do("cluster hook story A-1")
+        assert "  seats.pay: done\n" in story
+        assert "write tickets/A-1" in story
+        assert "-> write    tickets/" in await office.do("cluster hook map")
     assert "3 passed" in await office.do("python3 -m pytest --tremula-seeds 1")

@@ -180,6 +180,14 @@ QUERY_TOPICS_MAX: Final = 64  # topics that a pattern is expanded to; beyond tha
 QUERY_EXAMINED_MAX: Final = 20_000  # events scanned per page, about 30 ms; index entries count 1/8
 TRACE_EVENTS_MAX: Final = 10_000  # in one trace response
 TRACE_EXAMINED_MAX: Final = 1_000_000  # scanned for it while the index is not built
+MAP_EVENTS_MAX: Final = 10_000  # the newest events, from which the map is derived
+MAP_NODES_MAX: Final = 300  # topics, prefixes, hooks and queues in the map
+MAP_OUTPUTS_MAX: Final = 8  # of one hook's topics and prefixes that no hook reads
+STORY_ENTRIES_MAX: Final = 50  # in a page of a key's story
+STORY_ROWS_MAX: Final = 100  # writes for one entry, and timers
+STORY_EXAMINED_MAX: Final = 2_000  # events scanned for the writes of one entry
+STORY_TEXT_CHARS_MAX: Final = 200  # of a payload or a value in a story
+VIEW_BYTES_MAX: Final = 16 * 1024 * 1024  # of the map's window, and of a page of a story
 
 # Internal limits.
 INTEGER_MAX: Final = 2**63 - 1  # what SQLite stores; msgpack would carry one bit more

@@ -15,6 +15,7 @@ from tremula.requests.row import (
     ONE_WAY,
     PAGE,
     QUERY,
+    SEARCH,
     STREAM,
     Request,
 )
@@ -281,6 +282,24 @@ def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
 )
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     """Explain how handlers process an event. Of several nodes' rows, use the most detailed."""
+
+
+@Request(
+    "hooks.map",
+    QUERY,
+    "cluster.features.handlers.views.application_map:read",
+    "observe",
+    for_deployer="handler or all",
+    gets_caller=True,
+)
+def hooks_map(handler: str | None = None) -> t.ApplicationMap:
+    """Return the map of the application, or of one handler with its inputs and outputs."""
+
+
+@Request("hooks.story", SEARCH, "cluster.features.handlers.views.story:read", "", gets_caller=True)
+def hooks_story(key: str, before: Count | None = None, limit: Limit | None = None) -> t.Story:
+    """Return a key's events before a revision, what hooks did with each, and its timers. It omits
+    what the caller may not read. An empty page may not be the last."""
 
 
 @Request(

@@ -3,8 +3,12 @@
 /** An integer. In a response, it is a bigint only if a number cannot hold it exactly. */
 export type Integer = number | bigint;
 
+/** The attempts that ended in 10 seconds. A conflict is not a failure. */
+export type ActivityInterval = { start_ms: Integer; attempts: Integer; failures: Integer; conflicts: Integer; duration_ms_total: Integer; duration_ms_max: Integer };
+/** What triggers what, according to the definitions and a window of the newest events. */
+export type ApplicationMap = { nodes: Array<MapNode>; edges: Array<MapEdge>; events: Integer; from_ms: Integer | null; omitted: Integer; mermaid: string };
 /** A finished attempt of a handler. */
-export type Attempt = { revision: Integer; events: Integer; revisions: Array<Integer>; attempt: Integer; started_ms: Integer; duration_ms: Integer; outcome: string; error: string | null; output: string; function?: string; node?: string };
+export type Attempt = { revision: Integer; events: Integer; revisions: Array<Integer>; key?: string | null; attempt: Integer; started_ms: Integer; duration_ms: Integer; outcome: string; error: string | null; output: string; function?: string; node?: string };
 /** The backups of a node. */
 export type BackupStatus = { age_ms: Integer | null; interval_ms: Integer | null };
 /** The number and size of all selected keys or events, and their largest groups. */
@@ -52,7 +56,7 @@ export type ErasureOnNode = { node: string; state: "blocked" | "done" | "pending
 /** An event of the log. */
 export type Event = { revision: Integer; topic: string; key: string | null; time_ms: Integer; actor: string | null; correlation_id: Integer | string | null; causation_id: Integer | string | null; traceparent: string | null; data: { [name: string]: unknown } };
 export type EventPage = { events: Array<Event>; next: Integer; newest: Integer };
-export type EventStages = { nodes_asked: Integer; nodes_answered: Integer; handlers: Array<HandlerStage> };
+export type EventStages = { nodes_asked: Integer; nodes_answered: Integer; handlers: Array<HandlerStage>; source?: string };
 /** A failed attempt at an event or a job. */
 export type FailedAttempt = { number: Integer; started_ms: Integer | null; ended_ms: Integer; error: string; log: string };
 export type Fetched = { events: Array<Gone | Leased>; waited_ms?: Integer; lease_ms?: Integer; lost?: Integer };
@@ -80,13 +84,15 @@ export type Handler = { handler: string; pattern: string; queue: string | null; 
 export type HandlerDeadLetter = { revision: Integer; partition: Integer; attempts: Integer; wall_ms: Integer; error: string; group?: string };
 /** A handler with its configuration, partitions and dead letters. */
 export type HandlerDetails = { handler: string; pattern: string; queue: string | null; type: string; scope: string; version: Integer; filter: string | null; state: "disabled" | "disabled, paused" | "enabled" | "paused" | "removed"; defined_here: boolean; enabled: boolean; disabled_reason: string | null; registered: boolean; removed: boolean; on_demand: boolean; members: Integer; node_names: Array<string>; partitions_here: Integer; lag: Integer; completed: Integer; dead_letters_ever: Integer; dead_letters_held: Integer; problem: string | null; stalled_ms?: Integer; renamed_to?: string; owner?: string; workers?: Array<string>; key_prefixes?: Array<string>; job_queue?: string; definition: { [name: string]: unknown }; local: { [name: string]: unknown } | null; nodes: Array<HandlerNode>; groups: Array<string>; partitions: Array<HandlerPartition>; member_names: Array<string>; key_progress?: Array<KeyProgress>; functions?: Array<GroupFunction>; letters: Array<HandlerDeadLetter>; dead_letters: Array<HandlerDeadLetter>; node_metrics: { [name: string]: Array<[Integer | null, Integer]> | Integer } | null; process?: string; process_reason?: string; loop?: string | null; loop_reason?: string };
-export type HandlerHistory = { nodes_asked: Integer; nodes_answered: Integer; handler: string; attempts: Array<Attempt> };
+export type HandlerHistory = { nodes_asked: Integer; nodes_answered: Integer; handler: string; attempts: Array<Attempt>; interval_ms: Integer; activity: Array<ActivityInterval> };
 /** A node that has registered a handler. */
 export type HandlerNode = { node: string; same_policy: boolean; problem: string | null };
 /** A partition of a handler. It names its group if the handler has several. */
 export type HandlerPartition = { partition: Integer; owner: string | null; token: Integer; next_owner: string | null; floor: Integer; group?: string };
 /** Whether an event matches a handler, and how far it has been processed. */
 export type HandlerStage = { handler: string; function?: string; group: string | null; decision: string; clauses: Array<[string, boolean | string | null]>; stage: string; because: string | null; attempts: Array<Attempt>; node: string; owner: string | null; partition?: Integer | null; attempt?: Integer | null; due_in_ms?: Integer | null; coalesced?: Integer; stood_for_by?: Integer | null; batch?: Integer | null };
+/** What one handler has done with an event. */
+export type Handling = { handler: string; function: string | null; state: "dead_letter" | "done" | "ended" | "pending" | "retry" | "skipped"; error: string | null; writes: Array<StoryEvent> };
 export type Health = { nodes: Array<ReachableNode | UnreachableNode>; findings: Array<DescribedFinding>; gateway: GatewayHealth };
 /** The caller, and its grants including those of its roles. */
 export type Identity = { principal: string; grants: Array<string> };
@@ -128,6 +134,10 @@ export type LeasesRenewed = { gone: Array<string> };
 export type LockHolder = { key: string; token: Integer; lease: string };
 /** The options of `lock.acquire`. */
 export type LockOptions = { kind?: "election" | "lock" | "semaphore"; limit?: Integer; wait?: boolean };
+/** An input or an output of a hook or a queue. */
+export type MapEdge = { count: Integer; rate: number; source: string; target: string; kind: "call" | "change" | "event" | "job" | "publish" | "submit" | "timer" | "write" };
+/** A topic or pattern, a key prefix, a hook, a function of a `HookGroup`, or a queue. */
+export type MapNode = { count: Integer; rate: number; id: string; kind: "hook" | "keys" | "queue" | "topic"; name: string; handler: string | null; lag: Integer; dead_letters: Integer; state: string | null; problem: string | null };
 export type Member = [string, string, string, string];
 /** The leader's view of the members. */
 export type MemberHealth = { ok_to_stop: boolean; reason: string; failure_tolerance: Integer; quorum: Integer; leader: string; entry_version: Integer; members: Array<MemberState>; waiting: Array<string> };
@@ -206,6 +216,14 @@ export type Source = ["event" | "signal", string, string | null, Integer | null,
 export type Status = { node: string; uid: string; version: string; entry_version: Integer; held_entry_version: Integer | null; cluster_id: string; cluster_name: string; role: string; leader: string | null; term: Integer; commit_index: Integer; applied_index: Integer; log_first_index: Integer; revision: Integer; digest: string; wall_ms: Integer; time_zone_data: string | null; elapsed_ms: Integer; members: Array<Member>; client_addresses: { [name: string]: string | null }; peers: { [name: string]: PeerProgress }; gateway: GatewayStatus | null; etcd?: GatewayStatus | null; problem: string | null; scan?: string | null; paused?: boolean; backup?: BackupStatus; failed_attempts?: Integer; recent_failures?: Integer };
 /** A failed attempt of a step. */
 export type StepFailure = { attempt: Integer; ended_ms: Integer; error: string };
+/** A page of the story of a key. */
+export type Story = { key: string; entries: Array<StoryEntry>; before: Integer | null; timers: Array<StoryTimer> };
+/** An event of a key, and its handlers. */
+export type StoryEntry = { revision: Integer; time_ms: Integer; kind: "call" | "change" | "delete" | "event" | "expiry" | "job" | "redelivery" | "timer" | "write"; topic: string | null; key: string | null; text: string | null; actor: string | null; source: string | null; handled: Array<Handling>; more_writes: boolean };
+/** A summary of an event. A `change` comes from a pass or a retry of a hook on keys. */
+export type StoryEvent = { revision: Integer; time_ms: Integer; kind: "call" | "change" | "delete" | "event" | "expiry" | "job" | "redelivery" | "timer" | "write"; topic: string | null; key: string | null; text: string | null; actor: string | null; source: string | null };
+/** A pending timer, with its handler. */
+export type StoryTimer = { id: Integer; key: string | null; name: string; topic: string; due_ms: Integer; revision: Integer | null; handler: string };
 export type Submitted = { id: Integer; is_new: boolean };
 /** The result of sending a synthetic event. */
 export type TestDelivery = { url?: string; id?: string; bytes?: Integer; events?: Integer; status?: Integer; headers?: { [name: string]: string }; webhook: string; topic: string; duration_ms: Integer; error: string | null; request?: SentRequest; answer: string | null; answer_encoding?: "base64" | "utf-8" };
@@ -310,6 +328,7 @@ export interface Routes {
   "GET /locks/{name}": { input: { path: { name: string }; query?: { limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Contenders };
   "POST /locks/{name}": { input: { path: { name: string }; body?: { ttl?: string | null; ttl_ms?: Integer | null; wait?: Integer | null; limit?: Integer | null; election?: boolean | null; value?: unknown | null; value_encoding?: "base64" | "utf-8" | null } }; output: LockHolder };
   "DELETE /locks/{name}": { input: { path: { name: string }; query: { lease: string } }; output: Released };
+  "GET /map": { input: { query?: { handler?: string } }; output: ApplicationMap };
   "GET /members": { input: { query?: { level?: "linearizable" | "local" } }; output: Array<{ name: string; uid: string; address: string; role: string }> };
   "GET /members/health": { input: {  }; output: MemberHealth };
   "GET /members/{name}/ok-to-stop": { input: { path: { name: string } }; output: MemberHealth };
@@ -353,6 +372,7 @@ export interface Routes {
   "POST /schedules/{name}/resume": { input: { path: { name: string } }; output: { changed: boolean } };
   "POST /schedules/{name}/run": { input: { path: { name: string }; body?: { from_ms?: Integer | null; to_ms?: Integer | null } }; output: { times: Integer } };
   "GET /status": { input: {  }; output: Status };
+  "GET /story": { input: { query: { key: string; before?: Integer; limit?: Integer; level?: "linearizable" | "local" } }; output: Story };
   "POST /tickets": { input: { body: { pattern: string; lifetime_ms?: Integer | null } }; output: Ticket };
   "GET /tokens": { input: { query?: { after?: string; level?: "linearizable" | "local"; limit?: Integer; search?: string } }; output: Array<Token> };
   "POST /tokens": { input: { body: { name: string; grants?: Array<string> | null; roles?: Array<string> | null; lifetime_ms?: Integer | null; is_certificate?: boolean | null; quota_bytes?: Integer | null } }; output: CreatedToken };

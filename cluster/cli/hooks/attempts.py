@@ -21,7 +21,7 @@ def function_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
 
 def attempt_table(attempts: list[dict[str, Any]]) -> tuple[tuple[str, ...], list[list[object]]]:
     """Return the columns and the rows for attempts."""
-    further = function_column(attempts)
+    further = ("key", *function_column(attempts))
     rows = [[*attempt_row(each), *cells_of(each, further)] for each in attempts]
     return (*ATTEMPT_COLUMNS, *further), rows
 

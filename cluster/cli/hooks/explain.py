@@ -75,6 +75,8 @@ async def _explain(
 def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     event, rows = shown["event"], shown["handlers"]
     marks = [mark for mark in ("triggered", "replayed") if event[mark]]
+    if "source" in event:
+        marks.append(f"by {event['source']}")
     number = "hypothetical" if event["revision"] is None else f"event {event['revision']}"
     parts = [f"{number}: {event['topic']}", *([f"key {event['key']}"] if event["key"] else [])]
     cli.out.line(escape_line("  ".join([*parts, *marks])))

@@ -192,7 +192,7 @@ async def _history(
     cli.out.show_table(
         {"handler": name, "attempts": attempts, "nodes_answered": len(reached)},
         *attempt_table(attempts),
-        first=("started", "revision", *function_column(attempts), "outcome", "said"),
+        first=("started", "revision", "key", *function_column(attempts), "outcome", "said"),
         wide=wide,
     )
     if not attempts:

@@ -96,7 +96,7 @@ def trace(
         bytes_max=context.limits.page_bytes_max,
         examined_max=TRACE_EXAMINED_MAX,
     )
-    return _find(context.node, find, state)
+    return with_index(context.node, find, state)
 
 
 def find_events(
@@ -117,7 +117,7 @@ def find_events(
         state.execute("COMMIT; BEGIN")  # a long snapshot would hold back checkpoints
 
 
-def _find(
+def with_index(
     node: ServedNode,
     find: Callable[[apsw.Connection, list[Source]], T],
     state: apsw.Connection,
@@ -159,7 +159,7 @@ def _query(
         examined_max=QUERY_EXAMINED_MAX,
         descending=descending,
     )
-    return _find(node, lambda state, parts: find(state, parts, wanted, low, high), state)
+    return with_index(node, lambda state, parts: find(state, parts, wanted, low, high), state)
 
 
 def _bounds(state: apsw.Connection, fields: dict[str, Any]) -> tuple[int, int]:

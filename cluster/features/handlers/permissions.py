@@ -114,10 +114,10 @@ def _history(history: Row, request: Redacting) -> Row:
     """Hide what attempts said about events outside the grants, as under an earlier owner."""
 
     def redacted(attempt: Row) -> Row:
-        is_shown = not (attempt["error"] or attempt["output"]) or request.allows(
+        is_shown = not (attempt["error"] or attempt["output"] or attempt["key"]) or request.allows(
             _needs_for_revision(attempt["revision"], request.connection, if_gone=ALL_DATA)
         )
-        return attempt if is_shown else without(attempt, "error", "output")
+        return attempt if is_shown else without(attempt, "error", "output", "key")
 
     return {**history, "attempts": [*map(redacted, history["attempts"])]}
 

@@ -55,7 +55,7 @@ async def list_(
     after: str | None,
     limit: int | None,
     search: str | None,
-) -> object:
+) -> list[dict[str, Any]]:
     """`hooks.list [omit_quiet, after, limit, search]`."""
     service, size = require_hook_service(node), page_size(limit) if limit else None
     names = control_queries.handler_names(

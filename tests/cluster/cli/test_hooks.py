@@ -139,6 +139,20 @@ def test_explain_shows_the_reason_and_the_stage(endpoint: str) -> None:
     assert running["handlers"][0]["stage"] in ("unread", "queued", "running")
 
 
+def test_the_views_of_an_application(endpoint: str) -> None:
+    """The story is in order, and says how to page back."""
+    for value in ("one", "two", "three"):
+        _run_at(endpoint, "kv", "put", "a/story", value, "--wait-for", "audit")
+    ran = _run_at(endpoint, "hook", "story", "a/story", "--limit", "2")
+    assert ran.out.index("a/story  two") < ran.out.index("audit: done") < ran.out.index("three")
+    older = _run_at(endpoint, "hook", "story", "a/story", *ran.err.split()[-2:], "--json").json
+    assert [each["text"] for each in older["entries"]] == ["one"]
+    assert "<- event    hooks.kv." in _run_at(endpoint, "hook", "map", "--handler", "audit").out
+    assert _run_at(endpoint, "hook", "map", "--mermaid").out.startswith("flowchart LR\n")
+    assert "\ta/story\n" in _run_at(endpoint, "hook", "history", "audit").out
+    assert len(_run_at(endpoint, "hook", "activity", "audit").out.splitlines()) > 1
+
+
 def test_explain_accepts_event_ids_and_hypothetical_events(endpoint: str) -> None:
     """A CloudEvents ID works like a revision. One of another cluster is rejected."""
     cluster_id = _run_at(endpoint, "status", "--json").json["nodes"][0]["cluster_id"]

@@ -214,7 +214,7 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
         "hook.enable": [], "group.describe": [], "group.pause": [], "group.resume": [],
         "dlq.list": [], "dlq.show": [revision], "dlq.redrive": [[revision]],
         "group.discard": [[revision]], "group.seek": ["earliest"], "group.skip": [revision],
-        "hook.release": [], "hook.forget": [],
+        "hooks.map": [], "hook.release": [], "hook.forget": [],
     }  # fmt: skip
     narrow = await teams.connect(await teams.token("narrow", *SHOP, "topics.read:vault.>"))
     for request, arguments in requests.items():

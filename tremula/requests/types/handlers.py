@@ -8,6 +8,7 @@ from tremula.requests.types.base import Count, Doc, Effect, More, Time, closed
 from tremula.requests.types.groups import DeadLetterSummary, Partition
 
 Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, with values.")]
+Source = Annotated[str, Doc("What wrote it: `hook:NAME`, `job:QUEUE/NAME` or `group:NAME`.")]
 
 
 class _HandlerFields(TypedDict):
@@ -190,6 +191,7 @@ class Attempt(TypedDict):
     revision: Annotated[int, Doc("The event, or the newest event of a batch.")]
     events: int
     revisions: list[int]
+    key: NotRequired[Annotated[str | None, Doc("Null if its events have none, or several.")]]
     attempt: int
     started_ms: Time
     duration_ms: int
@@ -200,12 +202,29 @@ class Attempt(TypedDict):
     node: NotRequired[Annotated[str, Doc("Present where attempts of several nodes are merged.")]]
 
 
+class ActivityInterval(TypedDict):
+    """The attempts that ended in 10 seconds. A conflict is not a failure."""
+
+    start_ms: Time
+    attempts: int
+    failures: int
+    conflicts: int
+    duration_ms_total: int
+    duration_ms_max: int
+
+
+Activity = Annotated[
+    list[ActivityInterval], Doc("The last 15 minutes, oldest first, without empty intervals.")
+]
+
+
 class NodeHistory(TypedDict):
     """The recent attempts of a handler on one node, newest first."""
 
     handler: str
     node: str
     attempts: list[Attempt]
+    activity: Activity
 
 
 @closed
@@ -230,6 +249,7 @@ class ExplainedEvent(TypedDict):
     triggered: bool
     replayed: bool
     hops: int
+    source: NotRequired[Source]
 
 
 class HandlerStage(TypedDict):
@@ -353,3 +373,87 @@ class TimerPage(NamedTuple):
 
     timers: list[Timer]
     more: More
+
+
+class _Traffic(TypedDict):
+    count: Annotated[int, Doc("The events in the window, before a hook's filter.")]
+    rate: Annotated[float, Doc("Events per second, in the last minute of the window.")]
+
+
+class MapNode(_Traffic):
+    """A topic or pattern, a key prefix, a hook, a function of a `HookGroup`, or a queue."""
+
+    id: str
+    kind: Literal["topic", "keys", "hook", "queue"]
+    name: str
+    handler: str | None
+    lag: Annotated[int, Doc("Of the whole handler or queue, like the next fields.")]
+    dead_letters: int
+    state: str | None
+    problem: str | None
+
+
+class MapEdge(_Traffic):
+    """An input or an output of a hook or a queue."""
+
+    source: str
+    target: str
+    kind: Literal["event", "call", "timer", "change", "job", "publish", "write", "submit"]
+
+
+class ApplicationMap(TypedDict):
+    """What triggers what, according to the definitions and a window of the newest events."""
+
+    nodes: list[MapNode]
+    edges: list[MapEdge]
+    events: Annotated[int, Doc("The size of the window.")]
+    from_ms: Time | None
+    omitted: Annotated[int, Doc("The nodes that exceeded the limits of a map.")]
+    mermaid: Annotated[str, Doc("The map as a Mermaid flowchart.")]
+
+
+class StoryEvent(TypedDict):
+    """A summary of an event. A `change` comes from a pass or a retry of a hook on keys."""
+
+    revision: int
+    time_ms: Time
+    kind: Literal[
+        "event", "call", "timer", "write", "delete", "expiry", "change", "redelivery", "job"
+    ]
+    topic: Annotated[str | None, Doc("Null for a stored key, and `QUEUE/NAME` for a job.")]
+    key: str | None
+    text: Annotated[str | None, Doc("The start of its payload or value.")]
+    actor: str | None
+    source: Source | None
+
+
+class Handling(TypedDict):
+    """What one handler has done with an event."""
+
+    handler: str
+    function: Annotated[str | None, Doc("The function of a `HookGroup`.")]
+    state: Literal["pending", "done", "ended", "retry", "skipped", "dead_letter"]
+    error: str | None
+    writes: Annotated[list[StoryEvent], Doc("Oldest first.")]
+
+
+class StoryEntry(StoryEvent):
+    """An event of a key, and its handlers."""
+
+    handled: list[Handling]
+    more_writes: Annotated[bool, Doc("Whether the search for writes stopped at a limit.")]
+
+
+class StoryTimer(Timer):
+    """A pending timer, with its handler."""
+
+    handler: str
+
+
+class Story(TypedDict):
+    """A page of the story of a key."""
+
+    key: str
+    entries: Annotated[list[StoryEntry], Doc("Newest first.")]
+    before: Annotated[int | None, Doc("Pass it for older entries. Null at the end.")]
+    timers: list[StoryTimer]

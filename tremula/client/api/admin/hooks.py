@@ -178,6 +178,24 @@ class Hooks:
         args = [name, limit]
         return dict(await self._requesting.request("hooks.history", args, **wait))
 
+    async def map(self, name: str | None = None, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return what triggers each hook and what it writes, as `nodes`, `edges` and `mermaid`."""
+        return dict(await self._requesting.request("hooks.map", [name], **wait))
+
+    async def story(
+        self,
+        key: str,
+        *,
+        before: int | None = None,
+        limit: int | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Details:
+        """Return a key's events, newest first, what hooks did with each, and its timers.
+
+        For older events, pass the result's `before`, until that is None.
+        """
+        return dict(await self._requesting.request("hooks.story", [key, before, limit], **wait))
+
     async def wait(self, name: str, revision: int, **wait: Unpack[TimeoutOptions]) -> Handled:
         """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
         response = await wait_for(

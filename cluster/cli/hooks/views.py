@@ -1,0 +1,125 @@
+"""`cluster hook map | story | activity`: the dashboard's views of an application."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
+from cluster.cli.names import HandlerName
+from cluster.cli.output import Brief, cell, cells_of
+from cluster.cli.paging import MaxResults
+from cluster.cli.session import Cli
+from cluster.cli.times import show_time
+from cluster.core.system.terminal import count_of, escape_line
+from hooks.attempts.activity import INTERVAL_MS, merge_activity
+
+Row = dict[str, Any]
+
+
+async def _map(
+    cli: Cli,
+    handler: Annotated[
+        str | None, typer.Option(help="Show only this handler, with its inputs and outputs.")
+    ] = None,
+    mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid flowchart.")] = False,
+) -> None:
+    """Show what triggers each hook and what it writes, from definitions and recent events."""
+    async with cli.client() as client:
+        found = await client.hooks.map(handler)
+    if mermaid:
+        cli.out.show(found, lambda: cli.out.line(found["mermaid"]))
+    else:
+        cli.out.show(found, lambda: _show_map(cli, found))
+    if not found["nodes"]:
+        cli.out.note("there are no hooks or queues")
+    if found["omitted"]:
+        cli.out.note(f"omitted {found['omitted']} of the topics, prefixes, hooks and queues")
+
+
+def _show_map(cli: Cli, found: Row) -> None:
+    names = {node["id"]: node["name"] for node in found["nodes"]}
+    for node in found["nodes"]:
+        if node["kind"] not in ("hook", "queue"):
+            continue
+        status = [f"lag {node['lag']}", count_of(node["dead_letters"], "dead letter")]
+        status += [
+            each for each in (node["state"], node["problem"]) if each not in (None, "enabled")
+        ]
+        cli.out.line(escape_line(f"{node['kind']} {node['name']}  ({', '.join(status)})"))
+        for arrow, near, far in (("<-", "target", "source"), ("->", "source", "target")):
+            for edge in found["edges"]:
+                if edge[near] == node["id"]:
+                    traffic = f"{edge['count']:>6}  {edge['rate']:g}/s"
+                    line = f"  {arrow} {edge['kind']:<7}  {names[edge[far]]:<32}{traffic}"
+                    cli.out.line(escape_line(line))
+
+
+async def _story(
+    cli: Cli,
+    key: Annotated[str, typer.Argument(help="The key of events and calls, or a stored key.")],
+    before: Annotated[
+        int | None, typer.Option(min=1, help="Show only the events before this revision.")
+    ] = None,
+    limit: MaxResults = 20,
+) -> None:
+    """Show a key's newest events and calls in order, what hooks did with each, and its timers."""
+    async with cli.client() as client:
+        story = await client.hooks.story(key, before=before, limit=limit)
+        while story["before"] is not None and len(story["entries"]) < limit:
+            missing = limit - len(story["entries"])
+            older = await client.hooks.story(key, before=story["before"], limit=missing)
+            story["entries"] += older["entries"]
+            story["before"] = older["before"]
+    cli.out.show(story, lambda: _show_story(cli, story))
+    if story["before"] is not None:
+        cli.out.note(f"for older events, add --before {story['before']}")
+    elif not story["entries"]:
+        cli.out.note("the log has no events with this key that you may read")
+
+
+def _show_story(cli: Cli, story: Row) -> None:
+    lines = []
+    for entry in reversed(story["entries"]):
+        author = entry["source"] or entry["actor"]
+        by = "" if author in (None, "anonymous") else f"  by {author}"
+        lines.append(f"{entry['revision']}  {show_time(entry['time_ms'])}  {_summary(entry)}{by}")
+        for each in entry["handled"]:
+            name = ".".join(filter(None, (each["handler"], each["function"])))
+            error = f": {cell(Brief(each['error']))}" if each["error"] else ""
+            lines.append(f"  {name}: {each['state']}{error}")
+            lines += (f"    {write['revision']}  {_summary(write)}" for write in each["writes"])
+        if entry["more_writes"]:
+            lines.append("  there may be more writes")
+    for timer in story["timers"]:
+        due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
+        lines.append(f"pending timer {timer['name']} of {timer['handler']}: {due}")
+    for line in lines:
+        cli.out.line(escape_line(line))
+
+
+def _summary(event: Row) -> str:
+    subject = " ".join(filter(None, (event["kind"], event["topic"], event["key"])))
+    return f"{subject}  {cell(event['text'])}" if event["text"] else subject
+
+
+async def _activity(cli: Cli, name: HandlerName) -> None:
+    """Show a handler's rate and latency in the last 15 minutes, for each 10 s with attempts."""
+    reached = await query_nodes(cli, "hooks.history", [name, 1])
+    merged = merge_activity(reached)
+    rows = [
+        [
+            show_time(each["start_ms"]),
+            each["attempts"] * 1000 / INTERVAL_MS,
+            round(each["duration_ms_total"] / each["attempts"], 1),
+            *cells_of(each, ("duration_ms_max", "failures", "conflicts")),
+        ]
+        for each in merged["activity"]
+    ]
+    columns = ("from", "attempts_per_s", "mean_ms", "max_ms", "failures", "conflicts")
+    cli.out.show_table({"handler": name, **merged, "nodes_answered": len(reached)}, columns, rows)
+    warn_of_missing_nodes(cli, reached, "their attempts are not included")
+
+
+COMMANDS = {"hook map": _map, "hook story": _story, "hook activity": _activity}

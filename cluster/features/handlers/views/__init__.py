@@ -1,0 +1,1 @@
+"""Views of an application, derived from definitions and the log (ADR 0105)."""

@@ -1,0 +1,264 @@
+"""The map of an application. Definitions give the inputs of hooks, and events their outputs."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import apsw
+
+from cluster.core.machine.access.grants import Need
+from cluster.core.server.caller import Caller
+from cluster.core.server.reads import read_in_thread
+from cluster.features.handlers import requests
+from cluster.features.handlers.views.graph import Edge, Graph, Tally, Vertex, to_mermaid
+from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
+from hooks.configuration.definition import HandlerDefinition, handler_of
+from hooks.control.counts import stored_counts
+from hooks.control.known_handlers import unknown_handler
+from pubsub import log
+from pubsub.group_state import job_tables
+from pubsub.lookup import EventLookup
+from pubsub.pattern_index import PatternIndex
+from tremula.events import addressing, sources
+from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED
+from tremula.events.topics import is_reserved, split_patterns
+from tremula.jobs.validation import QUEUE_PREFIX
+from tremula.limits.events import MAP_EVENTS_MAX, MAP_NODES_MAX, VIEW_BYTES_MAX
+from tremula.protocol import prefix_range
+from tremula.runtime.api.delivery import to_delivery
+from tremula.values.arguments import is_count
+
+if TYPE_CHECKING:
+    from cluster.core.node.node import Node
+
+Row = dict[str, Any]
+
+_RATE_MS: Final = 60_000
+_FIRST_SEGMENT: Final = re.compile(r"(?s).[^/#:]*.?")
+_ADDRESSED_KINDS: Final = {
+    addressing.CALLED: "call", addressing.TIMER_FIRED: "timer", KEY_CHANGED: "change",
+}  # fmt: skip
+_OUTPUT_KINDS: Final = {"topic": "publish", "keys": "write", "queue": "submit"}
+
+
+async def read(node: Node, caller: Caller, handler: str | None) -> object:
+    """Serve `hooks.map`."""
+    listed = await requests.list_(
+        node, caller, omit_quiet=handler is None, after=None, limit=MAP_NODES_MAX, search=handler
+    )
+    handlers = {row["handler"]: row for row in listed if handler in (None, row["handler"])}
+    if handler is not None and not handlers:
+        return unknown_handler(handler, (row["handler"] for row in listed))
+    grants = caller.authorizer.admitted.grants
+    now_ms = node.wall_ms()
+    return await read_in_thread(
+        node, lambda state: _build(state, Viewer(state, grants), handlers, handler, now_ms)
+    )
+
+
+def _build(
+    state: apsw.Connection, viewer: Viewer, handlers: dict[str, Row], only: str | None, now_ms: int
+) -> Row:
+    window = log.newest(state, MAP_EVENTS_MAX, VIEW_BYTES_MAX)
+    oldest = window[0][0] if window else None
+    rate_ms = _RATE_MS
+    if oldest is not None and oldest.revision > log.first_revision(state):
+        rate_ms = max(1, min(rate_ms, now_ms - oldest.wall_ms))
+    builder = _Builder(state, viewer, viewer.definitions(handlers))
+    builder.count(window, now_ms - rate_ms)
+    graph = builder.graph
+    vertices, edges, omitted = graph.select(only)
+
+    def counts(tally: Tally) -> Row:
+        return {"count": tally.total, "rate": round(tally.recent * 1000 / rate_ms, 2)}
+
+    return {
+        "nodes": [
+            _describe(state, each, handlers) | counts(graph.vertices[each]) for each in vertices
+        ],
+        "edges": [
+            {"source": each.source.id, "target": each.target.id, "kind": each.kind}
+            | counts(graph.edges[each])
+            for each in edges
+        ],
+        "events": len(window),
+        "from_ms": None if oldest is None else oldest.wall_ms,
+        "omitted": omitted,
+        "mermaid": to_mermaid(vertices, edges),
+    }
+
+
+def _describe(state: apsw.Connection, vertex: Vertex, handlers: dict[str, Row]) -> Row:
+    status = handlers.get(vertex.handler or "", {})
+    if vertex.kind == "queue":
+        status = stored_counts(state, [QUEUE_PREFIX + vertex.name])._asdict()
+        status["lag"] = job_tables.count_due(state, vertex.name)
+    return {
+        "id": vertex.id,
+        "kind": vertex.kind,
+        "name": vertex.label,
+        "handler": vertex.handler,
+        "lag": status.get("lag", 0),
+        "dead_letters": status.get("dead_letters_held", 0),
+        "state": status.get("state"),
+        "problem": status.get("problem"),
+    }
+
+
+class _Flow(NamedTuple):
+    """What the map needs of an event. Events with the same flow are counted together."""
+
+    writer: Vertex | None
+    targets: tuple[Vertex, ...]
+    job: str | None = None  # the name of a submitted job
+    kind: str | None = None  # only if the event is addressed,
+    recipient: str | None = None  # to this handler
+
+
+class _Builder:
+    """Builds the graph that one caller may see."""
+
+    def __init__(
+        self, state: apsw.Connection, viewer: Viewer, definitions: dict[str, HandlerDefinition]
+    ) -> None:
+        self.graph = Graph()
+        self._state = state
+        self._viewer = viewer
+        self._definitions = definitions
+        self._lookup = EventLookup()
+        self._events: dict[int, Event | None] = {}
+        self._inputs: defaultdict[Vertex, list[Edge]] = defaultdict(list)  # by their source
+        for definition in definitions.values():
+            for edge in _declared_edges(definition):
+                self.graph.declare(edge)
+                self._inputs[edge.source].append(edge)
+        query = "SELECT name FROM consumer_groups WHERE name >= ? AND name < ? ORDER BY 1 LIMIT ?"
+        for (group,) in state.execute(query, (*prefix_range(QUEUE_PREFIX), MAP_NODES_MAX)):
+            queue = group.removeprefix(QUEUE_PREFIX)
+            if self._sees_queue(queue) and job_tables.is_queue(state, group):
+                self.graph.declared[Vertex("queue", queue)] = None
+        self._prefixes = [each for each in self._inputs if each.kind == "keys"]
+        patterns = PatternIndex[Vertex]()
+        for vertex in self._inputs:
+            if vertex.kind == "topic":
+                patterns.add(vertex.name, vertex)
+        self._topic_vertices = cache(partial(_topic_vertices, patterns))
+
+    def count(self, window: list[tuple[Event, str | None]], recent_from_ms: int) -> None:
+        """Add events with their sources, oldest first."""
+        flows: defaultdict[_Flow, Tally] = defaultdict(Tally)
+        for event, source in window:
+            self._events[event.revision] = event
+            if flow := self._flow_of(event, source):
+                tally = flows[flow]
+                tally.total += 1
+                tally.recent += event.wall_ms >= recent_from_ms
+        for flow, tally in flows.items():
+            for target in flow.targets:
+                self._add(flow, target, tally)
+
+    def _add(self, flow: _Flow, target: Vertex, tally: Tally) -> None:
+        graph = self.graph
+        if flow.kind != "change":  # its write has been counted
+            graph.vertices[target].add(tally)
+        if flow.writer is not None:
+            kind = flow.kind or _OUTPUT_KINDS[target.kind]
+            graph.edges[Edge(flow.writer, target, kind)].add(tally)
+        for edge in self._inputs.get(target, ()):
+            definition = self._definitions[edge.target.name]
+            if flow.recipient is not None:
+                is_delivered = flow.recipient == definition.name
+            elif edge.kind == "job":
+                is_delivered = definition.job is None or definition.job.matches(flow.job or "")
+            else:
+                is_delivered = edge.kind == "event"
+            if is_delivered:
+                graph.edges[edge._replace(kind=flow.kind or edge.kind)].add(tally)
+                graph.vertices[edge.target].add(tally)
+
+    def _flow_of(self, event: Event, source: str | None) -> _Flow | None:
+        if event.topic in _ADDRESSED_KINDS:
+            return self._addressed_flow(event, source)
+        if not (self._viewer.is_observer or self._viewer.may_read(event)):
+            return None
+        writer = self._writer_of(event, source)
+        targets = self._topic_vertices(to_delivery(event).topic)
+        if event.topic == SUBMITTED:
+            return _Flow(writer, (*targets, Vertex("queue", event.data[0])), job=event.data[2])
+        if event.topic in addressing.KEY_CHANGES:
+            targets += self._key_vertices(event.key or "")
+        return _Flow(writer, targets)
+
+    def _addressed_flow(self, event: Event, source: str | None) -> _Flow | None:
+        definition = self._definitions.get(handler_of(event.data[0]) or "")
+        if definition is None:
+            return None
+        flow = partial(_Flow, kind=_ADDRESSED_KINDS[event.topic], recipient=definition.name)
+        if event.topic == KEY_CHANGED:
+            return flow(None, (Vertex("keys", definition.keys or ""),))
+        own = split_patterns(definition.pattern.text)
+        targets = (each for each in self._topic_vertices(event.data[1]) if each.name in own)
+        return flow(self._writer_of(event, source), tuple(targets))
+
+    def _key_vertices(self, key: str) -> tuple[Vertex, ...]:
+        """Return the prefixes of hooks that a key has, or else its first segment."""
+        found = tuple(each for each in self._prefixes if key.startswith(each.name))
+        if any(each.name for each in found) or not self._viewer.allows(Need("keys.read", key)):
+            return found
+        segment = _FIRST_SEGMENT.match(key)
+        return (*found, Vertex("keys", segment[0])) if segment else found
+
+    def _sees_queue(self, queue: str) -> bool:
+        return self._viewer.is_observer or self._viewer.allows(Need("jobs.read", queue))
+
+    def _writer_of(self, event: Event, source: str | None) -> Vertex | None:
+        kind, _, name = (source or "").partition(":")
+        if kind == "job":
+            queue = Vertex("queue", name.partition("/")[0])
+            return queue if queue in self.graph.declared else None
+        definition = self._definitions.get(name)
+        if definition is None or source != sources.of_hook(name):
+            return None
+        if definition.functions is None:
+            return Vertex("hook", name)
+        cause = self._event_at(event.causation_id)
+        resolved = cause and addressing.resolve(cause, self._event_at)
+        function = definition.function_of(to_delivery(resolved.event).topic) if resolved else None
+        return Vertex("hook", name, function or "")
+
+    def _event_at(self, revision: object) -> Event | None:
+        """Return an event of the window, or an older one while the budget lasts."""
+        if not (isinstance(revision, int) and is_count(revision)):
+            return None
+        if revision not in self._events and self._lookup.loaded_bytes < VIEW_BYTES_MAX:
+            self._events[revision] = self._lookup.event_at(self._state, revision)
+        return self._events.get(revision)
+
+
+def _declared_edges(definition: HandlerDefinition) -> Iterator[Edge]:
+    hook = Vertex("hook", definition.name)
+    queue = Vertex("queue", definition.queue or "")
+    if definition.keys is not None:
+        yield Edge(Vertex("keys", definition.keys), hook, "change")
+    elif not definition.gets_events:
+        yield Edge(queue, hook, "job")
+    else:
+        functions = {} if definition.functions is None else definition.functions.by_name
+        for pattern in split_patterns(definition.pattern.text):
+            function = hook._replace(function=functions.get(pattern, ""))
+            yield Edge(Vertex("topic", pattern), function, "event")
+    if definition.submits_jobs:
+        yield Edge(hook, queue, "submit")
+
+
+def _topic_vertices(patterns: PatternIndex[Vertex], topic: str) -> tuple[Vertex, ...]:
+    """Return the patterns of hooks that match a topic, or else the topic itself."""
+    found = tuple(patterns.matching(topic))
+    if is_reserved(topic) or any(each.name != ">" for each in found):
+        return found
+    return (*found, Vertex("topic", topic))

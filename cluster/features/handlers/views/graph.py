@@ -1,0 +1,90 @@
+"""The graph of a map: its counts, its size limits, and its Mermaid text. Pure code, no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from tremula.limits.events import MAP_NODES_MAX, MAP_OUTPUTS_MAX
+
+_SHAPES: Final = {"topic": '(["{}"])', "keys": '[("{}")]', "hook": '["{}"]', "queue": '[["{}"]]'}
+_NEEDS_ESCAPE: Final = re.compile(r"[^\w ./-]")
+
+
+class Vertex(NamedTuple):
+    kind: str
+    name: str
+    function: str = ""  # of a `HookGroup`
+
+    @property
+    def id(self) -> str:
+        return f"{self.kind}:{self.name}" + (self.function and f"/{self.function}")
+
+    @property
+    def label(self) -> str:
+        return f"{self.name}.{self.function}" if self.function else self.name or "all keys"
+
+    @property
+    def handler(self) -> str | None:
+        return self.name if self.kind == "hook" else None
+
+
+class Edge(NamedTuple):
+    source: Vertex
+    target: Vertex
+    kind: str
+
+
+@dataclass(slots=True)
+class Tally:
+    total: int = 0
+    recent: int = 0  # those that count for the rate
+
+    def add(self, other: Tally) -> None:
+        self.total += other.total
+        self.recent += other.recent
+
+
+class Graph:
+    """The vertices and edges that definitions declare, and those that events add."""
+
+    def __init__(self) -> None:
+        self.declared: dict[Vertex, None] = {}
+        self.vertices: defaultdict[Vertex, Tally] = defaultdict(Tally)
+        self.edges: defaultdict[Edge, Tally] = defaultdict(Tally)
+
+    def declare(self, edge: Edge) -> None:
+        self.declared |= {edge.source: None, edge.target: None}
+        self.edges[edge] = Tally()
+
+    def select(self, handler: str | None) -> tuple[list[Vertex], list[Edge], int]:
+        """Return what to show, of everything or around a handler, and how many vertices not."""
+        used = {edge[:2] for edge, tally in self.edges.items() if tally.total}
+        edges = [each for each in self.edges if self.edges[each].total or each[:2] not in used]
+        if handler is not None:
+            edges = [e for e in edges if handler in (e.source.handler, e.target.handler)]
+        edges.sort(key=lambda each: -self.edges[each].total)
+        ranked = dict(self.declared) if handler is None else {}
+        every = {*ranked, *(vertex for edge in edges for vertex in edge[:2])}
+        outputs: Counter[Vertex] = Counter()
+        for source, target, _ in edges:
+            outputs[source] += target not in self.declared
+            if target in self.declared or outputs[source] <= MAP_OUTPUTS_MAX:
+                ranked |= {source: None, target: None}
+        shown = set([*ranked][:MAP_NODES_MAX])
+        edges = [each for each in edges if each.source in shown and each.target in shown]
+        return sorted(shown), sorted(edges), len(every) - len(shown)
+
+
+def to_mermaid(vertices: Iterable[Vertex], edges: Iterable[Edge]) -> str:
+    """Return a flowchart. It has no counts, so that it changes only with the application."""
+    names = {vertex: f"n{number}" for number, vertex in enumerate(vertices)}
+    lines = ["flowchart LR"]
+    for vertex, name in names.items():
+        label = _NEEDS_ESCAPE.sub(lambda found: f"#{ord(found[0])};", vertex.label)
+        lines.append(f"    {name}{_SHAPES[vertex.kind].format(label)}")
+    lines += (f'    {names[each.source]} -->|"{each.kind}"| {names[each.target]}' for each in edges)
+    return "\n".join(lines)
