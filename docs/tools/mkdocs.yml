@@ -128,6 +128,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/conditions.md
+      - reference/fake-cluster.md
       - reference/calls-and-timers.md
       - reference/views.md
       - reference/etcd.md

@@ -1,18 +1,18 @@
-"""Test the routes on a real node, and the timers on a simulated cluster: `pytest`."""
+"""Test the routes and the timers on the fake cluster, and a race on a real node: `pytest`."""
 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fastapi.testclient import TestClient
-from seats import SEATS_PER_GUEST, pay, reserve
+from seats import SEATS_PER_GUEST, pay, reserve, seats
 from web import app
 
 from tremula import Decline
-from tremula.testing import Cluster, LocalCluster, SimulatedCluster
+from tremula.testing import FakeCluster, LocalCluster
 
 
-@pytest.mark.local_cluster(hooks=["seats"])
-def test_a_ticket_is_sold_once(local_cluster: LocalCluster) -> None:
+def test_a_ticket_is_sold_once(fake_cluster: FakeCluster) -> None:
+    fake_cluster.run_hooks(seats)  # From now on, they can be called.
     with TestClient(app) as web:
         assert web.post("/seats/A-1/hold?guest=ann").status_code == 204
         assert web.post("/seats/A-1/hold?guest=bob").json() == {"detail": "the seat is taken"}
@@ -31,17 +31,15 @@ def test_concurrent_holds_keep_the_limit(local_cluster: LocalCluster) -> None:
         assert web.get("/rows/A/interest").json() == SEATS_PER_GUEST
 
 
-def test_only_an_unpaid_seat_is_released(simulated_cluster: SimulatedCluster) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        async with cluster.client() as client:
-            await client.call(reserve, "ann", key="A-1")
-            await client.call(reserve, "ann", key="A-2")
-            await client.call(pay, "ann", key="A-1")
+def test_only_an_unpaid_seat_is_released(fake_cluster: FakeCluster) -> None:
+    fake_cluster.run_hooks(seats)
+    client = fake_cluster.client
+    client.call(reserve, "ann", key="A-1")
+    client.call(reserve, "ann", key="A-2")
+    client.call(pay, "ann", key="A-1")
 
-            await cluster.advance("11m")
-            with pytest.raises(Decline, match="taken"):
-                await client.call(reserve, "bob", key="A-1")
-            await client.call(reserve, "bob", key="A-2")
-            assert (await client.call(pay, "bob", key="A-2")).cents == 2_100
-
-    simulated_cluster.run(scenario, hooks=["seats"])
+    fake_cluster.advance("10m")
+    with pytest.raises(Decline, match="taken"):
+        client.call(reserve, "bob", key="A-1")
+    client.call(reserve, "bob", key="A-2")
+    assert client.call(pay, "bob", key="A-2").cents == 2_100

@@ -359,4 +359,4 @@ async def test_box_office(tmp_path: Path) -> None:
         assert "  seats.pay: done\n" in story
         assert "write tickets/A-1" in story
         assert "-> write    tickets/" in await office.do("cluster hook map")
-    assert "3 passed" in await office.do("python3 -m pytest --tremula-seeds 1")
+    assert "3 passed" in await office.do("python3 -m pytest")

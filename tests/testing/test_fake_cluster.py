@@ -86,14 +86,14 @@ def test_async_tests_run_jobs(fake_cluster: FakeCluster, run: Any) -> None:
 @pytest.mark.parametrize(
     "use",
     [
-        lambda client: client.range(prefix="a"),
-        lambda client: client.txn([compare("a", "exists", "=", True)]),
+        lambda client: client.members(),
+        lambda client: client.txn([compare("a", "lock", "=", 1)]),
         lambda client: client.submit(invert, 1).wait(),
         lambda client: client.lock("a").acquire(),
         lambda client: next(client.subscribe("a")),
         lambda client: client.work("numbers", [invert]),
     ],
-    ids=["range", "txn", "wait", "lock", "subscribe", "work"],
+    ids=["members", "txn", "wait", "lock", "subscribe", "work"],
 )
 def test_the_rest_is_refused(fake_cluster: FakeCluster, use: Any) -> None:
     """Nothing waits or retries."""
@@ -141,8 +141,8 @@ def test_a_call_is_recorded_as_the_effect_of_its_name(
 async def end(job: JobContext, how: str) -> None:
     if how == "fail":
         pytest.fail("not expected")
-    if how == "range":
-        await job.client.range(prefix="a")
+    if how == "members":
+        await job.client.members()
     future = asyncio.get_running_loop().create_future()
     if how == "cancelled":
         future.cancel()
@@ -156,7 +156,9 @@ def test_no_exception_leaves_a_job_running(fake_cluster: FakeCluster) -> None:
         async with asyncio.timeout(0):
             await fake_cluster.run_jobs_async(end, raise_errors=False)
 
-    fake_cluster.client.batch([submit(end, how) for how in ("cancelled", "fail", "range", "hang")])
+    fake_cluster.client.batch(
+        [submit(end, how) for how in ("cancelled", "fail", "members", "hang")]
+    )
     for error in (pytest.fail.Exception, Rejected):
         with pytest.raises(error):
             fake_cluster.run_jobs(end, raise_errors=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 import trio
@@ -12,7 +12,7 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.blocking import BlockingClient
-from tremula.effects import items
+from tremula.effects import Effect, items
 from tremula.errors import DefiniteError
 from tremula.runtime.api.context import HookContext, Origin
 from tremula.runtime.calls.attempt import call_async, call_sync
@@ -20,9 +20,7 @@ from tremula.runtime.calls.context import attach
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
-from tremula.testing.fake_jobs import (
-    NOT_SUPPORTED,
-)
+from tremula.testing.fake_log import HOPS_EXCEEDED, NOT_SUPPORTED, Trace
 from tremula.testing.fake_state import FakeState
 from tremula.values.read_sets import CONFLICT
 
@@ -89,21 +87,37 @@ class FakeAttempt(ABC, Generic[R]):
         """Commit the outcome together with its effects."""
         __tracebackhide__ = True
         with self._state.lock:
-            if isinstance(outcome, Succeeded) and outcome.effects:
+            if isinstance(outcome, Succeeded):
                 try:
-                    self._state.apply_atomically(items(outcome.effects))
+                    self.commit(outcome.effects, self._trace())
                 except DefiniteError as error:
                     if error.code == CONFLICT:
                         settled = self.record(Postponed())
                         self.put_back()
                         return settled
-                    outcome = Failed(str(error), final=True, never_blocks=True, cause=error)
+                    cause = None if error.code == HOPS_EXCEEDED else error  # as for any other loop
+                    outcome = Failed(str(error), final=True, never_blocks=True, cause=cause)
             settled = self.record(outcome)
         if not isinstance(outcome, Failed):
             return settled
         if raise_errors or any(map(_ends_the_test, errors_in(outcome.cause))):
-            raise outcome.cause or RuntimeError(f"{self._context!r} failed: {outcome.error}")
+            raise outcome.cause or RuntimeError(f"{self._context.handler} failed: {outcome.error}")
         return settled
+
+    def commit(self, effects: Sequence[Effect], trace: Trace) -> None:
+        """Apply the effects of a success. The caller holds the state's lock."""
+        if effects:
+            self._state.commit(items(effects), trace)
+
+    def _trace(self) -> Trace:
+        origin = self._context.origin
+        return Trace(
+            correlation_id=origin.correlation_id,
+            causation_id=origin.causation_id,
+            hops=self._context.event.hops,
+            traceparent=origin.traceparent,
+            source=self._context._cause().source,
+        )
 
     def of_async(self, origin: Origin) -> Any:
         return self._trio_client

@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack
 from contextvars import copy_context
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import trio
 
 from tremula.client.api.results import Event
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.effects import Effect
+from tremula.errors import Rejected
+from tremula.events import calls, sources
 from tremula.events.topics import Pattern
+from tremula.limits.events import REPLY_MS_MAX
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import is_async
 from tremula.testing.fake_attempt import FakeAttempt, R
 from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
+from tremula.testing.fake_log import NO_TRACE, NOT_SUPPORTED, Trace
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import JobAttempt, claim_jobs, fire_schedules
 from tremula.testing.functions import as_runnable
+from tremula.testing.orm_connections import closing_job_connections
 from tremula.testing.redirection import redirect_clients
+from tremula.values.units import Duration, in_ms
 
 
 class FakeCluster:
@@ -33,24 +41,35 @@ class FakeCluster:
     Use it in a `with` block. What it does not support raises `Rejected("not_supported")`.
     """
 
+    _current: ClassVar[FakeCluster | None] = None  # eager Django tasks write to it
+
     def __init__(self) -> None:
         self._state = FakeState()
         self._asyncio = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._asyncio_in_use = threading.Lock()
+        self._is_closing = threading.Event()
+        self._errors: list[BaseException] = []  # of other threads, which must fail the test
+        # One thread at a time runs hooks. A hook that waits lends its turn, under its own trace.
+        self._turns: defaultdict[Trace, threading.RLock] = defaultdict(threading.RLock)
         with ExitStack() as stack:
-            server = FakeServer(self._state.cluster_id, self._state.execute)
+            server = FakeServer(self._state.cluster_id, self._execute)
             stack.callback(server.close)
             stack.enter_context(redirect_clients(server.port))
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
-            stack.callback(self._asyncio.close)
+            stack.callback(self._stop_hooks)
             self._stack = stack.pop_all()
         self._hooks = FakeHooks(self._state, self.client)
+        FakeCluster._current = self
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
+        FakeCluster._current = None
         self._stack.close()
+        if self._errors:
+            raise self._errors.pop(0)
 
     def effects(self) -> list[Effect]:
         """Return all accepted writes in order, to compare with `submit(...)` or `put(...)`."""
@@ -61,7 +80,7 @@ class FakeCluster:
         """Return the published events whose topic matches the pattern."""
         matches = Pattern(topic).matches
         with self._state.lock:
-            published = [event for event in self._state.events if not event.is_system]
+            published = [event for event in self._state.log.events if not event.is_system]
         return [event for event in published if matches(event.topic)]
 
     def jobs(self, function: Any = ">") -> list[SubmittedJob]:
@@ -109,13 +128,15 @@ class FakeCluster:
     def run_hooks(
         self, *functions: Any, scheduled: bool = False, raise_errors: bool = True
     ) -> list[HookRun]:
-        """Run `@hook` functions in this thread for their unhandled events, and return the attempts.
+        """Run hooks or groups in this thread for their unhandled events, and return the attempts.
 
         This includes the events that they cause for each other. The options are as in `run_jobs`.
+        From now on, they also run in `advance`, and while a client waits for a call or a reply.
         """
         __tracebackhide__ = True
         attempts = self._hooks.attempts(functions, scheduled)
-        return self._run(attempts, "run_hooks_async", raise_errors=raise_errors)
+        with self._turns[NO_TRACE]:
+            return self._run(attempts, "run_hooks_async", raise_errors=raise_errors)
 
     async def run_hooks_async(
         self, *functions: Any, scheduled: bool = False, raise_errors: bool = True
@@ -123,13 +144,92 @@ class FakeCluster:
         """Like `run_hooks`. Async functions run on the caller's loop, and others in a thread."""
         __tracebackhide__ = True
         attempts = self._hooks.attempts(functions, scheduled)
-        return await self._run_async(attempts, raise_errors=raise_errors)
+        with self._turns[NO_TRACE]:
+            return await self._run_async(attempts, raise_errors=raise_errors)
+
+    def advance(self, duration: Duration, *, raise_errors: bool = True) -> list[HookRun]:
+        """Let a duration such as "10m" pass at once, and return the attempts of hooks during it.
+
+        Timers and delayed events fire, keys expire, and jobs become ready for `run_jobs`, each at
+        its time. In between, the hooks that were passed to `run_hooks` run in this thread.
+        """
+        __tracebackhide__ = True
+        attempts = self._hooks.attempts_during(in_ms("duration", duration, None) or 0)
+        with self._turns[NO_TRACE]:
+            return self._run(attempts, "advance_async", raise_errors=raise_errors)
+
+    async def advance_async(
+        self, duration: Duration, *, raise_errors: bool = True
+    ) -> list[HookRun]:
+        """Like `advance`. Async functions run on the caller's loop, and others in a thread."""
+        __tracebackhide__ = True
+        attempts = self._hooks.attempts_during(in_ms("duration", duration, None) or 0)
+        with self._turns[NO_TRACE]:
+            return await self._run_async(attempts, raise_errors=raise_errors)
 
     def dead_letters(self, handler: str) -> dict[int, str]:
         """Return the errors of a handler's dead letters, by revision."""
-        if handler not in self._hooks.progress:
+        if handler not in self._hooks.handlers:
             raise ValueError(f"run_hooks has not run a handler named {handler!r}")
-        return dict(self._hooks.progress[handler].dead_letters)
+        return dict(self._hooks.handlers[handler].dead_letters)
+
+    def _execute(self, name: str, args: list[Any], trace: Trace) -> object:
+        if name == "call.wait":
+            return self._wait_for_call(*args)
+        if name == "reply.wait":
+            return self._wait_for_reply(*args)
+        return self._state.execute(name, args, trace)
+
+    def _wait_for_call(self, call_id: int, poll_ms: int) -> object:
+        table = self._state.calls
+        try:
+            return self._wait(call_id, REPLY_MS_MAX, table.outcomes.get) or [call_id]
+        except Rejected as error:  # an error of the wait would mean that the outcome is unknown
+            with self._state.lock:
+                table.finish(call_id, calls.FAILED, error.detail.encode())
+            return [call_id, error.code, error.detail.encode(), None]
+
+    def _wait_for_reply(self, request_id: int, poll_ms: int) -> object:
+        reply = self._wait(request_id, poll_ms, self._state.topics.find_reply)
+        if reply is None:
+            self._is_closing.wait(poll_ms / 1000)  # only the client knows its timeout, in real time
+        return reply
+
+    def _wait(self, revision: int, duration_ms: int, find: Callable[[int], object]) -> object:
+        """Advance until a call or a request has a result, and return it or None."""
+
+        def is_done() -> bool:
+            return find(revision) is not None or self._is_closing.is_set()
+
+        with self._state.lock:
+            trace = self._state.log.traces.get(revision, NO_TRACE)
+            is_nested = (trace.source or "").startswith(sources.HOOK)
+            turn = self._turns[trace if is_nested else NO_TRACE]
+        attempts = self._hooks.attempts_during(duration_ms, revision, is_done)
+        with turn, closing_job_connections():
+            try:
+                self._run(attempts, "advance_async", raise_errors=False)
+            except BaseException as error:
+                if isinstance(error, Rejected) and error.code == NOT_SUPPORTED:
+                    raise
+                self._errors.append(error)
+                raise Rejected(calls.FAILED, repr(error)) from error
+            with self._state.lock:
+                return find(revision)
+
+    def _stop_hooks(self) -> None:
+        self._is_closing.set()
+        with self._turns[NO_TRACE]:
+            self._asyncio.close()
+
+    def _run_on_asyncio(self, attempt: Coroutine[Any, Any, Outcome]) -> Outcome:
+        if not self._asyncio_in_use.acquire(blocking=False):  # by a function that waits for this
+            with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+                return runner.run(attempt)
+        try:
+            return self._asyncio.run(attempt, context=copy_context())
+        finally:
+            self._asyncio_in_use.release()
 
     def _job_attempts(
         self, functions: Sequence[Any], queue: str | None, scheduled: bool
@@ -152,7 +252,7 @@ class FakeCluster:
             elif choose_loop(attempt.target) == "trio":
                 outcome = trio.run(attempt.finish, begun)
             else:
-                outcome = self._asyncio.run(attempt.finish(begun), context=copy_context())
+                outcome = self._run_on_asyncio(attempt.finish(begun))
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
 

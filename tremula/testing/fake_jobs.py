@@ -1,10 +1,9 @@
-"""The jobs of a `FakeCluster`. Their time stands still, so nothing becomes due or expires."""
+"""The jobs of a `FakeCluster`."""
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tremula.errors import Rejected
 from tremula.events.publisher import job_content
@@ -15,21 +14,20 @@ from tremula.jobs.routes import Routes
 from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
+from tremula.testing.fake_log import FakeLog, unsupported
 
-NOT_SUPPORTED: Final = "not_supported"
+DEBOUNCE_FACTOR: Final = 10  # for the default of `debounce_max`
 _WAITING: Final = ("scheduled", "ready")
 _ONLY_AT_SUBMISSION: Final = (DERIVES_KEY, *UNIQUENESS, "delay_ms", "at_ms")
 _FILTERS: Final = ("state", "name", "tenant", "unique_key")
 
 
-def unsupported(what: str) -> Rejected:
-    """Return the error for what only a real node does."""
-    advice = "test this with LocalCluster (the fixture local_cluster)"
-    return Rejected(NOT_SUPPORTED, f"FakeCluster does not support {what}: {advice}")
+class _Times(NamedTuple):
+    """The times of a job on the fake's clock."""
 
-
-def now_ms() -> int:
-    return int(time.time() * 1000)
+    submitted_ms: int  # with debouncing, of the first job that it has replaced
+    due_ms: int  # of its first attempt
+    ready_ms: int  # of its next attempt
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,8 +61,10 @@ class SubmittedJob:
 class FakeJobs:
     """The methods that take a queue are requests, with the protocol's arguments and results."""
 
-    def __init__(self) -> None:
-        self.by_id: dict[int, SubmittedJob] = {}
+    def __init__(self, log: FakeLog) -> None:
+        self.by_id: dict[int, SubmittedJob] = log.new_table()
+        self._log = log
+        self._times: dict[int, _Times] = log.new_table()
         self._defaults: dict[str, dict[str, dict[str, Any]]] = {}  # by queue, and name or pattern
         self._given: dict[int, dict[str, Any]] = {}  # the options as submitted, with their nulls
 
@@ -87,16 +87,48 @@ class FakeJobs:
 
     def start(self, job_id: int) -> SubmittedJob:
         attempt = self.by_id[job_id].attempt + 1
-        return self.update(job_id, state="running", attempt=attempt, started_ms=now_ms(), log="")
+        return self.update(
+            job_id, state="running", attempt=attempt, started_ms=self._log.wall_ms(), log=""
+        )
 
     def forget_finished(self, kept: int) -> None:
         finished = [job.id for job in self.by_id.values() if job.ended_ms is not None]
         for job_id in finished[:-kept]:
-            del self.by_id[job_id], self._given[job_id]
+            del self.by_id[job_id], self._given[job_id], self._times[job_id]
+
+    def due_times(self) -> list[int]:
+        return [self._times[job.id].ready_ms for job in self._scheduled()]
+
+    def apply_due(self) -> None:
+        for job in self._scheduled():
+            if self._times[job.id].ready_ms <= self._log.elapsed_ms:
+                self.update(job.id, state="ready")
+
+    def refuse_time_limits(self, elapsed_ms: int) -> None:
+        """Raise if a node would have ended a waiting job by then."""
+        for job in self.by_id.values():
+            times = self._times[job.id]
+            for name in ("expires", "deadline", "max_age") if job.state in _WAITING else ():
+                start_ms = times.due_ms if name == "expires" else times.submitted_ms
+                limit_ms = job.options.get(f"{name}_ms")
+                if limit_ms is not None and start_ms + limit_ms <= elapsed_ms:
+                    raise unsupported(f'passing the time limit "{name}" of the job {job.name}')
+
+    def event_topics(self) -> set[str]:
+        """Return the topics of the events that a node would have emitted for these jobs."""
+        ended = {f"hooks.job.{job.state}" for job in self.by_id.values() if job.ended_ms}
+        return {"hooks.job.submitted", *ended} if self.by_id else set()
+
+    def start_order(self, job: SubmittedJob) -> tuple[int, int]:
+        """Sort by the end of the initial delay, if it is still running, and then by priority."""
+        is_delayed = job.state == "scheduled" and job.started_ms is None
+        return self._times[job.id].due_ms if is_delayed else 0, _rank(job)
+
+    def _scheduled(self) -> list[SubmittedJob]:
+        return [job for job in self.by_id.values() if job.state == "scheduled"]
 
     def submit(
         self,
-        job_id: int,
         queue: str,
         name: str,
         payload: bytes,
@@ -104,12 +136,13 @@ class FakeJobs:
         headers: dict[str, str] | None = None,
         options: dict[str, Any] | None = None,
     ) -> list[Any]:
+        job_id = self._log.revision + 1
         given = self._given[job_id] = options or {}
         options = _without_nulls(
             with_defaults(given, self._defaults_of(queue, name), name, payload)
         )
-        is_delayed = options.get("delay_ms") or options.get("debounce_ms")
-        is_delayed = is_delayed or (options.get("at_ms") or 0) > now_ms()
+        delay_ms = options.get("delay_ms") or options.get("debounce_ms") or 0
+        delay_ms = max(delay_ms, options.get("at_ms", 0) - self._log.wall_ms())
         job = SubmittedJob(
             id=job_id,
             queue=queue,
@@ -118,21 +151,24 @@ class FakeJobs:
             content_type=content_type,
             headers=headers,
             options=options,
-            state="scheduled" if is_delayed else "ready",
-            submitted_ms=now_ms(),
+            state="scheduled" if delay_ms else "ready",
+            submitted_ms=self._log.wall_ms(),
         )
+        due_ms = self._log.elapsed_ms + delay_ms
+        self._times[job_id] = _Times(self._log.elapsed_ms, due_ms, due_ms)
         known = self._find_duplicate(job)
         if known is not None and self._absorbs(known, job):
             return [known.id, False]
         self.by_id[job_id] = job
-        return [job_id, True]
+        return [self._log.next_revision(self._log.trace.after(delay_ms)), True]
 
     def _find_duplicate(self, job: SubmittedJob) -> SubmittedJob | None:
         key = job.options.get("unique_key")
         if key is None:
             return None
         for known in reversed(self.by_id.values()):
-            holds_key = known.ended_ms is None or job.options.get("unique_ms")
+            age_ms = self._log.elapsed_ms - self._times[known.id].submitted_ms
+            holds_key = known.ended_ms is None or age_ms < job.options.get("unique_ms", 0)
             if holds_key and (known.queue, known.options.get("unique_key")) == (job.queue, key):
                 return known
         return None
@@ -142,16 +178,29 @@ class FakeJobs:
         is_debounced = job.options.get("debounce_ms") is not None
         if is_debounced and (known.started_ms is not None or "debounce_ms" not in known.options):
             return False
+        if is_debounced:
+            self._continue_debounce(known, job)
         if_exists = job.options.get("if_exists") or (REPLACE if is_debounced else RETURN)
         if if_exists == REFUSE:
             key = job.options["unique_key"]
             raise Rejected("job_exists", f'job {known.id} has the unique key "{key}"')
         if if_exists == RESCHEDULE and known.state in _WAITING:
             self.update(known.id, state=job.state)
+            submitted_ms = self._times[known.id].submitted_ms
+            self._times[known.id] = self._times[job.id]._replace(submitted_ms=submitted_ms)
             return True
         if if_exists == CANCEL or (if_exists == REPLACE and known.state in _WAITING):
             self.cancel(known.queue, [known.id])
         return if_exists == RETURN
+
+    def _continue_debounce(self, known: SubmittedJob, job: SubmittedJob) -> None:
+        first_ms = self._times[known.id].submitted_ms
+        default_ms = DEBOUNCE_FACTOR * job.options["debounce_ms"]
+        latest_ms = first_ms + job.options.get("debounce_max_ms", default_ms)
+        if latest_ms <= self._log.elapsed_ms:
+            raise unsupported("a duplicate of a job that still waits after its debounce_max")
+        due_ms = min(self._times[job.id].due_ms, latest_ms)
+        self._times[job.id] = _Times(first_ms, due_ms, due_ms)
 
     def has_older_version(self, job: SubmittedJob) -> bool:
         """Return whether a debounced job must wait for an unfinished one with its unique key."""
@@ -166,7 +215,7 @@ class FakeJobs:
         if any(job.state == "running" for job in jobs):
             raise unsupported("cancelling a running job")
         for job in jobs:
-            self.update(job.id, state="cancelled", ended_ms=now_ms())
+            self.update(job.id, state="cancelled", ended_ms=self._log.wall_ms())
         return len(jobs)
 
     def show(self, queue: str, job_id: int, level: object = None) -> dict[str, Any]:
@@ -198,14 +247,24 @@ class FakeJobs:
     def settle(self, job: SubmittedJob, outcome: Outcome) -> None:
         """End the attempt of a running job."""
         if isinstance(outcome, Succeeded):
-            self.update(job.id, state="completed", result=outcome.result, ended_ms=now_ms())
+            self.update(
+                job.id, state="completed", result=outcome.result, ended_ms=self._log.wall_ms()
+            )
         elif isinstance(outcome, Postponed):
-            self.update(job.id, state="scheduled", attempt=job.attempt - 1)
+            self._schedule(job.id, outcome.delay_ms, attempt=job.attempt - 1)
         else:
-            failure = Failure(job.attempt, job.started_ms, now_ms(), outcome.error)
-            self.update(job.id, state="scheduled", failures=(*job.failures, failure))
-            if outcome.final or JOB_RETRIES.with_options(job.options).is_last(job.attempt):
-                self.update(job.id, state="dead", ended_ms=now_ms())
+            failure = Failure(job.attempt, job.started_ms, self._log.wall_ms(), outcome.error)
+            retries = JOB_RETRIES.with_options(job.options)
+            delay_ms = outcome.retry_in_ms
+            if delay_ms is None:
+                delay_ms = retries.backoff.delay_ms(job.id, job.attempt)
+            self._schedule(job.id, delay_ms, failures=(*job.failures, failure))
+            if outcome.final or retries.is_last(job.attempt):
+                self.update(job.id, state="dead", ended_ms=self._log.wall_ms())
+
+    def _schedule(self, job_id: int, delay_ms: int, **changes: Any) -> None:
+        self.update(job_id, state="scheduled", **changes)
+        self._times[job_id] = self._times[job_id]._replace(ready_ms=self._log.elapsed_ms + delay_ms)
 
     def _in(self, queue: str) -> list[SubmittedJob]:
         jobs = [job for job in self.by_id.values() if job.queue == queue]
@@ -224,17 +283,9 @@ def _without_nulls(options: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def rank(job: SubmittedJob) -> int:
+def _rank(job: SubmittedJob) -> int:
     """The lowest rank runs first."""
     return rank_of(job.options.get("priority") or "normal")
-
-
-def due_ms(job: SubmittedJob) -> int:
-    """Return when a job's initial delay ends, or 0 if it does not wait for that."""
-    if job.state != "scheduled" or job.started_ms is not None:
-        return 0
-    delay_ms = job.options.get("delay_ms") or job.options.get("debounce_ms") or 0
-    return int(job.options.get("at_ms") or job.submitted_ms + delay_ms)
 
 
 def policy(job: SubmittedJob) -> dict[str, Any]:
@@ -245,7 +296,7 @@ def policy(job: SubmittedJob) -> dict[str, Any]:
 def _describe(job: SubmittedJob) -> dict[str, Any]:
     fields = {name: value for name, value in vars(job).items() if name != "options"}
     return fields | {
-        "priority": priority_of(rank(job)),
+        "priority": priority_of(_rank(job)),
         "tenant": job.options.get("tenant"),
         "order_key": job.options.get("key"),
         "unique_key": job.options.get("unique_key"),

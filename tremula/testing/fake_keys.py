@@ -1,53 +1,51 @@
 """The changes that a hook on keys gets in a `FakeCluster`."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from typing import Final
 
+from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange, Reason
 from tremula.runtime.api.delivery import Delivery
+from tremula.testing.fake_store import DELETED, EXPIRED, WRITTEN
+
+_REASONS: Final[dict[str, Reason]] = {WRITTEN: "written", DELETED: "deleted", EXPIRED: "expired"}
 
 
-@dataclass
 class FakeFeed:
     """Turns the log into the events of one hook, which keep the revisions of their changes."""
 
-    prefix: str
-    group: str
-    pass_revision: int | None = None  # the end of the log when the hook first ran
-    superseded: set[int] = field(default_factory=set)  # these followed a failure, or have failed
+    def __init__(self, prefix: str, group: str) -> None:
+        self._prefix = prefix
+        self._group = group
+        self._delivered: dict[str | None, tuple[int, bytes]] = {}  # revision and value, by key
 
-    def changes(self, log: Sequence[Delivery]) -> list[Delivery]:
-        """Return the keys that existed when the hook first ran, and then their changes."""
-        if self.pass_revision is None:
-            self.pass_revision = log[-1].revision if log else 0
-        own = [
-            each
-            for each in log
-            if each.topic.startswith("hooks.kv.") and each.order_key.startswith(self.prefix)
+    def existing(self, log: Sequence[Event]) -> list[Delivery]:
+        """Return a pass over the keys that exist at the end of the log."""
+        newest = {str(each.key): each for each in log if self._covers(each)}
+        return [
+            self._change(each._replace(correlation_id=None, causation_id=None, hops=0), "existing")
+            for _, each in sorted(newest.items())
+            if each.topic == WRITTEN
         ]
-        existing = {each.order_key: each for each in own if each.revision <= self.pass_revision}
-        listed = [each for _, each in sorted(existing.items()) if each.event.value is not None]
-        later = [each for each in own if each.revision > self.pass_revision]
-        handled: dict[str, tuple[int, bytes | None]] = {}
-        changes = []
-        for each in (*listed, *later):
-            revision, value = each.revision, each.event.value
-            if revision in self.superseded:
-                continue
-            reason: Reason = "deleted" if value is None else "written"
-            if revision <= self.pass_revision:
-                reason = "existing"
-            old = handled.get(each.order_key, (0, None))
-            handled[each.order_key] = (0 if value is None else revision, value)
-            change = KeyChange(self.group, revision, reason, value, *old, failures=0)
-            event = each.event._replace(topic=KEY_CHANGED, data=tuple(change))
-            changes.append(Delivery(event, KEY_CHANGED, triggered=False, fact=revision))
-        return changes
 
-    def supersede(self, unfinished: Sequence[Delivery], failed: set[int]) -> None:
-        """Leave only the newest change of each key that has failed."""
-        newest = {each.order_key: each.revision for each in unfinished}
-        failing = {each.order_key for each in unfinished if each.revision in failed}
-        for each in unfinished:
-            if each.order_key in failing and each.revision != newest[each.order_key]:
-                self.superseded.add(each.revision)
+    def change_of(self, event: Event) -> Delivery | None:
+        return self._change(event, _REASONS[event.topic]) if self._covers(event) else None
+
+    def _covers(self, event: Event) -> bool:
+        return event.topic in _REASONS and str(event.key).startswith(self._prefix)
+
+    def _change(self, event: Event, reason: Reason) -> Delivery:
+        old = self._delivered.pop(event.key, (0, None))
+        if event.value is not None:
+            self._delivered[event.key] = (event.revision, event.value)
+        change = KeyChange(self._group, event.revision, reason, event.value, *old, failures=0)
+        event = event._replace(topic=KEY_CHANGED, data=tuple(change))
+        return Delivery(event, KEY_CHANGED, triggered=False, fact=event.revision)
+
+
+def superseding(newer: Delivery, failed: Delivery) -> Delivery:
+    """Return a change with the previous value of the one that it replaces."""
+    first = KeyChange.of(failed.event.data)
+    change = KeyChange.of(newer.event.data)
+    change = change._replace(old_revision=first.old_revision, old_value=first.old_value)
+    return newer._replace(event=newer.event._replace(data=tuple(change)))

@@ -6,20 +6,24 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from tremula import protocol
 from tremula.errors import Malformed, TremulaError
 from tremula.limits.keys import REQUEST_BYTES_MAX
+from tremula.testing.fake_log import Trace
 from tremula.testing.redirection import HOST
+
+_WAITS: Final = ("call.wait", "reply.wait")  # meanwhile, hooks may use the same connection
 
 
 class FakeServer:
-    """Has a thread for each connection, until `close`."""
+    """Has a thread for each connection and for each of the `_WAITS`, until `close`."""
 
-    def __init__(self, cluster_id: str, execute: Callable[[str, list[Any]], object]) -> None:
+    def __init__(self, cluster_id: str, execute: Callable[[str, list[Any], Trace], object]) -> None:
         self._info: dict[str, object] = {
             "node": "fake", "cluster_id": cluster_id, "request_bytes_max": REQUEST_BYTES_MAX,
+            "accepts_source": True,
         }  # fmt: skip
         self._execute = execute
         self._listener = socket.create_server((HOST, 0))
@@ -45,22 +49,38 @@ class FakeServer:
 
     def _serve(self, connection: socket.socket) -> None:
         reader = protocol.Reader(REQUEST_BYTES_MAX)
-        respond = self._greet
+        sending = threading.Lock()
+        waits: list[threading.Thread] = []
+
+        def respond(message: Any) -> None:
+            response = self._respond(message)
+            with sending, suppress(OSError):
+                connection.sendall(response)
+
+        is_greeted = False
         with connection, suppress(OSError, protocol.ProtocolViolation):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
             while chunk := connection.recv(protocol.CHUNK_BYTES_MAX):
                 reader.feed(chunk)
                 for message in reader.take(len(chunk)):
-                    connection.sendall(respond(message))
-                    respond = self._respond
+                    if not is_greeted:
+                        connection.sendall(self._greet(message))
+                        is_greeted = True
+                    elif message[1] in _WAITS:
+                        waits.append(_start_thread(respond, message))
+                    else:
+                        respond(message)
+        for thread in waits:
+            thread.join()
 
     def _greet(self, message: Any) -> bytes:
         return protocol.server_greeting(protocol.choose_version(message), self._info)
 
     def _respond(self, message: Any) -> bytes:
-        request_id, name, args, *_ = message
+        request_id, name, args, *rest = message
         try:
-            response = [protocol.OK, self._execute(name, args)]
+            trace = Trace(*rest[0][3:]) if any(rest) else Trace()  # after the session and timeout
+            response = [protocol.OK, self._execute(name, args, trace)]
         except TremulaError as error:
             response = [protocol.ERROR, error.to_wire()]
         except (AttributeError, LookupError, TypeError, ValueError) as error:

@@ -19,15 +19,9 @@ from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed, Outcome
 from tremula.runtime.loading.routes import policy_of
 from tremula.testing.fake_attempt import FakeAttempt
-from tremula.testing.fake_jobs import (
-    SubmittedJob,
-    due_ms,
-    now_ms,
-    policy,
-    rank,
-    unsupported,
-)
-from tremula.testing.fake_state import FakeState, make_event
+from tremula.testing.fake_jobs import SubmittedJob, policy
+from tremula.testing.fake_log import NO_TRACE, unsupported
+from tremula.testing.fake_state import FakeState
 from tremula.testing.functions import as_runnable
 
 CHAIN_JOBS_MAX: Final = 1_000
@@ -48,7 +42,8 @@ class JobAttempt(FakeAttempt[SubmittedJob]):
         self._job = job
         options = {POLICY_PREFIX + name: str(value) for name, value in policy(job).items()}
         data = (job.payload, job.content_type, (job.headers or {}) | options)
-        event = make_event(job.id, job.name, job.options.get("key"), data)
+        trace = state.log.traces.get(job.id, NO_TRACE)
+        event = state.log.make_event(job.id, job.name, job.options.get("key"), data, trace)
         context = JobContext(
             deliveries=(Delivery(event, job.name, False, is_job=True),),
             handler=job.name,
@@ -96,7 +91,7 @@ def claim_jobs(
             due = [job for job in jobs.by_id.values() if job.state in states and find(job)]
         if not due:
             return
-        for job in sorted(due, key=lambda job: (due_ms(job), rank(job))):
+        for job in sorted(due, key=jobs.start_order):
             with state.lock:
                 if jobs.by_id[job.id].state not in states:  # an earlier job has cancelled it
                     continue
@@ -119,7 +114,7 @@ def fire_schedules(state: FakeState, targets: Sequence[Any]) -> Iterator[Submitt
             raise ValueError(f"{runnable.name}: {problems}")
         for each in schedules:
             name = each.full_name(runnable.queue, runnable.name)
-            headers = {"schedule": name, "slot-ms": str(now_ms())}
+            headers = {"schedule": name, "slot-ms": str(state.log.wall_ms())}
             arguments = [runnable.queue, runnable.name, each.payload, JSON, headers, None]
             job_id, _ = state.execute("job.submit", arguments)
             yield state.jobs.by_id[job_id]

@@ -6,7 +6,7 @@ from hooks.configuration.handlers import parse_handler
 from hooks.execution.retry import policy_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.jobs.backoff import Retries
-from tremula.testing.fake_hooks import _retries_of
+from tremula.testing.fake_policy import _retries_of
 
 LIMITS = HookLimits(backoff_first_ms=100, backoff_ms_max=1000)
 

@@ -1,0 +1,152 @@
+"""The clock of the fake cluster, and clients that wait for its hooks."""
+
+import asyncio
+
+import pytest
+
+from tremula import (
+    CallExpired,
+    Effect,
+    HookContext,
+    JobContext,
+    Rejected,
+    Retry,
+    Timeout,
+    cancel_timer,
+    hook,
+    job,
+    open_asyncio_client,
+    publish,
+    publish_later,
+    put,
+    respond,
+)
+from tremula.testing import FakeCluster
+
+
+@hook("tick")
+def tick(context: HookContext, word: str) -> Effect:
+    if word == "stop":
+        return cancel_timer("next", key="k")
+    context.store.increment("ticks")
+    return publish_later("tick", "", key="k", delay=word or "1m", name="next")
+
+
+@hook("double", loop="asyncio")
+async def double(context: HookContext, number: int) -> int:
+    return 2 * number
+
+
+def test_a_timer_repeats_during_one_advance(fake_cluster: FakeCluster) -> None:
+    """Each delay starts a new chain."""
+    fake_cluster.client.publish("tick", "")
+    fake_cluster.run_hooks(tick)
+    assert len(fake_cluster.advance("1h")) == 60
+    assert fake_cluster.advance("59999ms") == []
+    assert len(fake_cluster.advance("1ms")) == 1
+
+
+def test_a_timer_can_be_cancelled_after_it_has_fired(fake_cluster: FakeCluster) -> None:
+    """It commits nothing."""
+    fake_cluster.client.publish_batch([publish("tick", each, key="k") for each in ("0s", "stop")])
+    fake_cluster.run_hooks(tick)
+    assert fake_cluster.client.get("ticks", int) == 1
+
+
+@pytest.mark.parametrize(
+    ("option", "handled"), [("debounce", [3]), ("throttle", [0, 2, 3])], ids=str
+)
+def test_shaping_follows_the_clock(
+    fake_cluster: FakeCluster, option: str, handled: list[int]
+) -> None:
+    """Four events arrive two seconds apart."""
+    fake_cluster.run_hooks(hook("t", name="h", **{option: "5s"})(lambda context: None))
+    runs = []
+    for number in range(4):
+        fake_cluster.client.publish("t", number)
+        runs += fake_cluster.advance("2s")
+    assert [run.events[0].content() for run in runs + fake_cluster.advance("1m")] == handled
+
+
+def test_jobs_follow_the_clock(fake_cluster: FakeCluster) -> None:
+    """Delays, retries and unique periods end. A time limit is refused."""
+
+    @job("q", delay="1h", unique="3h")
+    def work(job: JobContext) -> None:
+        if job.attempt == 1:
+            raise Retry("1h")
+
+    client = fake_cluster.client
+    client.submit(work)
+    history = []
+    for _ in range(6):
+        fake_cluster.advance("30m")
+        ran = fake_cluster.run_jobs(work, raise_errors=False)
+        history.append((len(ran), client.submit(work).is_new))
+    assert history == [(0, False), (1, False), (0, False), (1, False), (0, False), (0, True)]
+    client.submit("q", "late", expires="1m")
+    with pytest.raises(Rejected, match='time limit "expires"'):
+        fake_cluster.advance("1m")
+
+
+def test_a_hook_calls_other_hooks(fake_cluster: FakeCluster) -> None:
+    """A call of its own key waits behind it, and expires."""
+
+    @hook("sum", loop="asyncio")
+    async def add(context: HookContext) -> int:
+        with pytest.raises(CallExpired):
+            await context.client.call(add, timeout="1s", idempotency_key="own")
+        calls = [context.client.call(double, n, idempotency_key=str(n)) for n in range(4)]
+        return sum(await asyncio.gather(*calls))
+
+    async def main() -> None:
+        await fake_cluster.run_hooks_async(add, double)
+        async with open_asyncio_client() as client:
+            assert await asyncio.gather(client.call(add), client.call(double, 4)) == [12, 8]
+
+    with pytest.raises(Rejected, match="run_hooks first"):
+        fake_cluster.client.call(add)
+    asyncio.run(main())
+
+
+def test_a_request_stays_open_after_its_caller_times_out(fake_cluster: FakeCluster) -> None:
+    """Only the first reply counts."""
+    client = fake_cluster.client
+    request = client.emit("t", "")
+    with pytest.raises(Timeout):
+        client.reply(request, timeout="1ms")
+    fake_cluster.run_hooks(hook("t", name="h")(lambda context: respond(context.event, "first")))
+    assert not client.respond(request, "second")
+    assert client.reply(request).payload == b"first"
+
+
+def test_a_call_hides_neither_a_limit_nor_a_failure_of_the_test() -> None:
+    """The application may catch the error of the call, so the second is raised at the end."""
+    limited = hook("t", name="limited")(lambda context: context.client.members())
+    failing = hook("t", name="failing")(lambda context: pytest.fail("not expected"))
+    with pytest.raises(pytest.fail.Exception, match="not expected"), FakeCluster() as cluster:  # noqa: PT012
+        cluster.run_hooks(limited, failing)
+        with pytest.raises(Rejected, match="not_supported"):
+            cluster.client.call(limited)
+        with pytest.raises(Rejected, match="call_failed"):
+            cluster.client.call(failing)
+
+
+def test_a_raised_hop_limit_covers_other_hooks(fake_cluster: FakeCluster) -> None:
+    """Only the loop itself gets a dead letter."""
+    loop = hook("t", name="loop", max_hops=40)(lambda context: publish("t", ""))
+    follower = hook("t", name="follower")(lambda context: put("hops", context.event.hops))
+    fake_cluster.client.publish("t", "")
+    runs = fake_cluster.run_hooks(loop, follower, raise_errors=False)
+    assert [run.handler for run in runs if run.state == "dead"] == ["loop"]
+    assert fake_cluster.client.get("hops", int) == 40
+
+
+def test_a_missing_system_event_is_refused(fake_cluster: FakeCluster) -> None:
+    """The hook is accepted until a node would have run it."""
+    alert = hook("hooks.job.cancelled", name="alert")(lambda context: None)
+    handle = fake_cluster.client.submit("q", "work")
+    fake_cluster.run_hooks(alert)
+    handle.cancel()
+    with pytest.raises(Rejected, match="which alert handles"):
+        fake_cluster.run_hooks(alert)
