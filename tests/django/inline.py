@@ -1,5 +1,6 @@
 """The parts of the backend that need no node. test_inline.py runs them in their own process."""
 
+import socket
 from importlib import import_module
 
 import django
@@ -10,7 +11,7 @@ from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
 
-from tremula import Retry, Schedule, Snooze
+from tremula import LimitExceeded, Rejected, Retry, Schedule, Snooze
 from tremula.testing import FakeCluster
 
 EAGER = "tremula.django.eager.EagerBackend"
@@ -81,6 +82,50 @@ def insert_and_fail(value):
 @task
 def mistyped():
     pass
+
+
+@task(takes_context=True, backend="raising")
+def visit(context, key):
+    context.job.client.put(f"{key}/seen", "yes")
+    visits = 1 + (context.job.store.get(key, int) or 0)
+    context.job.store.put(key, visits)
+    return visits
+
+
+@task(takes_context=True, backend="raising")
+async def read_visits(context, key):
+    await context.job.client.publish("read", key)
+    return await context.job.store.range(prefix=key)
+
+
+def test_eager_tasks_reach_no_cluster(monkeypatch):
+    """Their client and their store share keys in memory."""
+    monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("it connects"))
+    monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: pytest.fail("it connects"))
+    assert [visit.enqueue("a").return_value for _ in range(2)] == [1, 2]
+    assert read_visits.enqueue("a").return_value == {"a": 2, "a/seen": "yes"}
+    client = visit.get_backend().client
+    assert client.get("a", int) == 2
+    with pytest.raises(Rejected, match="not_supported"):
+        client.lock("a").acquire()
+
+
+def test_eager_tasks_use_an_open_fake_cluster(fake_cluster):
+    """So each test has its own keys."""
+    fake_cluster.client.put("a", 10)
+    visit.enqueue("a")
+    assert read_visits.enqueue("a").return_value == {"a": 11, "a/seen": "yes"}
+    assert len(fake_cluster.events("read")) == 1
+
+
+@pytest.mark.parametrize("backend", ["default", "real"])
+def test_an_oversized_task_raises_before_the_commit(fake_cluster, backend):
+    """The next task is still enqueued."""
+    with transaction.atomic():
+        with pytest.raises(LimitExceeded):
+            options.enqueue_on_commit(echo.using(backend=backend), "x" * 2**20)
+        options.enqueue_on_commit(nightly, 1)
+    assert len(fake_cluster.jobs()) == 1
 
 
 def test_eager_chains():

@@ -110,36 +110,10 @@ class TremulaBackend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Submit a task now, or with the transaction of the `OUTBOX` or `ON_COMMIT` database."""
-        self.validate_task(task)
-        key, priority = secrets.token_hex(12), int(task.priority)
-        payload: dict[str, Any] = {
-            "id": f"{task.queue_name}:{key}",
-            "backend": self.alias,
-            "priority": priority,
-            "run_after": task.run_after and task.run_after.isoformat(),
-            "enqueued_ms": int(time.time() * 1000),
-        }
-        result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
-        payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
-        sign_override(task, self.alias, payload)
         outbox_connection = self._outbox_transaction()
         awaited = self._awaited_transaction()
-        options = self._submit_options(task, payload)
-        if "unique_key" not in options:
-            options["unique_key"] = key
-        elif outbox_connection or awaited:
-            tag = f"{options['unique_key']}-{key[:7]}"
-            options["tags"] = [*options.get("tags", ()), tag]
-            payload["id"] = f"{task.queue_name}:{tag}"
-        else:
-            del payload["id"]
-        if "max_attempts" in options_of(task):  # the worker decides whether to retry an exception
-            payload["max_attempts"] = options.get("max_attempts")
-        effect = submit(self.job_queue(task.queue_name), task.module_path, payload, **options)
-        module, _, name = task.module_path.rpartition(".")
-        declared = getattr(sys.modules.get(module), name, None)
-        if declared is not task and isinstance(declared, TASK_TYPES):
-            effect = without_defaults(effect, encode_defaults(self.defaults_of(declared)))
+        is_deferred = bool(outbox_connection or awaited)
+        effect, payload, result = self._prepare(task, args, kwargs, is_deferred=is_deferred)
 
         def announce(job_id: int | None = None) -> None:
             results.set_id(result, payload.get("id", f"{task.queue_name}:{job_id}"))
@@ -155,6 +129,45 @@ class TremulaBackend(BaseTaskBackend):
         else:
             self._submit(effect, result, announce)
         return result
+
+    def validate_call(self, task: Any, args: Any, kwargs: Any) -> None:
+        """Raise if no cluster would accept this call of a task, as when it is too large."""
+        effect, _, _ = self._prepare(task, args, kwargs, is_deferred=True)
+        encode(effect)
+
+    def _prepare(
+        self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool
+    ) -> tuple[Effect, dict[str, Any], Any]:
+        """Return a call's submission, payload and result. A deferred one has no job id yet."""
+        self.validate_task(task)
+        key, priority = secrets.token_hex(12), int(task.priority)
+        payload: dict[str, Any] = {
+            "id": f"{task.queue_name}:{key}",
+            "backend": self.alias,
+            "priority": priority,
+            "run_after": task.run_after and task.run_after.isoformat(),
+            "enqueued_ms": int(time.time() * 1000),
+        }
+        result = results.new_result(task, {**payload, "args": args, "kwargs": kwargs})
+        payload = {"args": result.args, "kwargs": result.kwargs, **payload}  # now valid JSON
+        sign_override(task, self.alias, payload)
+        options = self._submit_options(task, payload)
+        if "unique_key" not in options:
+            options["unique_key"] = key
+        elif is_deferred:
+            tag = f"{options['unique_key']}-{key[:7]}"
+            options["tags"] = [*options.get("tags", ()), tag]
+            payload["id"] = f"{task.queue_name}:{tag}"
+        else:
+            del payload["id"]
+        if "max_attempts" in options_of(task):  # the worker decides whether to retry an exception
+            payload["max_attempts"] = options.get("max_attempts")
+        effect = submit(self.job_queue(task.queue_name), task.module_path, payload, **options)
+        module, _, name = task.module_path.rpartition(".")
+        declared = getattr(sys.modules.get(module), name, None)
+        if declared is not task and isinstance(declared, TASK_TYPES):
+            effect = without_defaults(effect, encode_defaults(self.defaults_of(declared)))
+        return effect, payload, result
 
     def _outbox(self) -> Any:
         """Return the connection to the outbox's database, or None."""

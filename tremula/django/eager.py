@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
+from tremula.client.blocking import BlockingClient
 from tremula.django.backend import TremulaBackend
 from tremula.django.worker import Worker
-from tremula.effects import Effect
+from tremula.effects import Effect, items
 from tremula.runtime.calls.outcomes import Failed, Outcome
+from tremula.testing.fake_cluster import FakeCluster
+from tremula.testing.fake_driver import direct_client
+from tremula.testing.fake_log import Trace
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import CHAIN_JOBS_MAX, JobAttempt
 
@@ -28,11 +32,25 @@ class _Call(NamedTuple):
 
 
 _state: Final = FakeState()  # Django creates a backend for each thread
+_client: Final = direct_client(_state)
 _running: Final[ContextVar[_Call | None]] = ContextVar("running", default=None)
+
+
+class _Attempt(JobAttempt):
+    def commit(self, effects: Sequence[Effect], trace: Trace) -> None:
+        """Write to the state that `EagerBackend.client` reads."""
+        state = FakeCluster._current._state if FakeCluster._current else _state
+        with state.lock:
+            state.commit(items(effects), Trace(source=trace.source))
 
 
 class EagerBackend(TremulaBackend):
     """Takes the same `OPTIONS`. Time is skipped, so nothing waits for a delay or a retry."""
+
+    @property
+    def client(self) -> BlockingClient:
+        """The client of the open `FakeCluster`, or else of keys in this process's memory."""
+        return FakeCluster._current.client if FakeCluster._current else _client
 
     def _outbox(self) -> None:
         """There is no relay, so `OUTBOX` acts like `ON_COMMIT`."""
@@ -71,7 +89,7 @@ class EagerBackend(TremulaBackend):
         for _ in range(RUNS_MAX):
             with _state.lock:
                 job = _state.jobs.start(job_id)
-            attempt = JobAttempt(_state, lambda: self.client, job, task, worker.run_task)
+            attempt = _Attempt(_state, lambda: self.client, job, task, worker.run_task)
             outcome = attempt.call()
             assert isinstance(outcome, Outcome), "an inline worker awaits the task itself"
             if attempt.settle(outcome, raise_errors=False).ended_ms is None:

@@ -93,8 +93,11 @@ def with_options(task: T, /, **options: Unpack[JobOptions]) -> T:
 def enqueue_on_commit(task: Any, /, *args: object, **kwargs: object) -> None:
     """Enqueue a task once the default database commits, or now if it is not in a transaction.
 
-    The arguments are copied now, so one that is not JSON raises `TypeError` before the commit.
+    The arguments are copied now, and raise before the commit if they are too large or not JSON.
     """
+    backend = task.get_backend()
+    if hasattr(backend, "validate_call") and transaction.get_connection().in_atomic_block:
+        backend.validate_call(task, args, kwargs)
     enqueue = partial(task.enqueue, *base.normalize_json(args), **base.normalize_json(kwargs))
     transaction.on_commit(enqueue)
 

@@ -50,7 +50,7 @@ from tremula.runtime.calls.outcomes import POLICY_PREFIX, Failed
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import select_hooks
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
-from tremula.runtime.tasks.callables import errors_in
+from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
 from tremula.worker.program import Program
 
 HAND_OVER_S: Final = 2
@@ -111,9 +111,14 @@ class Worker:
         if job.attempt > 1:
             results.add_attempts(result, self._backend.job_info(job.queue, job.id))
         result.worker_ids[-1:] = [self.id]
-        if inspect.iscoroutinefunction(result.task.func) and not self._is_inline:
+        is_async = inspect.iscoroutinefunction(result.task.func)
+        if is_async and not self._is_inline:
             return self._attempt_on_asyncio(result, job)
-        return self._attempt(result, job, db.close_old_connections)
+        token = ON_ASYNCIO.set(is_async)  # it selects the form of `job.client` and `job.store`
+        try:
+            return self._attempt(result, job, db.close_old_connections)
+        finally:
+            ON_ASYNCIO.reset(token)
 
     def _load(self, job: JobContext, *, is_from_project: bool) -> Any:
         try:
