@@ -2,7 +2,7 @@
 
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.handlers import parse_handler
-from hooks.routing import Verdict, decide_filter
+from hooks.routing import Verdict, decide_filter, view_warning
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.hook_group import options_of
 from tremula.runtime.api.marks import Mark
@@ -27,3 +27,6 @@ class OfflineHook:
         if decision.kind is Verdict.ERROR:
             raise ValueError(f"filter: {decision.detail}")
         return decision.matches
+
+    def filter_warning(self) -> str | None:
+        return view_warning(self._handler)

@@ -28,7 +28,7 @@ from tremula import (
 )
 from tremula.testing import Cluster, FakeCluster, SimulatedCluster
 
-STEPS = 50
+STEPS = 40
 INDEXES = [Index("number", lambda record: record["number"], unique=True)]
 group = HookGroup("group", loop="trio", max_attempts=2, backoff="10ms")
 
@@ -59,7 +59,13 @@ def count_up(context: HookContext, number: int) -> tremula.Effect:
     return tremula.publish("count.up", number + 1, key=context.key)
 
 
-@hook(keys="k/")
+async def clear(context: HookContext) -> None:
+    if await context.store.get("total") is not None:
+        context.store.delete("total")
+        context.continue_reset()
+
+
+@hook(keys="k/", on_reset=clear, loop="trio")
 def total(context: HookContext, change: Change[int]) -> tremula.Effect:
     context.store.increment("total", (change.new or 0) - (change.old or 0))
     return tremula.publish("changed", [change.reason, change.old, change.new], key=change.key)
@@ -137,6 +143,7 @@ def requests(client: Any, random: Random) -> dict[str, Callable[[], Awaitable[An
         "publish": lambda: without_id(client.publish("run.now", program, key="order")),
         "delay": lambda: without_id(client.publish_later("run.now", program, delay=delay)),
         "loop": lambda: without_id(client.publish(f"count.{random.choice(['up', 'down'])}", 18)),
+        "resync": lambda: client.hooks.resync("total" if number > 1 else "group"),
         "ask": ask,
         "decide": decide,
         "record": lambda: without_id(
@@ -170,7 +177,9 @@ async def observe(seed: int, cluster: Any, client: Any, advance: Any) -> list[An
         ]
         timers = [each[1:4] for each in (await client.timers("group")).timers]
         dead = [len(cluster.dead_letters(handler)) for handler in HOOKS]
-        history.append([name, result, dict(events), keys, timers, dead, await client.count("k/b")])
+        progress = (await client.hooks.info("total"))["key_progress"]
+        count = await client.count("k/b")
+        history.append([name, result, dict(events), keys, timers, dead, progress, count])
     return history
 
 

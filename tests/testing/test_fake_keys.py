@@ -7,10 +7,11 @@ import pytest
 
 from cluster.cli.hooks import _notable_settings
 from hooks.configuration.handlers import parse_handler
-from hooks.limits import DEFAULT_LIMITS
+from hooks.limits import DEFAULT_LIMITS, KEY_RETRY_FIRST_MS, KEY_RETRY_MS_MAX
 from hooks.webhooks.stored_handlers import build_handler
 from tremula import Change, HookContext, Retry, hook
 from tremula.testing import FakeCluster
+from tremula.testing.fake_policy import KEY_BACKOFF
 
 
 @dataclass
@@ -64,6 +65,59 @@ def test_a_previous_value_that_does_not_fit_is_logged(
     fake_cluster.run_hooks(typed)
     assert seen == [(None, Account(5))]
     assert "change.old of 'accounts/a' is None" in caplog.text
+    hooks = fake_cluster.client.hooks
+    assert "unknown `old`" in hooks.info("mirror")["key_progress"][0]["needs_resync"]
+    assert [hooks.dismiss("mirror"), hooks.dismiss("mirror")] == [True, False]
+    hooks.resync("mirror")
+    assert "has no on_reset" in caplog.text
+
+
+def test_a_total_stays_exact(fake_cluster: FakeCluster) -> None:
+    """Its reset fails once, a value does not fit, a resync follows a delete, and `keys` widens."""
+    client = fake_cluster.client
+
+    def clear(context: HookContext) -> None:
+        if context.attempt == 1:
+            raise OSError("not yet")
+        context.store.put("total", 0)
+
+    def total_of(prefix: str) -> int | None:
+        @hook(keys=prefix, on_reset=clear)
+        def total(context: HookContext, change: Change[int]) -> None:
+            context.store.increment("total", (change.new or 0) - (change.old or 0))
+
+        fake_cluster.run_hooks(total, raise_errors=False)
+        fake_cluster.advance("1s", raise_errors=False)
+        return client.get("total", int)
+
+    for key, value in ("a/1", 1), ("a/2", 10), ("ab", 100):
+        client.put(key, value)
+    assert total_of("a/") == 11
+    client.put("a/1", "no number")
+    assert total_of("a/") == 11
+    (failing,) = client.hooks.info("total")["failing_keys"]
+    assert (failing["key"], failing["failures"]) == ("a/1", 3)
+    client.put("a/1", 2)
+    assert total_of("a/") == 12
+    client.delete("a/2")
+    client.hooks.resync("total")
+    assert [total_of("a/"), total_of("a")] == [2, 102]
+    assert [KEY_BACKOFF.planned_ms(n) for n in (1, 99)] == [KEY_RETRY_FIRST_MS, KEY_RETRY_MS_MAX]
+
+
+def test_a_filtered_change_replaces_a_failing_one(fake_cluster: FakeCluster) -> None:
+    """It is the `old` of the next."""
+    seen = []
+
+    @hook(keys="a", filter="json > 0")
+    def positive(context: HookContext, change: Change[int]) -> None:
+        seen.append((change.old, change.new))
+
+    fake_cluster.run_hooks(positive)
+    for value in 0.5, -1, 2:
+        fake_cluster.client.put("a", value)
+        fake_cluster.run_hooks(positive, raise_errors=False)
+    assert seen == [(-1, 2)]
 
 
 def test_a_stored_webhook_cannot_have_keys() -> None:

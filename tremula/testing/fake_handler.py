@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Final, Literal
 
 from tremula.events import calls
 from tremula.events.addressing import TIMER_FIRED, recipient
 from tremula.events.event import Event
+from tremula.events.key_changes import CONTINUES, NO_RESET_WARNING
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
-from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
-from tremula.testing.fake_keys import FakeFeed, superseding
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
+from tremula.testing.fake_keys import FakeFeed, change_in, with_old
+from tremula.testing.fake_log import unsupported
 from tremula.testing.fake_policy import HookPolicy
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_topics import group_name
 
 State = Literal["completed", "scheduled", "dead", "skipped"]
+_RESET_TRANSACTIONS_MAX: Final = 10_000  # an `on_reset` that always continues would hang the test
 
 
 @dataclass(eq=False)
@@ -30,10 +33,12 @@ class Item:
     refusal: str | None = None  # why it fails without its function
     is_alone: bool = False  # it joins no batch, and no newer event replaces it
     is_running: bool = False
+    is_filtered: bool = False  # a change that is kept only to replace an earlier one that fails
     coalesced: int = 0  # how many events it has replaced
     shaped_ms: int = 0  # when its debounce or throttle ends
     retry_ms: int = 0  # when its backoff or snooze ends
     failures: int = 0
+    error: str | None = None  # of its last attempt
     waited_ms: int = 0  # the sum of its backoffs, even of those that a test has skipped
 
 
@@ -49,12 +54,62 @@ class FakeHandler:
         self._log = state.log
         self._position = 0  # in the log's events
         self._throttled_ms: dict[str, int] = {}  # until when, by key
-        self._feed: FakeFeed | None = None
+        self._reset_transactions = 0
+        self.feed = FakeFeed(self._log, group_name(policy.name))  # used only with `keys`
         if policy.keys is not None:
-            self._feed = FakeFeed(policy.keys, group_name(policy.name))
             self._position = len(self._log.events)
-            for delivery in self._feed.existing(self._log.events):
-                self._accept(delivery, is_timer=False)
+            self.resync()
+
+    def deploy(self, policy: HookPolicy) -> None:
+        """Continue with what may be another version of the hook."""
+        previous = self.policy
+        if (previous.keys is None) != (policy.keys is None):
+            raise unsupported(f"adding or removing the keys of {policy.name}")
+        self.policy = policy
+        if previous.keys != policy.keys:
+            self.resync()
+            if self._needs_on_reset():
+                self.feed.report("its `keys` have changed, and it reads `old` but has no on_reset")
+        elif previous.options.get("filter") != policy.options.get("filter"):
+            self.feed.report("its filter has changed")
+
+    def resync(self) -> None:
+        """Begin a pass. It replaces all unfinished changes but the removals."""
+        if any(item.is_running for item in self.items.values()):
+            raise unsupported("a resync while its hook runs")
+        self.read()
+        changes = [item.delivery for item in self.items.values() if item.delivery.is_change]
+        removals = [with_old(each, 0, None) for each in changes if change_in(each).is_removal]
+        self.items.clear()
+        for delivery in removals + self.feed.start_pass(str(self.policy.keys)):
+            self._accept(delivery, is_timer=False)
+        self._reset_transactions = 0
+        if self.policy.on_reset is not None:
+            self._add_reset()
+
+    def key_details(self) -> dict[str, Any]:
+        """Return the fields that `hooks.info` has only for a hook on keys."""
+        failing = [
+            {"key": item.delivery.event.key, "failures": item.failures, "error": item.error}
+            for item in self.items.values()
+            if item.failures
+        ]
+        is_resetting = any(item.delivery.is_reset for item in self.items.values())
+        remaining = self.feed.listed if is_resetting else 0
+        progress = {
+            "group": self.feed.group,
+            "pass_number": self.feed.pass_number,
+            "is_listing": is_resetting,
+            "listed": self.feed.listed - remaining,
+            "remaining": remaining,
+            "failing": len(failing),
+            "is_resetting": is_resetting,
+            "needs_resync": self.feed.needs_resync,
+        }
+        warnings = [NO_RESET_WARNING] if self._needs_on_reset() else []
+        if self.policy.rules and (warning := self.policy.rules.filter_warning()):
+            warnings.insert(0, warning)
+        return {"key_progress": [progress], "failing_keys": failing, "warnings": warnings}
 
     def read(self) -> None:
         """Take the new events, and drop those that can no longer run."""
@@ -62,17 +117,11 @@ class FakeHandler:
             if delivery := self._delivery_of(event):
                 self._accept(delivery, is_timer=event.topic == TIMER_FIRED)
         self._position = len(self._log.events)
-        failing: dict[str, Item] = {}
-        for item in [each for each in self.items.values() if not each.is_running]:
-            key = item.delivery.order_key
-            if self.is_obsolete(item):
+        for item in list(self.items.values()):
+            if self.is_obsolete(item) and not item.is_running:
                 self._remove(item)
-            elif key in failing:
-                item.delivery = superseding(item.delivery, failing[key].delivery)
-                self._remove(failing[key])
-                failing[key] = item
-            elif item.failures and self._feed is not None:
-                failing[key] = item
+        if self.policy.keys is not None:
+            self._replace_failed_changes()
 
     def is_obsolete(self, item: Item) -> bool:
         """Return whether it is a call that has ended, or a timer that was replaced or cancelled."""
@@ -90,12 +139,14 @@ class FakeHandler:
         held_keys: set[str] = set()
         batch: list[Item] = []
         for revision, item in self.items.items():
-            if self.is_obsolete(item):
+            if item.is_filtered or self.is_obsolete(item):
                 continue
             is_early = now_ms < item.retry_ms or (is_timed and now_ms < item.shaped_ms)
             is_preceded = any(revision in each.items for each in earlier)
             if is_early or is_preceded or item.is_running or item in tried:
                 held_keys.add(item.key)
+                if item.delivery.is_reset:  # it is the first, and holds all keys
+                    break
             if item.key in held_keys:
                 continue
             if not (batch and item.is_alone):
@@ -123,20 +174,50 @@ class FakeHandler:
                 state = self._fail(item, outcome, is_in_batch=len(batch) > 1)
             if state != "scheduled":
                 self._remove(item)
+        if isinstance(outcome, Succeeded):
+            self.feed.note_reads(batch[-1].delivery.revision, outcome.key_flags)
+            if outcome.key_flags & CONTINUES:
+                self._add_reset()
         return state
+
+    def _add_reset(self) -> None:
+        self._reset_transactions += 1
+        if self._reset_transactions > _RESET_TRANSACTIONS_MAX:
+            raise RuntimeError(f"on_reset has continued for {_RESET_TRANSACTIONS_MAX} transactions")
+        item = Item(self.feed.reset(), "", self._log.elapsed_ms, is_alone=True)
+        self.items = {item.delivery.revision: item, **self.items}
+
+    def _needs_on_reset(self) -> bool:
+        return self.feed.reads_old and self.policy.on_reset is None
+
+    def _replace_failed_changes(self) -> None:
+        """Leave only the newest change of a failing key, with the value that was handled last."""
+        firsts: dict[str | None, Item] = {}  # by key
+        for item in list(self.items.values()):
+            first = firsts.setdefault(item.delivery.event.key, item)
+            if first is not item and first.failures and not first.is_running:
+                failed = change_in(first.delivery)
+                item.delivery = with_old(item.delivery, failed.old_revision, failed.old_value)
+                item.failures = first.failures
+                item.error = first.error
+                item.is_alone = True
+                self._remove(first)
+                first = firsts[item.delivery.event.key] = item
+            if first.is_filtered:
+                self._remove(firsts.pop(item.delivery.event.key))
 
     def _fail(self, item: Item, failed: Failed, *, is_in_batch: bool) -> State:
         item.is_alone = True
-        if failed.never_blocks and self._feed is None:  # its effects were rejected
+        if failed.never_blocks and self.policy.keys is None:  # its effects were rejected
             return self._give_up(item, failed.error, "dead")
         if is_in_batch:  # it splits now
             return "scheduled"
         item.failures += 1
-        retries = self.policy.retries
-        is_last = failed.final or retries.is_last(item.failures, item.waited_ms)
+        item.error = failed.error
+        is_last = failed.final or self.policy.retries.is_last(item.failures, item.waited_ms)
         delay_ms = failed.retry_in_ms
         if delay_ms is None:
-            delay_ms = retries.backoff.random_delay_ms(item.failures, random=0.5)  # the average
+            delay_ms = self.policy.backoff_ms(item.failures)
         item.waited_ms += max(1, delay_ms)
         item.retry_ms = self._log.elapsed_ms + max(1, delay_ms)
         if item.delivery.is_call:
@@ -162,8 +243,8 @@ class FakeHandler:
         return state
 
     def _delivery_of(self, event: Event) -> Delivery | None:
-        if self._feed is not None:
-            return self._feed.change_of(event)
+        if self.policy.keys is not None:
+            return self.feed.change_of(event)
         if recipient(event) == group_name(self.policy.name):
             return to_redelivery(event, lambda revision: None)
         is_wanted = recipient(event) is None and self.policy.function_for(event.topic) is not None
@@ -174,9 +255,12 @@ class FakeHandler:
         rules = self.policy.rules
         try:
             if not (is_timer or rules is None or rules.passes_filter(delivery)):
-                if not delivery.is_call:
+                if delivery.is_call:
+                    item.refusal = "the filter of the handler excludes this call"
+                elif delivery.is_change:
+                    item.is_filtered = True
+                else:
                     return
-                item.refusal = "the filter of the handler excludes this call"
         except ValueError as error:
             item.refusal = str(error)
         item.is_alone = is_timer or item.refusal is not None

@@ -146,6 +146,9 @@ class FakeHooks:
             CALL: lambda *args: self._call(Call(*args), None),
             IDEMPOTENT: self._call_once,
             "timers.list": self._list_timers,
+            "hook.resync": lambda name: self._find_on_keys(name).resync(),
+            "hook.dismiss": self._dismiss,
+            "hooks.info": self._info,
         }
 
     def attempts(self, functions: Sequence[Any], scheduled: bool) -> Iterator[HookAttempt]:
@@ -154,7 +157,7 @@ class FakeHooks:
         for policy in policies_of(functions):
             with self._state.lock:
                 handler = self.handlers.get(policy.name) or FakeHandler(self._state, policy)
-                handler.policy = policy
+                handler.deploy(policy)
                 self.handlers[policy.name] = handler
                 if policy.max_hops > EFFECT_HOPS_MAX:
                     source = sources.of_hook(policy.name)
@@ -247,6 +250,22 @@ class FakeHooks:
             detail = f'there is no handler "{name}": pass it to FakeCluster.run_hooks first'
             raise Rejected("unknown_handler", detail)
         return self.handlers[name]
+
+    def _find_on_keys(self, name: str) -> FakeHandler:
+        if self._find(name).policy.keys is None:
+            raise Rejected("malformed", f'handler: "{name}" is not a hook on keys')
+        return self.handlers[name]
+
+    def _dismiss(self, name: str) -> bool:
+        feed = self._find_on_keys(name).feed
+        was_reported = feed.needs_resync is not None
+        feed.needs_resync = None
+        return was_reported
+
+    def _info(self, name: str) -> dict[str, Any]:
+        if self._find(name).policy.keys is None:
+            raise unsupported("hooks.info for a hook without keys")
+        return {"name": name, **self.handlers[name].key_details()}
 
     def _call(self, call: Call, idempotency_key: str | None) -> list[int]:
         policy = self._find(call.handler).policy

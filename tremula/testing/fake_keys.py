@@ -1,11 +1,11 @@
 """The changes that a hook on keys gets in a `FakeCluster`."""
 
-from collections.abc import Sequence
 from typing import Final
 
 from tremula.events.event import Event
-from tremula.events.key_changes import KEY_CHANGED, KeyChange, Reason
+from tremula.events.key_changes import KEY_CHANGED, READ_OLD, READ_UNKNOWN, RESET, KeyChange, Reason
 from tremula.runtime.api.delivery import Delivery
+from tremula.testing.fake_log import NO_TRACE, FakeLog
 from tremula.testing.fake_store import DELETED, EXPIRED, WRITTEN
 
 _REASONS: Final[dict[str, Reason]] = {WRITTEN: "written", DELETED: "deleted", EXPIRED: "expired"}
@@ -14,19 +14,43 @@ _REASONS: Final[dict[str, Reason]] = {WRITTEN: "written", DELETED: "deleted", EX
 class FakeFeed:
     """Turns the log into the events of one hook, which keep the revisions of their changes."""
 
-    def __init__(self, prefix: str, group: str) -> None:
-        self._prefix = prefix
-        self._group = group
+    def __init__(self, log: FakeLog, group: str) -> None:
+        self.group = group
+        self.pass_number = 0
+        self.listed = 0  # the keys of that pass
+        self.reads_old = False
+        self.needs_resync: str | None = None  # why the hook's results may be wrong
+        self._log = log
+        self._prefix = ""
         self._delivered: dict[str | None, tuple[int, bytes]] = {}  # revision and value, by key
 
-    def existing(self, log: Sequence[Event]) -> list[Delivery]:
-        """Return a pass over the keys that exist at the end of the log."""
-        newest = {str(each.key): each for each in log if self._covers(each)}
+    def start_pass(self, prefix: str) -> list[Delivery]:
+        """Forget the previous values, and return the keys that exist."""
+        self._prefix = prefix
+        self._delivered.clear()
+        self.pass_number += 1
+        self.needs_resync = None
+        newest = {str(each.key): each for each in self._log.events if self._covers(each)}
+        existing = [each for _, each in sorted(newest.items()) if each.topic == WRITTEN]
+        self.listed = len(existing)
         return [
             self._change(each._replace(correlation_id=None, causation_id=None, hops=0), "existing")
-            for _, each in sorted(newest.items())
-            if each.topic == WRITTEN
+            for each in existing
         ]
+
+    def reset(self) -> Delivery:
+        """Return the event for one transaction of `on_reset`."""
+        revision = self._log.next_revision(NO_TRACE)
+        event = self._log.make_event(revision, RESET, None, (self.group, self._prefix), NO_TRACE)
+        return Delivery(event, RESET, triggered=False, fact=revision)
+
+    def note_reads(self, revision: int, key_flags: int) -> None:
+        self.reads_old |= bool(key_flags & READ_OLD)
+        if key_flags & READ_UNKNOWN:
+            self.report(f"it read an unknown `old` in event {revision}")
+
+    def report(self, reason: str) -> None:
+        self.needs_resync = self.needs_resync or reason
 
     def change_of(self, event: Event) -> Delivery | None:
         return self._change(event, _REASONS[event.topic]) if self._covers(event) else None
@@ -38,14 +62,16 @@ class FakeFeed:
         old = self._delivered.pop(event.key, (0, None))
         if event.value is not None:
             self._delivered[event.key] = (event.revision, event.value)
-        change = KeyChange(self._group, event.revision, reason, event.value, *old, failures=0)
+        change = KeyChange(self.group, event.revision, reason, event.value, *old, failures=0)
         event = event._replace(topic=KEY_CHANGED, data=tuple(change))
         return Delivery(event, KEY_CHANGED, triggered=False, fact=event.revision)
 
 
-def superseding(newer: Delivery, failed: Delivery) -> Delivery:
-    """Return a change with the previous value of the one that it replaces."""
-    first = KeyChange.of(failed.event.data)
-    change = KeyChange.of(newer.event.data)
-    change = change._replace(old_revision=first.old_revision, old_value=first.old_value)
-    return newer._replace(event=newer.event._replace(data=tuple(change)))
+def change_in(delivery: Delivery) -> KeyChange:
+    return KeyChange.of(delivery.event.data)
+
+
+def with_old(delivery: Delivery, revision: int, value: bytes | None) -> Delivery:
+    """Return a change with another previous value."""
+    change = change_in(delivery)._replace(old_revision=revision, old_value=value)
+    return delivery._replace(event=delivery.event._replace(data=tuple(change)))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
+from tremula.events.key_changes import RESET
 from tremula.events.topics import Pattern, did_you_mean
-from tremula.jobs.backoff import HOOK_RETRIES, Retries
+from tremula.jobs.backoff import HOOK_RETRIES, Backoff, Retries
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.decorators import validate_function
 from tremula.runtime.api.delivery import Delivery
@@ -20,11 +21,14 @@ from tremula.testing.fake_jobs import DEBOUNCE_FACTOR
 from tremula.testing.fake_log import unsupported
 from tremula.values.units import backoff_in_ms, in_ms
 
+KEY_BACKOFF: Final = Backoff((250,), max_ms=30_000)  # as on a node
+
 
 class NodeRules(Protocol):
     """The part of a hook that needs the code of nodes."""
 
     def passes_filter(self, delivery: Delivery) -> bool: ...
+    def filter_warning(self) -> str | None: ...
 
 
 class HookPolicy:
@@ -43,6 +47,7 @@ class HookPolicy:
         self.rules = _node_rules(self.name, mark)
         self.functions = {Pattern(pattern): function for pattern, function in functions}
         self.keys: str | None = options.get("keys")
+        self.on_reset = mark.on_reset
         self.batch_max: int = options.get("batch_max", 1)
         self.max_hops: int = options.get("max_hops") or EFFECT_HOPS_MAX
         self.retries = _retries_of(options)
@@ -57,8 +62,15 @@ class HookPolicy:
         self.coalesces = bool(self.debounce_ms or self.throttle_ms)
 
     def function_for(self, topic: str) -> Callable[..., Any] | None:
+        if topic == RESET:
+            return self.on_reset
         found = (each for pattern, each in self.functions.items() if pattern.matches(topic))
         return next(found, None)
+
+    def backoff_ms(self, failures: int) -> int:
+        if self.keys is not None:
+            return KEY_BACKOFF.planned_ms(failures)
+        return self.retries.backoff.random_delay_ms(failures, random=0.5)  # the average
 
     def order_key(self, delivery: Delivery) -> str:
         return "" if self.options.get("order_by") == "handler" else delivery.order_key
