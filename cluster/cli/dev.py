@@ -4,7 +4,7 @@ import os
 import shlex
 import shutil
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Annotated
@@ -20,6 +20,7 @@ from cluster.cli.dev_file import (
     write_dev_file,
 )
 from cluster.cli.dev_nodes import CLIENT, DevNode, prepare, program
+from cluster.cli.dev_output import HandlerOutput
 from cluster.cli.events import show_events
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
@@ -75,7 +76,10 @@ def _dev(
     ] = False,
     quiet: Annotated[bool, typer.Option("--quiet", help="Do not print events.")] = False,
 ) -> None:
-    """Run a local cluster, by default of three nodes, and print its events until Ctrl-C."""
+    """Run a local cluster, by default of three nodes, and print its events until Ctrl-C.
+
+    It also shows what Python handlers print and log, and each failed attempt, even with --quiet.
+    """
     if command and shutil.which(command[0]) is None:
         raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
     dev_file = dev_file_path(os.environ)
@@ -95,7 +99,7 @@ async def _run(
     out: Output, nodes: list[DevNode], cluster: DevCluster, dev_file: Path, quiet: bool
 ) -> None:
     try:
-        async with _until_signal(out, nodes) as nursery:
+        async with _until_signal(out, nodes, out.note if out.as_json else out.line) as nursery:
             try:
                 await _start(out, nodes)
                 _save_dev_file(out, dev_file, cluster)
@@ -139,7 +143,7 @@ async def _run_command(
             "ETCDCTL_CERT": cluster.certificate, "ETCDCTL_KEY": cluster.key,
         }  # fmt: skip
     code = 1
-    async with _until_signal(out, nodes):
+    async with _until_signal(out, nodes, out.note):  # standard output is the command's
         await _start(out, nodes)
         environment = {name: value for name, value in found.items() if value}
         process = await trio.run_process(
@@ -150,8 +154,14 @@ async def _run_command(
 
 
 @asynccontextmanager
-async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio.Nursery]:
-    """Open a nursery that SIGINT, SIGTERM and SIGHUP cancel, and stop the nodes on exit."""
+async def _until_signal(
+    out: Output, nodes: list[DevNode], show: Callable[[str], None]
+) -> AsyncIterator[trio.Nursery]:
+    """Open a nursery that SIGINT, SIGTERM and SIGHUP cancel, and stop the nodes on exit.
+
+    `show` gets the lines of their handlers.
+    """
+    outputs = [HandlerOutput(node.name, node.log, show) for node in nodes]
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
@@ -164,10 +174,14 @@ async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio
                     nursery.cancel_scope.cancel()
 
                 nursery.start_soon(wait)
+                for output in outputs:
+                    nursery.start_soon(output.follow)
                 yield nursery
                 nursery.cancel_scope.cancel()
         finally:
             await _stop(out, nodes, signals)
+            for output in outputs:
+                output.show_new()
 
 
 async def _stop(out: Output, nodes: list[DevNode], signals: AsyncIterator[int]) -> None:

@@ -133,13 +133,14 @@ def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
     folder = tmp_path / "elsewhere"
     folder.mkdir()
     (folder / "mine.py").write_text(
-        "from hooks.registry import hook\n@hook('a.*')\ndef seen(context): pass\n"
+        "from hooks.registry import hook\n@hook('a.*')\ndef seen(context): print('got it')\n"
     )
     (folder / "hooks.toml").write_text('[hooks]\nmodules = ["mine"]\n')
     publish = f"{shlex.join(CLUSTER)} pub a.b x --wait-for seen && exit 7"
     again = ("--hooks", "elsewhere/hooks.toml", "--", "sh", "-c", publish)
     kept = _run(tmp_path, "dev", "--data", str(tmp_path / "data"), *again)
     assert kept.returncode == 7, kept.stderr
+    assert " | got it" in kept.stderr
 
 
 @pytest.mark.slow
