@@ -63,7 +63,7 @@ IO_MODULES = {
     "hooks/processes": "command watchdog",
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
-    "hooks/workers": "service",
+    "hooks/workers": "runner service",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators store",

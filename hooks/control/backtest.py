@@ -10,7 +10,7 @@ owner ever has. Anything that a handler does other than return effects still hap
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import trio
@@ -75,7 +75,15 @@ async def run_backtest(
     if options.get("run"):
         if history.is_paused(service.port.connection):
             return PAUSED
-        found = _runner(service, definition, None if known is None else known.local)
+        host = service
+        local = None if known is None else known.local
+        if known is not None and known.worker_hook is not None:
+            worker = _find_worker(service, name)
+            if isinstance(worker, Rejection):
+                return worker
+            host, local = worker
+            definition = replace(definition, settings=local.settings)
+        found = _runner(host, definition, local)
         if isinstance(found, Rejection):
             return found
         runner = found
@@ -258,6 +266,17 @@ def _has_same_type(value: object, example: object) -> bool:
     if isinstance(example, list | dict):
         return isinstance(value, list | tuple | dict)
     return type(value) is type(example)
+
+
+def _find_worker(
+    service: HookService, name: str
+) -> tuple[HookService, HandlerDefinition] | Rejection:
+    """Return the service and the definition of a handler's newest worker on this node."""
+    for worker in reversed(service.worker_services):
+        lane = worker.lane_of(name)
+        if lane is not None and lane.is_eligible and worker.session.is_valid():
+            return worker, lane.placement.definition
+    return Rejection("no_code", f'no worker runs handler "{name}" through node {service.port.node}')
 
 
 def _runner(

@@ -1,9 +1,11 @@
-"""The runner that sends attempts to a worker. This module does no I/O."""
+"""The runner that sends attempts to a worker."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
+
+import trio
 
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
@@ -11,6 +13,7 @@ from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.execution.series import SERIES_EVENTS_MAX
 from hooks.limits import HookLimits
 from tremula.groups.worker_session import GAVE_UP
+from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import (
@@ -37,6 +40,7 @@ _REVEALING: Final = Failed(
     "effects would inherit the redacted trace of this event: write with context.client instead",
     final=True,
 )
+_WORKER_LEFT: Final = Failed("its worker has stopped: try again")
 _MISTAKEN_CALL: Final = "a parameter of the type Change and the option `keys` need each other"
 """The error of a 0.6 worker, which takes a call for the change of a key."""
 _TOO_OLD: Final = Failed("the hook's worker is too old for calls: upgrade it to 0.7", final=True)
@@ -67,6 +71,7 @@ class WorkerRunner(Runner):
         self._unsent: dict[int, _Call] = {}
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self._last_id = 0
+        self._is_draining = False
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
         """See `Runner`. Hot path."""
@@ -80,7 +85,7 @@ class WorkerRunner(Runner):
         allows_effects = True
         if shown != attempt.deliveries:
             if len(shown) < len(attempt.deliveries):
-                return super().begin(attempt, tasks, on_end)
+                return tasks.start(_fail_unreadable, attempt, on_end)
             allows_effects = not _hides_trace(attempt.delivery, shown[-1])
             attempt = replace(attempt, deliveries=shown, traceparent=None)
         self._last_id = call_id = self._last_id + 1
@@ -103,13 +108,24 @@ class WorkerRunner(Runner):
         """Return the revisions that the worker may be running, by handler."""
         found: dict[str, set[int]] = {}
         for call in self._calls.values():
+            if call.attempt.token == DRY_RUN_TOKEN:
+                continue
             revisions = found.setdefault(call.attempt.handler.name, set())
             revisions.update(each.revision for each in call.deliveries)
         return {name: sorted(revisions) for name, revisions in found.items()}
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """Fail an attempt that `begin` may not send, such as a replay of another team's event."""
-        return _UNREADABLE
+        """Run the attempt of a back-test."""
+        if self._is_draining:
+            return _WORKER_LEFT
+        sender, outcomes = trio.open_memory_channel[Outcome | None](1)
+        async with trio.open_nursery() as nursery:
+            stop = self.begin(attempt, Tasks(nursery), sender.send_nowait)
+            try:
+                outcome = await outcomes.receive()
+            finally:
+                stop()
+        return outcome or _WORKER_LEFT
 
     def finish(self, call_id: int, wire: Any, output: str) -> None:
         """End an attempt with the outcome that the worker has reported. Hot path."""
@@ -149,6 +165,7 @@ class WorkerRunner(Runner):
 
     def withdraw_unsent(self) -> None:
         """End the attempts that wait for their turn, without an outcome."""
+        self._is_draining = True
         while self._unsent:
             _, call = self._unsent.popitem()
             call.on_end(None)
@@ -164,6 +181,11 @@ class WorkerRunner(Runner):
             self._send((STOP, call_id), 0)
         elif call_id in self._unsent:
             self._unsent.pop(call_id).on_end(None)
+
+
+async def _fail_unreadable(attempt: Attempt) -> Outcome:
+    """Fail an attempt that may not be sent, such as a replay of another team's event."""
+    return _UNREADABLE
 
 
 def _hides_trace(original: Delivery, shown: Delivery) -> bool:

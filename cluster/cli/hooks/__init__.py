@@ -16,7 +16,7 @@ from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide
-from cluster.features.support.diagnosis import format_load_problem
+from cluster.features.support.diagnosis import format_load_problem, lacks_worker
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.spellings import MAX_ATTEMPTS
@@ -61,6 +61,7 @@ async def _list(
     """List handlers with their state, lag and problems."""
     async with cli.client() as client:
         handlers = await client.hooks.list(after=after, limit=limit, search=search)
+        handlers = list(map(_with_missing_worker, handlers))
         load_problems = []
         if await has_grant(client, OBSERVE):
             load_problems = (await client.hooks.settings())["load_problems"]
@@ -88,7 +89,7 @@ async def _list(
 async def _info(cli: Cli, name: HandlerName) -> None:
     """Show a handler's definition, partitions and dead letters."""
     async with cli.client() as client:
-        handler = await client.hooks.info(name)
+        handler = _with_missing_worker(await client.hooks.info(name))
 
     def print_text() -> None:
         details = {
@@ -189,6 +190,14 @@ async def _trigger(
     async with cli.client() as client:
         result = await client.hooks.trigger(topic, data, key=key, content_type=content_type)
     cli.out.print_result(f"revision {result['revision']}: {', '.join(result['handlers'])}", result)
+
+
+def _with_missing_worker(handler: dict[str, Any]) -> dict[str, Any]:
+    """Add a problem that nodes leave out, because it must not fail `cluster doctor`."""
+    if not lacks_worker(handler):
+        return handler
+    problems = filter(None, ["no worker runs it", handler["problem"]])
+    return {**handler, "problem": "; ".join(problems)}
 
 
 def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:

@@ -60,8 +60,8 @@ async def _test(
 ) -> None:
     """Test a handler's pattern and filter on past events.
 
-    With --run, also call the handler. The effects that it returns are printed and discarded, but
-    its own side effects are real.
+    With --run, also call the handler, on a node or in one of its workers. The effects that it
+    returns are printed and discarded, but its own side effects are real.
     """
     total: dict[str, Any] = {
         "handler": name,
@@ -158,17 +158,27 @@ def _policy(file: Path, name: str) -> dict[str, Any]:
 
 
 async def _endpoint_with_code(cli: Cli, name: str) -> list[tuple[str, int]]:
-    """Return the first endpoint whose node has the handler's code."""
+    """Return the first endpoint whose node has the handler's code, or one of its workers."""
+    info: dict[str, Any] = {}
     refusal: TremulaError | None = None
     for endpoint in cli.endpoints:
         try:
             async with cli.client([endpoint]) as client:
                 info = await client.hooks.info(name)
+                node = client.node
         except TremulaError as error:
             refusal = refusal or error
             continue
-        if info["defined_here"]:
+        has_code = node in info["node_names"] if "workers" in info else info["defined_here"]
+        if has_code:
             return [endpoint]
+    if info.get("workers"):
+        raise Failure(
+            f"the workers of handler {name} are connected to other nodes",
+            hint=f"Add one of them to --endpoints: {', '.join(info['node_names'])}.",
+        )
+    if "workers" in info:
+        raise Failure(f"no worker runs handler {name}", hint="Start its worker, or omit --run.")
     if isinstance(refusal, TremulaError):
         raise refusal
     raise Failure(

@@ -265,7 +265,7 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
         elif row["state"] == "removed":
             remedy = f"Let a node have it again, or: cluster hook forget {name}"
             yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)
-        elif row["state"] == "enabled" and not row["members"] and "owner" in row:
+        elif lacks_worker(row):
             text = f"{name}: no worker of {row['owner']} runs it, so its events wait"
             remedy = f"Start its worker, or remove it: cluster hook forget {name}"
             yield Finding("handlers", "warning", text, remedy)
@@ -274,6 +274,12 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
         if row["dead_letters_held"] and (finding := _dead_letter_finding(row)) not in reported:
             reported.add(finding)
             yield finding
+
+
+def lacks_worker(row: dict[str, Any]) -> bool:
+    """Return whether a handler's events wait because none of its workers runs."""
+    is_wanted = row["state"] == "enabled" and "renamed_to" not in row
+    return is_wanted and "owner" in row and not row["members"]
 
 
 def stall_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:

@@ -178,7 +178,8 @@ class Hooks:
         """Test a handler on a range of the log.
 
         One call covers a bounded part, so continue from `next_revision` until it is None. With
-        `run`, the connected node calls the handler. Its effects are returned and not applied.
+        `run`, the connected node or one of its workers calls the handler. Its effects are returned
+        and not applied.
         """
         given = {"run": run or None, "policy": policy, "limit": limit}
         options = {name: value for name, value in given.items() if value is not None}
