@@ -1,4 +1,4 @@
-"""The application that every place loads. As a program, it calls `client.work`."""
+"""The application that every place loads. As a program, it runs its own jobs and hooks."""
 
 from tests.conformance import functions
 from tests.conformance.functions import *  # noqa: F403
@@ -16,5 +16,5 @@ def start() -> None:
 
 if __name__ == "__main__":
     jobs = [each for each in list(globals().values()) if hasattr(each, "using")]
-    with open_client() as client:
+    with open_client() as client, client.hook_worker(functions):
         client.work("typed", jobs, concurrency=4)

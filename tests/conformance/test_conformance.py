@@ -1,4 +1,4 @@
-"""A function behaves alike on a node, in `tremula-worker` and in `client.work`.
+"""A function behaves alike on a node, in `tremula-worker` and in the user's program.
 
 All tests are in one file, so that they share the processes of each place.
 """
@@ -69,8 +69,8 @@ def client(address: str) -> Iterator[Client]:
 
 def run_case(client: Client, place: str, case: Case, trace: Path) -> object:
     """Wait for the end of a case, and return its dead letter, if any."""
-    if case.is_hook and place == "threads":
-        pytest.skip("client.work runs no hooks")
+    if case.name in ("hook_overruns", "hook_is_stuck") and place == "threads":
+        pytest.skip("a sync hook in the user's program is never interrupted")
     result = client.request(*case.start(trace))
     if not case.is_hook:
         try:

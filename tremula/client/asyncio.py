@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, overload
@@ -28,7 +29,7 @@ from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.jobs import Input, JobHandle, Result_co, T
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.client.api.jobs.handle import Job
-from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
 from tremula.client.api.jobs.stop_signals import SIGNAL_POLL_S
 from tremula.client.api.records.collection import Collection
 from tremula.client.api.requesting import TimeoutOptions
@@ -392,6 +393,22 @@ class AsyncioClient(
                 await asyncio.wrap_future(portal.call(run_worker))
             finally:
                 signal_polling.cancel()
+
+    @asynccontextmanager
+    async def hook_worker(
+        self, *hooks: HookSource, **how: Unpack[HookWorking]
+    ) -> AsyncIterator[None]:
+        """Run hooks during an `async with` block; see `tremula.client.Client.hook_worker`."""
+        from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
+
+        portal, client = self._resolve()
+        worker = ProgramHookWorker(client, hooks, how, "asyncio", asyncio.get_running_loop())
+        try:
+            await asyncio.wrap_future(portal.call(worker.__aenter__))
+            yield
+        finally:
+            with suppress(Closed):  # then the client has closed it
+                await asyncio.shield(asyncio.wrap_future(portal.call(worker.aclose)))
 
     async def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from importlib import import_module
 from types import TracebackType
@@ -27,7 +28,7 @@ from tremula.client.api.client import Client
 from tremula.client.api.events.request_reply import BlockingCallTypes
 from tremula.client.api.groups.consumer import Consumer
 from tremula.client.api.jobs import Input, JobHandle, Result_co, T
-from tremula.client.api.jobs.options import Functions, Working
+from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, Working
 from tremula.client.api.leases.lease import Lease
 from tremula.client.api.leases.requests import LeaseOrId
 from tremula.client.api.requesting import TimeoutOptions
@@ -55,6 +56,7 @@ from tremula.client.facades.base import (
 from tremula.client.facades.locks import BlockingLock, ElectionFacade, LockingFacade
 from tremula.client.facades.proxy import BlockingForm, blocking, wait_for_result
 from tremula.effects import Effect
+from tremula.errors import Closed
 from tremula.lazy_imports import trio
 from tremula.values.units import Duration
 
@@ -379,6 +381,20 @@ class BlockingClient(
         with job_worker.on_stop_signal(lambda: portal.call_soon(stop.set)):
             run_worker = partial(job_worker.work, client, queue, functions, stop, how, access)
             wait_for_result(portal.call(run_worker), SIGNAL_POLL_S)
+
+    @contextmanager
+    def hook_worker(self, *hooks: HookSource, **how: Unpack[HookWorking]) -> Iterator[None]:
+        """Run hooks during a `with` block; see `tremula.client.Client.hook_worker`."""
+        portal, client = self._resolve()  # first, because it explains a failure under gevent
+        from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
+
+        worker = ProgramHookWorker(client, hooks, how, None)
+        try:
+            wait_for_result(portal.call(worker.__aenter__))
+            yield
+        finally:
+            with suppress(Closed):  # then the client has closed it
+                wait_for_result(portal.call(worker.aclose))
 
     def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]

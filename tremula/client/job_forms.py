@@ -11,11 +11,16 @@ import trio
 from tremula.client.api.jobs.handle import Job
 from tremula.client.connection.environment import ConnectionSettings
 from tremula.client.facades.jobs import BlockingJob
+from tremula.client.facades.real_clock import RealClock
 from tremula.runtime.api.context import ClientUnavailable, Origin
 
 T = TypeVar("T")
 
 _BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
+
+
+def real_clock() -> trio.abc.Clock:
+    return RealClock()
 
 
 class WorkerClients:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from importlib.machinery import PathFinder
+from itertools import filterfalse
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import ModuleType
@@ -25,9 +26,10 @@ from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
 from tremula.errors import Closed
-from tremula.jobs.definition import Dispatcher
+from tremula.jobs.definition import Dispatcher, is_job
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
+from tremula.runtime.loading.declarations import is_marked
 from tremula.runtime.project import to_variables
 from tremula.testing.functions import Runnable, as_runnable, is_django_task
 from tremula.testing.node_program import node_environment, separate_program
@@ -66,6 +68,8 @@ class LocalCluster:
         if isinstance(hooks, ModuleType | str):
             raise TypeError("hooks: expected a list of modules or their names")
         self._workers: dict[str, _Worker] = {}  # by queue
+        self._hooks: list[Any] = []  # of `start_worker`
+        self._hook_worker = ExitStack()
         self._worker_errors: list[Exception] = []
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by what errors call them
         self._orm_connections = ExitStack()
@@ -100,18 +104,21 @@ class LocalCluster:
         return (self._folder / "node.log").read_text(errors="replace")
 
     def start_worker(self, *functions: Any, queue: str | None = None, concurrency: int = 1) -> None:
-        """Run jobs, workflows or Django tasks in threads of this process, until the cluster stops.
+        """Run hooks, jobs, workflows or Django tasks in this process, until the cluster stops.
 
+        A group or a module stands for its hooks, to which the options do not apply.
         `queue` overrides each function's own. A Django task stands for all tasks of its queue.
         A further call for a queue restarts its worker with the functions and concurrency of both.
         """
         if not functions:
             raise TypeError("expected the functions to run, as in start_worker(send_receipt)")
-        if not self._workers:
+        if not (self._workers or self._hooks):
             self._orm_connections.enter_context(closing_job_connections())
+        if hooks := list(filter(_is_hook_source, functions)):
+            self._add_hooks(hooks)
         queues: dict[str, _Worker] = {}
         groups: set[str] = set()  # of the events that start workflows
-        for function in functions:
+        for function in filterfalse(_is_hook_source, functions):
             runnable = as_runnable(function, queue)
             worker = queues[runnable.queue] = self._workers.setdefault(runnable.queue, _Worker())
             if is_django_task(function):
@@ -127,7 +134,15 @@ class LocalCluster:
             lambda: groups <= {group["name"] for group in self.client.groups()}, "the worker"
         )
 
+    def _add_hooks(self, hooks: list[Any]) -> None:
+        """Restart their one worker, so that two hooks with the same name are refused."""
+        self._hook_worker.close()
+        client = self._hook_worker.enter_context(open_client())
+        self._hook_worker.enter_context(client.hook_worker(*self._hooks, *hooks, callbacks=False))
+        self._hooks += hooks
+
     def _stop_workers(self) -> None:
+        self._hook_worker.close()
         while self._workers:
             _, worker = self._workers.popitem()
             worker.running.close()
@@ -228,6 +243,10 @@ class LocalCluster:
             if now() > deadline:
                 raise TimeoutError(f"{what} was not ready in {START_TIMEOUT_S:g} s:\n{self.log()}")
             time.sleep(_POLL_S)
+
+
+def _is_hook_source(target: object) -> bool:
+    return isinstance(target, ModuleType) or (is_marked(target) and not is_job(target))
 
 
 def _with_policy(task: Runnable, earlier: Dispatcher | None) -> Dispatcher:

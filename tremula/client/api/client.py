@@ -94,6 +94,7 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
             self.nursery = nursery
             self.renewer = Renewer(self)
         self.consumers: dict[Consumer, None] = {}
+        self.hook_workers = {}
         self.open_leases: dict[Lease, None] = {}
         self._trace: list[Any] | None = None  # default trace metadata
         self._cause = causes.from_environment()  # unless a hook runs in the calling task
@@ -567,7 +568,7 @@ async def open_trio_client(
                 # an `except Rejected` around the block.
                 problem = error
             finally:
-                await close_all([*client.consumers])
+                await close_all([*client.hook_workers, *client.consumers])
                 await close_all([*client.open_leases])
                 client.dispatcher.close_session_nowait()
                 nursery.cancel_scope.cancel()

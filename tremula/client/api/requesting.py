@@ -67,6 +67,9 @@ class JobForms(Protocol):
     def JobInThread(self, job: Any) -> object:
         """Return the blocking form of a job."""
 
+    def real_clock(self) -> trio.abc.Clock:
+        """Return a clock that keeps running when a test freezes time."""
+
 
 class Requesting(ABC):
     """The base class of a client's parts."""
@@ -76,6 +79,7 @@ class Requesting(ABC):
     random: Random
     nursery: trio.Nursery  # lives as long as the client, and runs the consumers' tasks
     consumers: dict[Any, None]  # open consumers, which the client closes before it closes itself
+    hook_workers: dict[Any, None]  # running ones, which it closes with the consumers
     renewer: Renewer
     open_leases: dict[Any, None]  # which the client also closes before it closes itself
     _barrier: Barrier | None = None  # of a hook's client

@@ -1,7 +1,7 @@
 """Describe where and on which loop each function runs, and why."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from inspect import unwrap
 from typing import Any, Final, NamedTuple
 
@@ -72,11 +72,11 @@ def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
             if each.in_group is not None:
                 name = f"{each.in_group[0]}.{function_name(each.function)}"
             route = each.queue, each.names
-            plans.append(_plan(name, route, each.function, each.isolation or OF_HOOKS))
+            plans.append(plan_function(name, route, each.function, each.isolation or OF_HOOKS))
     for when, callback in CALLBACKS:
         if _is_awaited(callback):
             everywhere = Decision("each", f"it has @on_{when}")
-            plans.append(_plan(name_of(callback), None, callback, everywhere))
+            plans.append(plan_function(name_of(callback), None, callback, everywhere))
     return plans
 
 
@@ -110,12 +110,18 @@ def injection_warning(function: object) -> str | None:
     return f"a decorator seems to supply parameters: declare injected=[{listed}]"
 
 
-def _plan(name: str, route: Any, function: Any, isolation: Decision) -> Plan:
+def plan_function(
+    name: str,
+    route: Any,
+    function: Any,
+    isolation: Decision,
+    loop_of: Callable[[Any], Decision] = decide_loop,
+) -> Plan:
     process = isolation.value
     if process == "process" and is_async(function):
         process = "async"
     if _is_awaited(function):
-        loop = decide_loop(function)
+        loop = loop_of(function)
     elif hasattr(function, MARK):
         loop = Decision(None, "it is sync")
     else:

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
 from types import ModuleType
+from typing import Any
 
 from tremula.jobs.definition import Policy, is_job
 from tremula.runtime.api.decorators import validate_function
@@ -16,20 +17,28 @@ from tremula.runtime.api.hook_group import (
 from tremula.runtime.api.marks import MARK, Mark, function_name
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.payloads import missing_context, validate_hook
-from tremula.runtime.loading.declarations import Function, marked, unreachable
+from tremula.runtime.loading.declarations import Function, marked, unreachable, unstacked
 from tremula.runtime.loading.program import Handler, WorkerError, handlers_of_group
 from tremula.runtime.processes.frames import pack
 
 
-def find_hooks(modules: Iterable[ModuleType]) -> dict[str, list[Handler]]:
-    """Return each hook's functions. The declaration of one that cannot run is the reason."""
+def find_hooks(sources: Iterable[Any]) -> dict[str, list[Handler]]:
+    """Return each hook's functions. The declaration of one that cannot run is the reason.
+
+    A source is a module, a group or a marked function.
+    """
     hooks: dict[str, list[Handler]] = {}
     declared: dict[str, object] = {}
-    for module in modules:
-        lost = unreachable(module)
+    for source in sources:
+        if isinstance(source, ModuleType):
+            lost = unreachable(source)
+            functions = [function for _, function in marked(source)]
+        else:
+            lost = {}
+            functions = list(unstacked(source))
         for problem in lost.values():
-            log.error("%s: %s", module.__name__, problem)
-        for _, function in marked(module):
+            log.error("%s: %s", source.__name__, problem)
+        for function in functions:
             mark: Mark = getattr(function, MARK)
             if is_job(function) and mark.pattern is None:
                 continue

@@ -1,12 +1,24 @@
-"""The argument types of `Client.work`."""
+"""The argument types of `Client.work` and `Client.hook_worker`."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypedDict
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
 from tremula.values.units import Duration
 
+if TYPE_CHECKING:
+    from tremula.runtime.api.hook_group import HookGroup
+
 Function = Callable[..., Any]
 Functions = Function | Sequence[Function] | Mapping[str, Function]
+HookSource: TypeAlias = "Function | HookGroup | ModuleType"
+
+
+class HookWorking(TypedDict, total=False):
+    """Options of `hook_worker`."""
+
+    grace: Duration  # time for running hooks to finish at the end of the block; default "5s"
+    callbacks: bool  # whether to run `@on_startup` and `@on_shutdown`; default True
 
 
 class Working(TypedDict, total=False):

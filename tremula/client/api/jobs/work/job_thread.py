@@ -1,4 +1,4 @@
-"""A thread for sync job functions."""
+"""A thread for the sync functions of jobs and hooks."""
 
 from __future__ import annotations
 
@@ -31,19 +31,27 @@ class JobThread:
 
     async def run(self, function: Callable[[], T], on_interrupt: Callable[[], None]) -> T:
         """Run a function and return its result. A cancellation raises `Stopped` in it."""
-        self._finished = trio.Event()
         interruption = Interruption(Stopped)
-        self._work.put(partial(interruption.run, function))
+        self.start(partial(interruption.run, function))
         try:
             await self._finished.wait()
         except trio.Cancelled:
             interruption.request(on_interrupt)
             self.end()
             raise
+        result: T = self.result()
+        return result
+
+    def start(self, function: Callable[[], object]) -> None:
+        """Start a function that nothing interrupts."""
+        self._finished = trio.Event()
+        self._work.put(function)
+
+    def result(self) -> Any:
+        """Return the result of the function that has ended, or raise its exception."""
         if self._error is not None:
             raise self._error
-        result: T = self._result
-        return result
+        return self._result
 
     async def wait(self) -> None:
         """Wait until the last function has ended."""

@@ -51,7 +51,7 @@ class AsyncioAccess(NamedTuple):
     """The means for a blocking or asyncio client to run async functions."""
 
     loop: AbstractEventLoop | None  # the program's own; without one, each function's is chosen
-    wrap: Callable[[Job], object]  # returns an `AsyncioJob`
+    wrap: Callable[[Job], object] = lambda job: job  # returns an `AsyncioJob`
 
 
 class _Route(NamedTuple):

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -22,7 +22,6 @@ from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.supervisor.call import Call
 from tremula.runtime.supervisor.child import CLEANUP_S
-from tremula.runtime.supervisor.hook_pool import HookPool
 
 REPORT_MESSAGES_MAX: Final = 500  # in one request
 
@@ -33,6 +32,15 @@ _FATES = {
     worker_session.SKIPPED: "was skipped",
     worker_session.KEY_RETRIED: "has failed, and its key is retried",
 }
+
+
+class CallExecutor(Protocol):
+    """Runs attempts: in a `HookPool`, or in this process."""
+
+    @property
+    def can_start(self) -> bool: ...
+    def start(self, call: Call) -> None: ...
+    def stop(self, call: Call, kill_after_s: float, /) -> None: ...
 
 
 class _HookCall(Call):
@@ -74,7 +82,7 @@ class HookSession:
 
     def __init__(
         self,
-        pool: HookPool,
+        executor: CallExecutor,
         hooks: Sequence[dict[str, object]],
         on_attach: Callable[[list[Refusal]], None],
         is_resumed: bool,
@@ -85,7 +93,7 @@ class HookSession:
         self.error: TremulaError | None = None  # why it is over, unless it has drained
         self.lease_until = -inf
         self.link: Link | None = None
-        self._pool = pool
+        self._executor = executor
         self._on_attach = on_attach
         self._hooks = hooks
         self._is_resumed = is_resumed
@@ -106,7 +114,7 @@ class HookSession:
                 await self._flush_after_change()
             dispatcher.unsubscribe(self)
             for call in list(self._calls.values()):
-                self._pool.stop(call, CLEANUP_S)
+                self._executor.stop(call, CLEANUP_S)
             while self._calls:
                 await self._flush_after_change()
             nursery.cancel_scope.cancel()
@@ -158,7 +166,7 @@ class HookSession:
                 case [protocol.RUN, attempt_id, fields, *_]:
                     self._start_attempt(attempt_id, Request(*fields[: len(Request._fields)]))
                 case [protocol.STOP, attempt_id, *_] if attempt_id in self._calls:
-                    self._pool.stop(self._calls[attempt_id], CLEANUP_S)
+                    self._executor.stop(self._calls[attempt_id], CLEANUP_S)
                 case [worker_session.LEASE, stamp, lease_ms, *_]:
                     sent_at = self._opened_at if stamp is None else stamp
                     self.lease_until = max(self.lease_until, sent_at + lease_ms / 1000)
@@ -201,7 +209,7 @@ class HookSession:
         if not self.is_over:
             call = _HookCall(self, attempt_id, request._replace(route=(None, request.handler)))
             self._calls[attempt_id] = call
-            self._pool.start(call)
+            self._executor.start(call)
 
     def end_attempt(self, attempt_id: int, outcome: Outcome | None) -> None:
         """Hot path."""

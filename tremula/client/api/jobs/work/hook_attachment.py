@@ -1,0 +1,139 @@
+"""Keep a session for a worker's hooks, through whichever node is available."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from math import inf
+from typing import Any, Final
+
+import trio
+
+from tremula.client.api.jobs.work.hook_session import CallExecutor, HookSession
+from tremula.client.connection.dispatcher import Dispatcher
+from tremula.errors import (
+    ConnectionLost,
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Unauthorized,
+    UnknownRequest,
+)
+from tremula.groups.worker_session import Refusal
+from tremula.runtime.calls.logs import log
+from tremula.runtime.loading.plans import Plan
+
+RETRY_S_FIRST: Final = 0.1  # between two sessions; it doubles until one becomes ready
+RETRY_S_MAX: Final = 5.0
+WATCH_INTERVAL_S: Final = 0.1
+_REFUSING_ERRORS: Final = (Forbidden, LimitExceeded, Malformed, Unauthorized)
+TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its nodes"
+
+
+class HookAttachment:
+    """Opens one session after another, until it has drained."""
+
+    def __init__(
+        self,
+        hooks: Mapping[str, Any],
+        plan_of: Callable[[str], Plan],
+        executor: CallExecutor,
+        *,
+        keeps_trying: bool,
+    ) -> None:
+        """`hooks` has each one's declaration, or the reason why it cannot run.
+
+        With `keeps_trying`, it goes on after the cluster has ceased to accept any of them.
+        """
+        self._hooks = hooks
+        self._plan_of = plan_of
+        self._executor = executor
+        self._keeps_trying = keeps_trying
+        self.accepted: list[str] = []
+        self.refusals: dict[str, Refusal] = {}  # by name
+        self.decided = trio.Event()  # each hook is in one of these two
+        self.started = trio.Event()  # the accepted hooks get events, or it has ended
+        self._declarations = [each for each in hooks.values() if isinstance(each, dict)]
+        self._session: HookSession | None = None
+        self._has_deployed = False
+        self._is_cluster_too_old = False
+        self._is_draining = False
+        self._stop_at = inf
+        self._backoff = trio.CancelScope()
+
+    def drain(self, stop_at: float) -> None:
+        """Take no more events, and stop the attempts that still run at this time."""
+        self._stop_at = min(self._stop_at, stop_at)
+        self._is_draining = True
+        self._backoff.cancel()
+        if self._session is not None:
+            self._session.drain()
+
+    async def keep_attached(self, dispatcher: Dispatcher) -> None:
+        """Return after the drain, or when no hook is accepted."""
+        retry_s = RETRY_S_FIRST
+        while not self._is_draining:
+            if self._executor.can_start:
+                session = await self._run_session(dispatcher)
+                if session.ready.is_set():
+                    retry_s = RETRY_S_FIRST
+            keeps_trying = self._has_deployed and self._keeps_trying
+            if self._is_draining or (self.decided.is_set() and not (self.accepted or keeps_trying)):
+                return
+            with trio.CancelScope() as self._backoff:
+                await trio.sleep(retry_s)
+            retry_s = min(2 * retry_s, RETRY_S_MAX)
+
+    async def _run_session(self, dispatcher: Dispatcher) -> HookSession:
+        hooks = []
+        for each in self._declarations:
+            plan = self._plan_of(each["name"])
+            hooks.append({**each, "runs_on": [plan.loop, plan.loop_reason]})
+        session = HookSession(self._executor, hooks, self._decide, self._has_deployed)
+        self._session = session
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._announce, session)
+            nursery.start_soon(self._watch, session)
+            await session.run(dispatcher)
+            nursery.cancel_scope.cancel()
+        error = session.error
+        names = [each["name"] for each in self._declarations]
+        if isinstance(error, UnknownRequest):
+            if not self._is_cluster_too_old:
+                log.error("this worker does not run the hooks %s: %s", ", ".join(names), TOO_OLD)
+            self._is_cluster_too_old = True
+        elif isinstance(error, _REFUSING_ERRORS) and not session.attached.is_set():
+            self._decide(Refusal(name, "invalid", str(error)) for name in names)
+        elif error is not None:
+            reason = error.detail if isinstance(error, ConnectionLost) else error
+            log.warning("the hooks have lost their node: %s", reason)
+        if error is not None and session.link is not None:
+            session.link.session.close(f"trying another endpoint: {error}")
+        return session
+
+    def _decide(self, by_cluster: Iterable[Refusal]) -> None:
+        refusals = {each.name: each for each in by_cluster}
+        for name, declaration in self._hooks.items():
+            if isinstance(declaration, str):
+                refusals[name] = Refusal(name, "invalid", declaration)
+        for name, refusal in refusals.items():
+            if refusal != self.refusals.get(name):
+                write = log.warning if refusal.reason == "on_nodes" else log.error
+                write('this worker does not run the hook "%s": %s', name, refusal.text)
+        self.refusals = refusals
+        self.accepted = [name for name in self._hooks if name not in refusals]
+        self._has_deployed |= bool(self.accepted)
+        self._is_cluster_too_old = False
+        self.decided.set()
+
+    async def _announce(self, session: HookSession) -> None:
+        await session.ready.wait()
+        assert session.link is not None, "it is attached"
+        node = session.link.node_info.get("node")
+        log.info("running hooks through the node %s: %s", node, ", ".join(self.accepted))
+        self.started.set()
+
+    async def _watch(self, session: HookSession) -> None:
+        """Leave the events to other workers after the drain, or while no process starts."""
+        while self._executor.can_start and trio.current_time() < self._stop_at:  # noqa: ASYNC110
+            await trio.sleep(WATCH_INTERVAL_S)
+        session.end()
