@@ -32,7 +32,7 @@ from tremula.testing.fake_worker import JobAttempt, claim_jobs, fire_schedules
 from tremula.testing.functions import as_runnable
 from tremula.testing.orm_connections import closing_job_connections
 from tremula.testing.redirection import redirect_clients
-from tremula.values.units import Duration, in_ms
+from tremula.values.units import EXPECTED_DURATION, Duration, in_ms
 
 
 class FakeCluster:
@@ -154,7 +154,7 @@ class FakeCluster:
         its time. In between, the hooks that were passed to `run_hooks` run in this thread.
         """
         __tracebackhide__ = True
-        attempts = self._hooks.attempts_during(in_ms("duration", duration, None) or 0)
+        attempts = self._hooks.attempts_during(_duration_ms(duration))
         with self._turns[NO_TRACE]:
             return self._run(attempts, "advance_async", raise_errors=raise_errors)
 
@@ -163,7 +163,7 @@ class FakeCluster:
     ) -> list[HookRun]:
         """Like `advance`. Async functions run on the caller's loop, and others in a thread."""
         __tracebackhide__ = True
-        attempts = self._hooks.attempts_during(in_ms("duration", duration, None) or 0)
+        attempts = self._hooks.attempts_during(_duration_ms(duration))
         with self._turns[NO_TRACE]:
             return await self._run_async(attempts, raise_errors=raise_errors)
 
@@ -269,6 +269,12 @@ class FakeCluster:
             outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
+
+
+def _duration_ms(duration: object) -> int:
+    if not isinstance(duration, Duration):
+        raise TypeError(f"advance: expected {EXPECTED_DURATION}, got {duration!r}")
+    return in_ms("advance", duration, None) or 0
 
 
 def _is_asyncio_running() -> bool:

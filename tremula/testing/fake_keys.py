@@ -59,10 +59,12 @@ class FakeFeed:
         return event.topic in _REASONS and str(event.key).startswith(self._prefix)
 
     def _change(self, event: Event, reason: Reason) -> Delivery:
-        old = self._delivered.pop(event.key, (0, None))
+        old_revision, old = self._delivered.pop(event.key, (0, None))
         if event.value is not None:
             self._delivered[event.key] = (event.revision, event.value)
-        change = KeyChange(self.group, event.revision, reason, event.value, *old, failures=0)
+        change = KeyChange(
+            self.group, event.revision, reason, event.value, old_revision, old, failures=0
+        )
         event = event._replace(topic=KEY_CHANGED, data=tuple(change))
         return Delivery(event, KEY_CHANGED, triggered=False, fact=event.revision)
 

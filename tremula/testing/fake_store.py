@@ -61,7 +61,7 @@ class FakeStore:
         entry = self._keys.get(key)
         if field == "value" and entry is None:
             return False
-        found = entry is not None if field == "exists" else getattr(entry, field, 0)
+        found: Any = entry is not None if field == "exists" else getattr(entry, field, 0)
         return bool(_OPERATORS[operator](found, operand))
 
     def put(
@@ -142,7 +142,7 @@ class FakeStore:
             entry = self._keys.get(key)
             return bool(read_sets.fingerprint(entry.value if entry else None) == expected)
         read = read_sets.Range(*expected)
-        rows = {each.key: each.value for each in self._between(key, read.end)}
+        rows = {each.key: each.value or b"" for each in self._between(key, read.end)}
         return read == read_sets.Range.of(read.end, rows, keys_only=read.size_bytes is None)
 
     def _entry_at(self, key: str, expected_revision: int | None) -> Entry | None:
