@@ -109,6 +109,24 @@ def test_a_hook_calls_other_hooks(fake_cluster: FakeCluster) -> None:
     asyncio.run(main())
 
 
+def test_the_hooks_of_a_lifespan_can_be_called(fake_cluster: FakeCluster) -> None:
+    """They run on the program's loop, until the block ends."""
+
+    @hook("t")
+    async def find_loop(context: HookContext) -> int:
+        await context.store.get("k")
+        return id(asyncio.get_running_loop())
+
+    async def main() -> None:
+        async with open_asyncio_client() as client:
+            async with client.hook_worker(find_loop):
+                assert await client.call(find_loop) == id(asyncio.get_running_loop())
+            with pytest.raises(CallExpired):
+                await client.call(find_loop)
+
+    asyncio.run(main())
+
+
 def test_a_request_stays_open_after_its_caller_times_out(fake_cluster: FakeCluster) -> None:
     """Only the first reply counts."""
     client = fake_cluster.client

@@ -31,6 +31,7 @@ class FakeAttempt(ABC, Generic[R]):
     """One attempt, which ends with a record for the test. Implements `Clients`."""
 
     is_cancelled: Final = False
+    program_loop: asyncio.AbstractEventLoop | None = None  # that of its `hook_worker`
 
     def __init__(
         self,

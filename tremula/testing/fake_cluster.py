@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from contextvars import copy_context
 from typing import Any, ClassVar, Self
 
 import trio
 
+from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
 from tremula.client.api.results import Event
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.effects import Effect
@@ -61,12 +62,14 @@ class FakeCluster:
             self._stack = stack.pop_all()
         self._hooks = FakeHooks(self._state, self.client)
         FakeCluster._current = self
+        ProgramHookWorker.stand_in = self._hooks.worker
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         FakeCluster._current = None
+        ProgramHookWorker.stand_in = None
         self._stack.close()
         if self._errors:
             raise self._errors.pop(0)
@@ -144,7 +147,7 @@ class FakeCluster:
         """Like `run_hooks`. Async functions run on the caller's loop, and others in a thread."""
         __tracebackhide__ = True
         attempts = self._hooks.attempts(functions, scheduled)
-        with self._turns[NO_TRACE]:
+        async with self._async_turn():
             return await self._run_async(attempts, raise_errors=raise_errors)
 
     def advance(self, duration: Duration, *, raise_errors: bool = True) -> list[HookRun]:
@@ -164,7 +167,7 @@ class FakeCluster:
         """Like `advance`. Async functions run on the caller's loop, and others in a thread."""
         __tracebackhide__ = True
         attempts = self._hooks.attempts_during(_duration_ms(duration))
-        with self._turns[NO_TRACE]:
+        async with self._async_turn():
             return await self._run_async(attempts, raise_errors=raise_errors)
 
     def dead_letters(self, handler: str) -> dict[int, str]:
@@ -217,6 +220,18 @@ class FakeCluster:
             with self._state.lock:
                 return find(revision)
 
+    @asynccontextmanager
+    async def _async_turn(self) -> AsyncIterator[None]:
+        """Do not block the loop, on which the thread that has the turn may run a hook."""
+        turn = self._turns[NO_TRACE]
+        sleep = trio.sleep if trio.lowlevel.in_trio_task() else asyncio.sleep
+        while not turn.acquire(blocking=False):
+            await sleep(0)
+        try:
+            yield
+        finally:
+            turn.release()
+
     def _stop_hooks(self) -> None:
         self._is_closing.set()
         with self._turns[NO_TRACE]:
@@ -249,6 +264,8 @@ class FakeCluster:
             begun = None if is_async(attempt.function) else attempt.call()
             if isinstance(begun, Outcome):
                 outcome = begun
+            elif loop := attempt.program_loop:
+                outcome = asyncio.run_coroutine_threadsafe(attempt.finish(begun), loop).result()
             elif choose_loop(attempt.target) == "trio":
                 outcome = trio.run(attempt.finish, begun)
             else:

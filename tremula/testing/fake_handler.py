@@ -50,6 +50,8 @@ class FakeHandler:
         self.items: dict[int, Item] = {}  # by revision
         self.dead_letters: dict[int, str] = {}
         self.has_failed_events = False
+        self.has_worker = True  # false after the block of its `hook_worker`
+        self.program_loop: Any = None  # the asyncio loop of that block
         self._state = state
         self._log = state.log
         self._position = 0  # in the log's events
@@ -60,12 +62,17 @@ class FakeHandler:
             self._position = len(self._log.events)
             self.resync()
 
+    @property
+    def is_active(self) -> bool:
+        return self.has_worker and self.policy.options.get("enabled", True)
+
     def deploy(self, policy: HookPolicy) -> None:
         """Continue with what may be another version of the hook."""
         previous = self.policy
         if (previous.keys is None) != (policy.keys is None):
             raise unsupported(f"adding or removing the keys of {policy.name}")
         self.policy = policy
+        self.has_worker = True
         if previous.keys != policy.keys:
             self.resync()
             if self._needs_on_reset():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
@@ -18,6 +19,7 @@ from tremula.jobs.options import JSON
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.protocol import CALL, IDEMPOTENT
 from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.decorators import LOOP
 from tremula.runtime.api.exceptions import Refused
 from tremula.runtime.calls.attempt import log_failure
 from tremula.runtime.calls.limits import within_limits
@@ -82,6 +84,8 @@ class HookAttempt(FakeAttempt[HookRun]):
         if function is None or newest.refusal is not None:
             function = partial(_refuse, newest.refusal or f'no function handles "{context.topic}"')
         super().__init__(state, lambda: client, function, context)
+        if getattr(function, LOOP, None) != "trio":
+            self.program_loop = handler.program_loop
 
     def settle(self, outcome: Outcome, *, raise_errors: bool) -> HookRun:
         __tracebackhide__ = True
@@ -153,6 +157,27 @@ class FakeHooks:
 
     def attempts(self, functions: Sequence[Any], scheduled: bool) -> Iterator[HookAttempt]:
         """Register hooks, and yield each of their attempts that can start now."""
+        handlers = self._register(functions)
+        with self._state.lock:
+            for handler in handlers if scheduled else ():
+                for item in handler.items.values():
+                    item.retry_ms = 0
+        yield from self._ready(handlers, lambda: False, is_timed=False)
+
+    @contextmanager
+    def worker(self, functions: Sequence[Any], program_loop: object) -> Iterator[None]:
+        """Take the place of `client.hook_worker`."""
+        handlers = self._register(functions)
+        for handler in handlers:
+            handler.program_loop = program_loop
+        try:
+            yield
+        finally:
+            for handler in handlers:
+                handler.program_loop = None
+                handler.has_worker = False
+
+    def _register(self, functions: Sequence[Any]) -> list[FakeHandler]:
         handlers = []
         for policy in policies_of(functions):
             with self._state.lock:
@@ -162,10 +187,8 @@ class FakeHooks:
                 if policy.max_hops > EFFECT_HOPS_MAX:
                     source = sources.of_hook(policy.name)
                     self._state.log.raised_hop_limits[source] = policy.max_hops
-                for item in handler.items.values() if scheduled else ():
-                    item.retry_ms = 0
             handlers.append(handler)
-        yield from self._ready(handlers, lambda: False, is_timed=False)
+        return handlers
 
     def attempts_during(
         self, duration_ms: int, awaited: int = 0, is_done: Callable[[], bool] = lambda: False
@@ -177,9 +200,7 @@ class FakeHooks:
         log = self._state.log
         with self._state.lock:
             end_ms = log.elapsed_ms + duration_ms
-            handlers = [
-                each for each in self.handlers.values() if each.policy.options.get("enabled", True)
-            ]
+            handlers = [each for each in self.handlers.values() if each.is_active]
             self._read(handlers)
             handlers.sort(key=lambda each: awaited not in each.items)
         for _ in range(_CLOCK_STEPS_MAX):

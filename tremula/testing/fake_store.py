@@ -13,7 +13,7 @@ from tremula.values import read_sets
 from tremula.values.counters import incremented
 
 WRITTEN, DELETED, EXPIRED = KEY_CHANGES
-_OPERATORS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt, "<=": le, ">=": ge}
+_OPERATORS: Final[dict[str, Any]] = {"=": eq, "!=": ne, "<": lt, ">": gt, "<=": le, ">=": ge}
 _OPERAND_TYPES: Final = {
     "value": bytes, "exists": bool, "version": int, "create_revision": int, "mod_revision": int,
 }  # fmt: skip
@@ -61,7 +61,7 @@ class FakeStore:
         entry = self._keys.get(key)
         if field == "value" and entry is None:
             return False
-        found: Any = entry is not None if field == "exists" else getattr(entry, field, 0)
+        found = entry is not None if field == "exists" else getattr(entry, field, 0)
         return bool(_OPERATORS[operator](found, operand))
 
     def put(
