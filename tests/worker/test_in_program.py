@@ -91,7 +91,7 @@ def test_start_worker_sees_patches(
     """It runs a group with calls and a timer, and a hook on keys."""
     changes = []
 
-    @hook(keys="interest/")
+    @hook(keys="interest/", on_reset=lambda context: changes.append("reset"))
     def watches(context: HookContext, change: Change[int]) -> None:
         changes.append(change.new)
 
@@ -100,7 +100,7 @@ def test_start_worker_sees_patches(
     local_cluster.start_worker(watches, seats.seats)
     client = local_cluster.client
     client.call(seats.reserve, "ann", key="A-1", timeout=LONG)
-    until_sync(lambda: changes == [1] and client.collection("bookings").get("A-1") is None)
+    until_sync(lambda: changes == ["reset", 1] and client.collection("bookings").get("A-1") is None)
     with pytest.raises(Decline, match="reserve the seat first"):
         client.call(seats.pay, "ann", key="A-1", timeout=LONG)
 

@@ -17,8 +17,7 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request, RouteKey
-from tremula.runtime.supervisor.call import Call
-from tremula.runtime.supervisor.child import CLEANUP_S
+from tremula.runtime.supervisor.call import CLEANUP_S, Call
 from tremula.runtime.supervisor.job_pool import RESTART_DELAY_MS, JobPool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Route, Template

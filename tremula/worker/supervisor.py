@@ -24,7 +24,7 @@ from tremula.runtime.loading.decisions import preloading
 from tremula.runtime.loading.plans import describe_plans
 from tremula.runtime.loading.program import WorkerError, check_project
 from tremula.runtime.processes.resources import resident_bytes
-from tremula.runtime.runner.protocol import SUPERVISORS_SIGNALS
+from tremula.runtime.runner.signals import SUPERVISORS_SIGNALS
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Template, linked_working_directory, start_template

@@ -74,6 +74,9 @@ def main() -> None:
         print(next(client.subscribe("t", "earliest")).content())
         with client.group("g").consume() as deliveries:
             assert next(deliveries).event.fields()["payload"] == "1"
+        echo = tremula.hook("echo", name="echo")(lambda context: None)
+        with client.hook_worker(echo):
+            client.call(echo, timeout="60s")
         client.work("q", stop)
     asyncio.run(read(tremula.open_asyncio_client))
     trio.run(read, tremula.open_trio_client)

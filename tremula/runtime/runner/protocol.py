@@ -38,7 +38,6 @@ from __future__ import annotations
 
 import ctypes
 import mmap
-import signal
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -48,9 +47,6 @@ TEMPLATE: Final = "template"
 RUNNER: Final = "runner"
 FORK: Final = b"."
 FORK_SAVED: Final = b"s"  # a runner that imports the code must use `saved_code`
-STOP_SIGNAL: Final = signal.SIGUSR1
-SUPERVISORS_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""The other processes ignore these, which service managers and `pkill` send to all of them."""
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # more than any payload or effects that a cluster takes
 REQUEST_BYTES_MAX: Final = 64 * 1024 * 1024  # a batch of events for one attempt
 QUICK_S: Final = 0.001

@@ -38,6 +38,7 @@ from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.runner.protocol import Board, Request
 from tremula.runtime.runner.running import Running
 from tremula.runtime.runner.series import Series, SeriesWatch
+from tremula.runtime.runner.signals import STOP_SIGNAL, SUPERVISORS_SIGNALS
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.threads import Threads
 from tremula.runtime.tasks.signal_handlers import replace_handler
@@ -95,7 +96,7 @@ class _Runner:
 
         The keeper's SIGTERM may end a blocking call while another thread still holds STOP_SIGNAL.
         """
-        is_certain = number == protocol.STOP_SIGNAL and not self._threads.is_used  # it is alone
+        is_certain = number == STOP_SIGNAL and not self._threads.is_used  # it is alone
         for running in list(self._running.values()):
             running.obey_signal(is_certain=is_certain)
 
@@ -322,7 +323,7 @@ def run_attempts(
     os.set_inheritable(channel, False)
     os.set_inheritable(board, False)
     runner = _Runner(site, handlers, plans, Channel(channel), Board.open(board))
-    for number in (*protocol.SUPERVISORS_SIGNALS, protocol.STOP_SIGNAL):
+    for number in (*SUPERVISORS_SIGNALS, STOP_SIGNAL):
         replace_handler(number, runner.on_signal)
     with suppress(OSError):  # when memory runs out, the kernel should spare the supervisor
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -29,6 +29,7 @@ from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.loops import ASYNCIO, TRIO
 from tremula.runtime.runner.protocol import Board, Request
 from tremula.runtime.runner.series import Series
+from tremula.runtime.runner.signals import STOP_SIGNAL
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.interruption import Interruption
 from tremula.values.encoding import keep_tail
@@ -91,7 +92,7 @@ class Running:
     def call_in_thread(self, function: Function) -> Outcome | Awaitable[Outcome]:
         """Hot path."""
         self._note_begin()
-        self._interruption = Interruption(Stopped, protocol.STOP_SIGNAL)
+        self._interruption = Interruption(Stopped, STOP_SIGNAL)
         self.obey_signal()  # it may have come too early
         try:
             return self._interruption.run(

@@ -29,8 +29,9 @@ from tremula.runtime.processes.frames import pack
 from tremula.runtime.processes.keeper_main import CAUGHT, Keeper
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
-from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER, SUPERVISORS_SIGNALS
+from tremula.runtime.runner.protocol import FORK_SAVED, ROLE_VARIABLE, RUNNER
 from tremula.runtime.runner.runner import flush_output, run_attempts
+from tremula.runtime.runner.signals import SUPERVISORS_SIGNALS
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.signal_handlers import replace_handler
 

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Hashable, Sequence
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import Request
 from tremula.runtime.tasks.cancel_signal import CancelSignal
+
+CLEANUP_S: Final = 0.5
+"""Time between interrupting and killing a job that has already had its grace period."""
 
 
 class Call:

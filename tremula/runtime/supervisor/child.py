@@ -36,15 +36,14 @@ from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.processes.resources import memory_file, resident_bytes
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Board
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.runner.signals import STOP_SIGNAL
+from tremula.runtime.supervisor.call import CLEANUP_S, Call
 from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.values.units import format_size
 
 _CALL_IDS: Final = count(1)
-CLEANUP_S: Final = 0.5
-"""Time between interrupting and killing a job that has already had its grace period."""
 BLOCKED_LOOP_S_MAX: Final = 30.0
 """How long a kill waits for jobs with one attempt while stopped code blocks their event loop."""
 TAINTED: Final = (
@@ -202,7 +201,7 @@ class Child:
                 # The keeper continues it once it has listed the descendants to terminate, so that
                 # they include no command of the function's cleanup.
                 process_tree.send_signal(self.keeper.pid, signal.SIGSTOP)
-                process_tree.send_signal(self.keeper.pid, protocol.STOP_SIGNAL)
+                process_tree.send_signal(self.keeper.pid, STOP_SIGNAL)
             self.keeper.stop(kill_at)
         self._stops_sent += 1
         call.stop_number = self._stops_sent

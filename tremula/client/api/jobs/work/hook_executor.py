@@ -218,7 +218,8 @@ def _to_report(attempt: _Attempt, outcome: Outcome | None) -> Outcome | None:
         if isinstance(outcome.cause, BdbQuit):
             log.warning("the debugger has quit, so %s will run again", attempt)
             return Postponed(QUIT_DELAY_MS)
-        log_failure(attempt.context, outcome)
+        if attempt.context.delivery.logs_failure(attempt.context.attempt):
+            log_failure(attempt.context, outcome)
     try:
         pack(outcome_to_wire(outcome))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:

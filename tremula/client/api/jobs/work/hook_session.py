@@ -20,8 +20,7 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Request
-from tremula.runtime.supervisor.call import Call
-from tremula.runtime.supervisor.child import CLEANUP_S
+from tremula.runtime.supervisor.call import CLEANUP_S, Call
 
 REPORT_MESSAGES_MAX: Final = 500  # in one request
 
