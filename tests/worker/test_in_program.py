@@ -52,9 +52,9 @@ def test_the_guides_lifespan(address: str, monkeypatch: pytest.MonkeyPatch) -> N
         return id(asyncio.get_running_loop())
 
     guide = (ROOT / "docs/guides/hook-workers.md").read_text()
-    (code,) = re.findall(r"```python\n(from contextlib.*?)```", guide, re.DOTALL)
-    names: dict[str, Any] = {"billing": loop_id}
-    exec(code.replace("import billing\n", ""), names)
+    (code,) = re.findall(r"```python\n(from collections.*?)```", guide, re.DOTALL)
+    names: dict[str, Any] = {"invoice": loop_id}
+    exec(code, names)
 
     @names["app"].get("/")
     async def is_same_loop() -> bool:
