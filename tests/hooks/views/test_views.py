@@ -50,6 +50,7 @@ async def test_the_map_has_declared_inputs_and_recent_outputs(client: TrioClient
     declared = await edges(client)
     await client.call(shop.add, "tea", key="ann")
     await client.publish("unrelated", b"")
+    assert (await edges(client))["hook:carts/add timer topic:carts.idle"] == 0
     await trio.sleep(25)
     assert await edges(client) == {
         "topic:carts.add call hook:carts/add": 1,

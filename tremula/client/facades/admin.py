@@ -28,6 +28,8 @@ class HooksFacade(Facade[Hooks]):
     explain = SharedMethod(Hooks.explain)
     test = SharedMethod(Hooks.test)
     history = SharedMethod(Hooks.history)
+    map = SharedMethod(Hooks.map)
+    story = SharedMethod(Hooks.story)
     wait = SharedMethod(Hooks.wait)
 
 

@@ -9,6 +9,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import apsw
+import msgpack
 
 from cluster.core.machine.access.grants import Need
 from cluster.core.server.caller import Caller
@@ -24,7 +25,7 @@ from pubsub.group_state import job_tables
 from pubsub.lookup import EventLookup
 from pubsub.pattern_index import PatternIndex
 from tremula.events import addressing, sources
-from tremula.events.event import Event
+from tremula.events.event import Event, expand_meta
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.events.topics import is_reserved, split_patterns
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -71,6 +72,7 @@ def _build(
         rate_ms = max(1, min(rate_ms, now_ms - oldest.wall_ms))
     builder = _Builder(state, viewer, viewer.definitions(handlers))
     builder.count(window, now_ms - rate_ms)
+    builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)
 
@@ -162,6 +164,20 @@ class _Builder:
             for target in flow.targets:
                 self._add(flow, target, tally)
 
+    def add_pending_timers(self) -> None:
+        """Add an edge for the newest timer of each function, which has no event until it fires."""
+        rows = self._state.execute(
+            "SELECT pattern, event FROM timer_owners AS o CROSS JOIN delayed_events AS d"
+            " ON d.id = (SELECT max(id) FROM timers WHERE owner = o.id) LIMIT ?",
+            (MAP_NODES_MAX,),
+        )
+        for pattern, packed in rows:
+            _, meta = msgpack.unpackb(packed, strict_map_key=False)
+            writer = self._writer_of(sources.in_meta(meta), expand_meta(meta)[2])
+            topic = Vertex("topic", pattern)
+            if writer is not None and topic in self._inputs:
+                self.graph.edges.setdefault(Edge(writer, topic, "timer"), Tally())
+
     def _add(self, flow: _Flow, target: Vertex, tally: Tally) -> None:
         graph = self.graph
         if flow.kind != "change":  # its write has been counted
@@ -186,7 +202,7 @@ class _Builder:
             return self._addressed_flow(event, source)
         if not (self._viewer.is_observer or self._viewer.may_read(event)):
             return None
-        writer = self._writer_of(event, source)
+        writer = self._writer_of(source, event.causation_id)
         targets = self._topic_vertices(to_delivery(event).topic)
         if event.topic == SUBMITTED:
             return _Flow(writer, (*targets, Vertex("queue", event.data[0])), job=event.data[2])
@@ -203,7 +219,7 @@ class _Builder:
             return flow(None, (Vertex("keys", definition.keys or ""),))
         own = split_patterns(definition.pattern.text)
         targets = (each for each in self._topic_vertices(event.data[1]) if each.name in own)
-        return flow(self._writer_of(event, source), tuple(targets))
+        return flow(self._writer_of(source, event.causation_id), tuple(targets))
 
     def _key_vertices(self, key: str) -> tuple[Vertex, ...]:
         """Return the prefixes of hooks that a key has, or else its first segment."""
@@ -216,7 +232,7 @@ class _Builder:
     def _sees_queue(self, queue: str) -> bool:
         return self._viewer.is_observer or self._viewer.allows(Need("jobs.read", queue))
 
-    def _writer_of(self, event: Event, source: str | None) -> Vertex | None:
+    def _writer_of(self, source: str | None, causation_id: object) -> Vertex | None:
         kind, _, name = (source or "").partition(":")
         if kind == "job":
             queue = Vertex("queue", name.partition("/")[0])
@@ -226,7 +242,7 @@ class _Builder:
             return None
         if definition.functions is None:
             return Vertex("hook", name)
-        cause = self._event_at(event.causation_id)
+        cause = self._event_at(causation_id)
         resolved = cause and addressing.resolve(cause, self._event_at)
         function = definition.function_of(to_delivery(resolved.event).topic) if resolved else None
         return Vertex("hook", name, function or "")

@@ -137,6 +137,10 @@ class _Reader:
                 return False
         return self._viewer.may_read(self._delivery(event).event)
 
+    def _is_trace(self, event: Event) -> bool:
+        """Accept visible writes, and failures: the grant for an event covers its errors."""
+        return event.topic == FAILED or self._is_shown(event)
+
     def _describe(self, event: Event) -> Row:
         delivery = self._delivery(event)
         topic = f"{event.data[0]}/{event.data[2]}" if event.topic == SUBMITTED else delivery.topic
@@ -156,14 +160,10 @@ class _Reader:
         handled: list[Row] = []
         more_writes = False
         for delivered in (event, *self._changes_of(event)):
-            wanted = Filter(causation_id=delivered.revision, accepts=self._is_shown)
+            wanted = Filter(causation_id=delivered.revision, accepts=self._is_trace)
             caused = self._following(delivered, wanted)
             more_writes |= caused.next_revision is not None
-            writes: dict[str, list[Row]] = {}
-            for write in map(self._describe, caused.events):
-                if (write["source"] or "").startswith(sources.HOOK):
-                    writes.setdefault(sources.name_in(write["source"]), []).append(write)
-            handled += self._handlings(delivered, writes)
+            handled += self._handlings(delivered, caused)
         return {**self._describe(event), "handled": handled, "more_writes": more_writes}
 
     def _changes_of(self, write: Event) -> list[Event]:
@@ -179,15 +179,18 @@ class _Reader:
         wanted = Filter(compiled(KEY_CHANGED), write.key, accepts=is_of_write)
         return self._following(write, wanted, batch[1] - 1).events
 
-    def _handlings(self, event: Event, writes: dict[str, list[Row]]) -> Iterator[Row]:
+    def _handlings(self, event: Event, caused: Page) -> Iterator[Row]:
         """Yield a row for each handler that gets an event, or has left a trace of it."""
         delivery = self._delivery(event)
-        wanted = Filter(compiled(FAILED), causation_id=delivery.event.revision)
+        writes: dict[str, list[Row]] = {}
+        for write in map(self._describe, filter(self._is_shown, caused.events)):
+            if (write["source"] or "").startswith(sources.HOOK):
+                writes.setdefault(sources.name_in(write["source"]), []).append(write)
         outcomes: dict[str, tuple[str, str | None]] = dict.fromkeys(writes, ("done", None))
         for name, definition in self._definitions.items():
             if outcome := self._outcome(definition, event, delivery, has_written=name in writes):
                 outcomes[name] = outcome
-        for failure in self._following(event, wanted).events:
+        for failure in self._failures(event, delivery, caused):
             name, revision, _, _, _, error, _, verdict = failure.data[:8]
             if revision == event.revision and self._viewer.sees_handler(name):
                 outcomes[name] = verdict, error
@@ -200,6 +203,13 @@ class _Reader:
                 "error": error,
                 "writes": writes.get(name, []),
             }
+
+    def _failures(self, event: Event, delivery: Delivery, caused: Page) -> list[Event]:
+        """Return the reports of an event's failures. Those of a redelivery name its original."""
+        if delivery.replayed or caused.next_revision is not None:
+            wanted = Filter(compiled(FAILED), causation_id=delivery.event.revision)
+            caused = self._following(event, wanted)
+        return [each for each in caused.events if each.topic == FAILED]
 
     def _outcome(
         self, definition: HandlerDefinition, event: Event, delivery: Delivery, *, has_written: bool
