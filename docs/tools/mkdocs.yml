@@ -131,6 +131,7 @@ nav:
       - reference/fake-cluster.md
       - reference/calls-and-timers.md
       - reference/views.md
+      - reference/key-hooks.md
       - reference/etcd.md
       - reference/processes.md
       - reference/guessed-runtime.md
