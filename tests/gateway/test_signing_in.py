@@ -78,6 +78,7 @@ def test_no_role_sends_a_request_that_it_may_not_make(guarded: DashboardWithToke
         "groups?group=billing": "dead letters", "jobs?queue=mail": "cluster job list mail",
         "handlers": "No handlers yet", "keys?key=app/name": "History", "audit": "token.create",
         "webhooks": "No webhooks yet", "vetoes": "No veto rules yet",
+        "map": "Export as Mermaid", "story?key=app/name": "by token:boss",
     }  # fmt: skip
     dashboard.open_screen("overview", "Sign in")
     for role in ("reader", "developer", "admin"):

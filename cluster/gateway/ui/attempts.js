@@ -2,7 +2,8 @@
 
 import { h } from "./dom.js";
 import { badge, table } from "./components.js";
-import { duration, formatTime, number, truncate } from "./text.js";
+import { eventLink, handlerLink, storyLink } from "./links.js";
+import { duration, formatTime, truncate } from "./text.js";
 
 const TONES = {
   done: "good",
@@ -10,6 +11,7 @@ const TONES = {
   ended: "good",
   would_run: "good",
   dead_letter: "bad",
+  retry: "warning",
   retrying: "warning",
   held: "warning",
   disabled: "warning",
@@ -17,25 +19,24 @@ const TONES = {
   unowned: "warning",
 };
 
-/** Render attempts with their errors, newest first. */
+export const stageBadge = (stage) => badge(stage, TONES[stage] ?? "");
+
+/** A conflict has its reason in `error`, but the event only runs again. */
+export const hasFailed = ({ error, outcome }) => Boolean(error) && outcome !== "conflict";
+
+/** Render attempts with their errors and logs, newest first. */
 export function attemptTable(attempts) {
+  const isGroup = attempts.some((item) => item.function);
   return table(
     [
-      [
-        "event",
-        (item) => h("a", { href: `#/events?event=${item.revision}` }, number(item.revision)),
-        "tight",
-      ],
-      ["started", (item) => formatTime(item.started_ms), "tight"],
+      ["event", (item) => eventLink(item.revision), "tight"],
+      ["key", (item) => storyLink(item.key), "clipped"],
+      ...(isGroup ? [["function", (item) => item.function, "tight"]] : []),
+      ["started", (item) => formatTime(item.started_ms), "tight wide"],
       ["outcome", (item) => badge(item.outcome), "tight"],
-      ["took", (item) => duration(item.duration_ms), "tight wide secondary"],
+      ["took", (item) => duration(item.duration_ms), "number tight"],
       ["node", (item) => item.node, "tight wide"],
-      [
-        "error",
-        (item) =>
-          h("span", { title: item.error ?? item.output }, truncate(item.error ?? item.output)),
-        "line",
-      ],
+      ["log", attemptLog, "line min-width"],
     ],
     attempts,
     {
@@ -45,21 +46,24 @@ export function attemptTable(attempts) {
   );
 }
 
+function attemptLog(attempt) {
+  const { error, output } = attempt;
+  if (!error && !output) return null;
+  return h(
+    "details",
+    { class: "entry" },
+    h("summary", {}, truncate(error || output)),
+    error && h("pre", { class: hasFailed(attempt) && "problem", tabindex: 0 }, error),
+    output && h("pre", { tabindex: 0 }, output),
+  );
+}
+
 /** Render the stage of an event for each matching handler. */
 export function stageTable(rows) {
   return table(
     [
-      [
-        "handler",
-        (row) =>
-          h(
-            "a",
-            { href: `#/handlers?${new URLSearchParams({ handler: row.handler })}` },
-            row.handler,
-          ),
-        "breaks",
-      ],
-      ["event state", (row) => badge(row.stage, TONES[row.stage] ?? ""), "tight"],
+      ["handler", (row) => handlerLink(row.handler), "breaks"],
+      ["event state", (row) => stageBadge(row.stage), "tight"],
       ["because", (row) => row.because ?? "", "breaks"],
     ],
     rows,

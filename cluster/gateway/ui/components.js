@@ -85,11 +85,14 @@ export function tabs(view, name, values, changes) {
   );
 }
 
-/** A form with one text field, which sets the URL parameter `name`. `state.draft` is its input. */
-export function parameterForm(view, state, { name, value, label, placeholder }, ...buttons) {
+/**
+ * A form with one text field, which sets the URL parameter `name` and applies `changes`.
+ * `state.draft` is its input.
+ */
+export function parameterForm(view, state, { name, value, label, placeholder, changes }, ...buttons) {
   const onsubmit = (event) => {
     event.preventDefault();
-    view.navigate({ [name]: state.draft ?? value });
+    view.navigate({ ...changes, [name]: state.draft ?? value });
   };
   return h(
     "form",
@@ -111,7 +114,7 @@ export function parameterForm(view, state, { name, value, label, placeholder }, 
 /** The command that is equivalent to the current view or action. */
 export const commandLine = (text) => copyable(text, "");
 
-/** Text with a copy button. `kind` is "secret" if the text is not a command. */
+/** Text with a copy button. `kind` is "secret" or "diagram" if the text is not a command. */
 export function copyable(text, kind) {
   return h(
     "div",

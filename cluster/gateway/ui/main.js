@@ -16,8 +16,10 @@ import { handlers } from "./screens/handlers.js";
 import { jobs } from "./screens/jobs.js";
 import { keys } from "./screens/keys.js";
 import { leases } from "./screens/leases.js";
+import { map } from "./screens/map.js";
 import { overview } from "./screens/overview.js";
 import { runs } from "./screens/runs.js";
+import { story } from "./screens/story.js";
 import { tokens } from "./screens/tokens.js";
 import { vetoes } from "./screens/vetoes.js";
 import { webhooks } from "./screens/webhooks.js";
@@ -27,6 +29,7 @@ import { number } from "./text.js";
 const MENU = {
   Cluster: [["overview", "Overview", overview, ["observe"]]],
   Application: [
+    ["map", "Map", map, ["observe", "handlers.manage"]],
     ["handlers", "Handlers", handlers, ["observe", "handlers.manage"]],
     ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
     ["runs", "Runs", runs, ["jobs.read"]],
@@ -36,6 +39,7 @@ const MENU = {
     ["events", "Events", events, ["topics.read"]],
     ["groups", "Groups", groups, ["observe", "groups.read", "handlers.manage"]],
     ["keys", "Keys", keys, ["keys.read"]],
+    ["story", "Key story", story, ["topics.read", "keys.read"]],
     ["leases", "Leases", leases, ["leases.read"]],
   ],
   Access: [

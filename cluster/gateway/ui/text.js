@@ -20,6 +20,12 @@ export function count(value, noun) {
   return `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 }
 
+/** Format a rate per second: `0.02/s`, `1.5/s`, `1,234/s`. */
+export function rate(perSecond) {
+  const digits = perSecond < 1 ? 2 : 1;
+  return `${number(Number(perSecond.toFixed(perSecond < 10 ? digits : 0)))}/s`;
+}
+
 /** Format a duration in its largest unit: `3 min`. */
 export function duration(ms) {
   if (ms === null || ms === undefined) return "–";

@@ -2,6 +2,9 @@
 
 import { render } from "./dom.js";
 
+/** Return the URL of a screen with these parameters. */
+export const screenUrl = (name, parameters) => `#/${name}?${new URLSearchParams(parameters)}`;
+
 export class View {
   #container;
   #abortController = new AbortController();

@@ -5,6 +5,7 @@ import { Problem, request, get, path, catchForbidden } from "../api.js";
 import { stageTable } from "../attempts.js";
 import { h } from "../dom.js";
 import { card, detailCard, remark, spacer, titleBar } from "../layout.js";
+import { storyLink } from "../links.js";
 import { PagedList } from "../lists.js";
 import { follow } from "../live.js";
 import {
@@ -274,8 +275,8 @@ function detail(view, { revision, event, trace, handlers, problem }) {
       definitionList([
         ["revision", number(revision)],
         ["time", formatTime(event.time_ms)],
-        ["key", event.key ?? data.key],
-        ["by", event.actor],
+        ["key", storyLink(event.key ?? data.key)],
+        ["by", handlers?.source ?? event.actor],
         ["content type", data.content_type],
         ["trace", event.traceparent],
       ]),

@@ -1,15 +1,15 @@
-// The handlers screen: lag, recent failures, and enabling or disabling.
+// The handlers screen: their list, and the page of one handler.
 
 import { openActionDialog } from "../actions.js";
 import { Problem, request, get, getIfExists, path, catchForbidden } from "../api.js";
-import { attemptTable } from "../attempts.js";
+import { attemptTable, hasFailed } from "../attempts.js";
 import { healthBadge } from "../deliveries.js";
 import { h } from "../dom.js";
-import { card, detailCard, inline, remark } from "../layout.js";
+import { activityTiles, keyProgress } from "../handler_activity.js";
+import { card, inline, remark, spacer, titleBar } from "../layout.js";
 import {
   actionButton,
   commandLine,
-  detailHeader,
   emptyState,
   definitionList,
   errorAlert,
@@ -22,6 +22,7 @@ import { can, manageGroupNeed, readNeeds } from "../identity.js";
 import { PagedList } from "../lists.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, number } from "../text.js";
+import { screenUrl } from "../view.js";
 
 const POLL_MS = 3_000;
 const ATTEMPTS_MAX = 50;
@@ -33,11 +34,11 @@ export function handlers(view) {
 
   const load = async (parameters, update, options) => {
     const name = parameters.get("handler");
-    [update.page, update.handler] = await Promise.all([
-      list.fetch("/handlers", options),
-      name && getIfExists(path`/handlers/${name}`, options),
-    ]);
-    if (!update.handler) return;
+    update.handler = name && (await getIfExists(path`/handlers/${name}`, options));
+    if (!update.handler) {
+      update.page = await list.fetch("/handlers", options);
+      return;
+    }
     const history = get(path`/handlers/${name}/history`, { limit: ATTEMPTS_MAX }, options);
     [update.history, update.replays, [update.lastDelivery]] = await Promise.all([
       catchForbidden(history),
@@ -49,25 +50,7 @@ export function handlers(view) {
   };
 
   const draw = () =>
-    view.show(
-      screenLayout({
-        title: "Handlers",
-        action: commandLine(command("hook", "list")),
-        problem: state.problem,
-        list:
-          state.page &&
-          card(
-            list.render(state.page, {
-              table: (rows) => handlerTable(view, rows, state.handler?.handler),
-              empty: emptyState(
-                "No handlers yet. A handler is a function or a command that runs for each matching event.",
-                commandLine(command("dev", "--hooks", "hooks.toml")),
-              ),
-            }),
-          ),
-        detail: state.handler && detail(view, state, refresh),
-      }),
-    );
+    view.show(state.handler ? handlerPage(view, state, refresh) : listPage(view, list, state));
 
   const refresh = view.poll(POLL_MS, state, load, draw);
   view.onNavigate(() => {
@@ -79,17 +62,30 @@ export function handlers(view) {
   draw();
 }
 
+function listPage(view, list, { page, problem }) {
+  const empty = emptyState(
+    "No handlers yet. A handler is a function or a command that runs for each matching event.",
+    commandLine(command("dev", "--hooks", "hooks.toml")),
+  );
+  return screenLayout({
+    title: "Handlers",
+    action: commandLine(command("hook", "list")),
+    problem,
+    list: page && card(list.render(page, { table: (rows) => handlerTable(view, rows), empty })),
+  });
+}
+
 /** An enabled webhook is not green, because its state says nothing about its receiver. */
 function stateBadge({ state, type, workers }) {
   if (state === "enabled" && workers?.length === 0) return badge("no worker", "bad");
   return badge(state, type === "webhook" && state === "enabled" ? "" : undefined);
 }
 
-function handlerTable(view, rows, selected) {
+function handlerTable(view, rows) {
   return table(
     [
       ["handler", (item) => item.handler, "breaks"],
-      ["pattern", (item) => item.pattern, "mono breaks wide secondary"],
+      ["pattern", (item) => item.pattern, "mono breaks wide"],
       ["state", (item) => (item.problem ? badge("problem") : stateBadge(item)), "tight"],
       ["lag", (item) => number(item.lag), "number"],
       ["done", (item) => number(item.completed), "number wide"],
@@ -102,26 +98,46 @@ function handlerTable(view, rows, selected) {
     rows,
     {
       key: (item) => item.handler,
-      selected,
       href: (item) => view.link({ handler: item.handler }),
       label: "Handlers",
     },
   );
 }
 
-function detail(view, { handler, history, replays, lastDelivery }, onChange) {
+function handlerPage(view, state, onChange) {
+  const { handler, history, problem } = state;
+  const name = handler.handler;
+  return [
+    titleBar(
+      h("h1", { class: "breaks" }, name),
+      spacer(),
+      h("a", { class: "button", href: screenUrl("map", { search: name }) }, "Show on the map"),
+      h("a", { class: "button close", href: view.link({ handler: null }) }, "All handlers"),
+    ),
+    problem && errorAlert(problem),
+    handler.problem && h("p", { class: "problem" }, handler.problem),
+    handler.warnings?.map((warning) => h("p", { class: "caution" }, warning)),
+    history?.activity && activityTiles(history),
+    h("div", { key: "summary", class: "side-by-side" }, summary(state, onChange), keyProgress(handler)),
+    h(
+      "section",
+      { key: "attempts", class: "card" },
+      titleBar(h("h2", {}, "Recent attempts"), spacer(), commandLine(command("hook", "history", name))),
+      attemptHistory(history),
+    ),
+  ];
+}
+
+function summary({ handler, history, replays, lastDelivery }, onChange) {
   const { handler: name, groups, enabled } = handler;
-  const webhookUrl = `#/webhooks?${new URLSearchParams({ webhook: name })}`;
+  const webhookUrl = screenUrl("webhooks", { webhook: name });
   const commandWords = (from, to) => ["hook", "replay", name, `${from}..${to}`];
-  const lastFailure = history?.attempts?.find((item) => item.error);
+  const lastFailure = history?.attempts?.find(hasFailed);
   const group = handler.queue ? `job.${handler.queue}` : `hook.${name}`;
   const lettersGroup = handler.letters?.[0]?.group ?? group;
-  const lettersUrl = `#/groups?${new URLSearchParams({ group: lettersGroup })}`;
+  const lettersUrl = screenUrl("groups", { group: lettersGroup });
   const needs = [handler.owner ? manageGroupNeed(group) : "handlers"];
-  return detailCard(
-    { key: name, label: `Handler ${name}` },
-    detailHeader(name, view.link({ handler: null })),
-    handler.problem && h("p", { class: "problem" }, handler.problem),
+  return card(
     definitionList([
       ["state", [stateBadge(handler), handler.disabled_reason && ` ${handler.disabled_reason}`]],
       [
@@ -134,7 +150,11 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
           ],
         ],
       ],
-      ["pattern", h("code", {}, handler.pattern)],
+      ["pattern", !handler.functions && h("code", {}, handler.pattern)],
+      [
+        "functions",
+        handler.functions?.map((item) => h("p", {}, `${item.function} on `, h("code", {}, item.pattern))),
+      ],
       ["condition", handler.filter && h("code", {}, handler.filter)],
       ["type", handler.type],
       ["runs as jobs in", handler.job_queue],
@@ -162,10 +182,7 @@ function detail(view, { handler, history, replays, lastDelivery }, onChange) {
         ),
     ),
     replayList(replays, groups, onChange),
-    h("h3", {}, "Recent attempts"),
-    attemptHistory(history),
     commandLine(command("hook", "info", name)),
-    commandLine(command("hook", "history", name)),
   );
 }
 

@@ -170,8 +170,6 @@ function queueTable(queues, selected, link) {
       ["waiting", (item) => number(item.waiting), "number"],
       ["running", (item) => number(item.running), "number"],
       ["dead", (item) => (item.dead ? badge(number(item.dead), "bad") : "0"), "number"],
-      ["ended", (item) => number(item.ended), "number wide secondary"],
-      ["workers", (item) => number(item.workers), "number wide secondary"],
     ],
     queues,
     {
@@ -191,7 +189,7 @@ function searchCard(view, state, matches, onChange) {
   );
 }
 
-function queueSummary(view, { queue: { queue, paused }, history, group }, onChange) {
+function queueSummary(view, { queue: { queue, paused, ended }, history, group }, onChange) {
   const need = `jobs.manage:${queue}`;
   return [
     detailHeader(queue, view.link(NO_SEARCH)),
@@ -208,6 +206,7 @@ function queueSummary(view, { queue: { queue, paused }, history, group }, onChan
         },
         onChange,
       ),
+      remark(`${count(ended, "job")} ended so far`),
     ),
     history && historyChart(history),
     group && workerList(group),

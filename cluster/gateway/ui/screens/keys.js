@@ -17,8 +17,10 @@ import {
   table,
 } from "../components.js";
 import { ago, command, formatTime, number, truncate } from "../text.js";
+import { eventLink } from "../links.js";
 import { PagedList } from "../lists.js";
 import { scopes } from "../identity.js";
+import { screenUrl } from "../view.js";
 
 const POLL_MS = 4_000;
 const HISTORY_MAX = 50; // writes on one page
@@ -219,16 +221,12 @@ function detail(view, entry, history, historyLinks, onChange) {
         ]
       : remark("This key does not exist now."),
     commandLine(command("kv", "get", key)),
+    h("a", { href: screenUrl("story", { key }) }, "The story of this key"),
     h("h3", {}, "History from the event log"),
     history.length
       ? table(
           [
-            [
-              "revision",
-              (event) =>
-                h("a", { href: `#/events?event=${event.revision}` }, number(event.revision)),
-              "tight",
-            ],
+            ["revision", (event) => eventLink(event.revision), "tight"],
             ["time", (event) => formatTime(event.time_ms), "tight wide"],
             ["value", (event) => describeWrite(event), "breaks"],
             [

@@ -16,6 +16,7 @@ import {
 import { can, principal } from "../identity.js";
 import { PagedList } from "../lists.js";
 import { command, count, duration, number } from "../text.js";
+import { screenUrl } from "../view.js";
 
 const POLL_MS = 2_000;
 const PAGE_SIZE = 50;
@@ -87,7 +88,7 @@ function detail(view, lease, onChange) {
   const { id, keys } = lease;
   const list = new PagedList(view, "keys", String, "keys_");
   const isOwn = lease.owner === principal() && can("leases.use");
-  const keyLink = (key) => h("a", { href: `#/keys?${new URLSearchParams({ key })}` }, key);
+  const keyLink = (key) => h("a", { href: screenUrl("keys", { key }) }, key);
   return detailCard(
     { key: `lease ${id}`, label: `Lease ${id}` },
     detailHeader(h("code", {}, id), view.link({ lease: null })),

@@ -1,0 +1,13 @@
+// Links to the pages of an event, a handler and a key.
+
+import { h } from "./dom.js";
+import { number } from "./text.js";
+import { screenUrl } from "./view.js";
+
+export const eventLink = (event) => h("a", { href: screenUrl("events", { event }) }, number(event));
+
+export const handlerLink = (handler) => h("a", { href: screenUrl("handlers", { handler }) }, handler);
+
+/** Return null if there is no key. */
+export const storyLink = (key) =>
+  key ? h("a", { class: "mono", href: screenUrl("story", { key }) }, key) : null;

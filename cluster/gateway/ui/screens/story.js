@@ -1,0 +1,125 @@
+// The story screen: the events and calls of one key, what its hooks wrote, and its pending timers.
+
+import { get } from "../api.js";
+import { stageBadge } from "../attempts.js";
+import {
+  badge,
+  commandLine,
+  emptyState,
+  errorText,
+  parameterForm,
+  screenLayout,
+  table,
+} from "../components.js";
+import { h } from "../dom.js";
+import { card, inline, remark, spacer, stack } from "../layout.js";
+import { eventLink, handlerLink, storyLink } from "../links.js";
+import { ago, command, formatTime } from "../text.js";
+
+const POLL_MS = 3_000;
+
+export function story(view) {
+  const state = { story: null, problem: null, draft: null };
+
+  const load = async (parameters, update, options) => {
+    const { key, before } = Object.fromEntries(parameters);
+    if (key) update.story = await get("/story", { key, before }, options);
+  };
+
+  const draw = () => {
+    const { key, before } = Object.fromEntries(view.parameters);
+    const field = { name: "key", value: key, label: "Key", changes: { before: null } };
+    const flags = before ? ["--before", before] : [];
+    view.show(
+      screenLayout({
+        title: "Key story",
+        action: commandLine(command("hook", "story", key || "KEY", ...flags)),
+        problem: state.problem,
+        list: stack(
+          parameterForm(view, state, field, h("button", {}, "Show")),
+          !key && card(emptyState("Enter the key of an event or a call, or a stored key.")),
+          state.story && [timerCard(state.story), eventCard(view, state.story)],
+        ),
+      }),
+    );
+  };
+
+  const refresh = view.poll(POLL_MS, state, load, draw);
+  view.onNavigate(() => {
+    Object.assign(state, { story: null, problem: null, draft: null });
+    draw();
+    refresh();
+  });
+  draw();
+}
+
+function timerCard({ timers }) {
+  if (!timers.length) return null;
+  return card(
+    h("h2", {}, "Pending timers"),
+    table(
+      [
+        ["timer", (timer) => timer.name, "breaks"],
+        ["topic", (timer) => timer.topic, "mono breaks"],
+        ["handler", (timer) => handlerLink(timer.handler), "breaks"],
+        ["due", (timer) => `${formatTime(timer.due_ms)}, ${ago(timer.due_ms)}`],
+      ],
+      timers,
+      { key: (timer) => timer.id, label: "Pending timers" },
+    ),
+  );
+}
+
+function eventCard(view, { entries, before }) {
+  const pageLink = (text, cursor) =>
+    h("a", { class: "button", href: view.link({ before: cursor }) }, text);
+  return card(
+    inline(
+      h("h2", {}, "Events and calls, oldest first"),
+      spacer(),
+      before && pageLink("Older", before),
+      view.parameters.has("before") && pageLink("Newest", null),
+    ),
+    entries.length
+      ? h("ol", { class: "timeline story" }, entries.toReversed().map(entryItem))
+      : emptyState("This part of the log has no events of this key that you may read."),
+  );
+}
+
+function entryItem(entry) {
+  const author = entry.source ?? entry.actor;
+  return h(
+    "li",
+    { key: entry.revision, class: "entry breaks" },
+    inline(
+      badge(entry.kind, ""),
+      h("strong", {}, entry.topic ?? entry.key),
+      h("code", {}, entry.text),
+      spacer(),
+      h("span", { class: "quiet" }, author && `by ${author} · `, formatTime(entry.time_ms)),
+      eventLink(entry.revision),
+    ),
+    entry.handled.map(handling),
+    entry.more_writes && remark("Only the first writes are shown."),
+  );
+}
+
+function handling({ handler, function: name, state, error, writes }) {
+  return h(
+    "div",
+    { class: "handling" },
+    inline(
+      h("span", {}, name && [h("code", {}, `${name}()`), " of "], handlerLink(handler)),
+      state === "ended" ? badge("ended without writes") : stageBadge(state),
+    ),
+    error && errorText(error),
+    writes.map(({ kind, topic, key, text }) =>
+      inline(
+        h("span", { class: "quiet kind" }, kind),
+        topic && h("code", {}, topic),
+        kind !== "job" && storyLink(key),
+        h("code", { class: "quiet" }, text),
+      ),
+    ),
+  );
+}
