@@ -42,6 +42,8 @@ _LISTED_UNDER: Final = {
     "delayed": "events",
     "increment": "kv",
     "jobs": "queues",
+    "map": "handlers",
+    "story": "handlers",
 }
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
