@@ -183,6 +183,7 @@ async def observe(seed: int, cluster: Any, client: Any, advance: Any) -> list[An
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_the_fake_agrees_with_a_node(fake_cluster: FakeCluster, seed: int) -> None:
     """They have the same results, errors, events, hops, keys, timers and dead letters."""
