@@ -309,10 +309,18 @@ def hooks_map(handler: str | None = None) -> t.ApplicationMap:
     """Return the map of the application, or of one handler with its inputs and outputs."""
 
 
-@Request("hooks.story", SEARCH, "cluster.features.handlers.views.story:read", "", gets_caller=True)
+@Request(
+    "hooks.story",
+    SEARCH,
+    "cluster.features.handlers.views.story:read",
+    "keys.read key",
+    for_deployer="reader",
+    gets_caller=True,
+)
 def hooks_story(key: str, before: Count | None = None, limit: Limit | None = None) -> t.Story:
-    """Return a key's events before a revision, what hooks did with each, and its timers. It omits
-    what the caller may not read. An empty page may not be the last."""
+    """Return a key's events before a revision, what hooks did with each, and its timers. Any grant
+    to read topics also allows it, and it omits what the caller may not read. An empty page
+    may not be the last."""
 
 
 @Request(

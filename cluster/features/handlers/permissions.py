@@ -167,6 +167,14 @@ def _needs_for_own_replay(
     return _needs_as_deployer(REQUESTS["replay.start"], started, grants, connection)
 
 
+def _needs_as_reader(
+    row: Request, args: Args, grants: Grants, connection: apsw.Connection
+) -> list[Need] | None:
+    """Events of any topic may have the key of a story, which checks each of them."""
+    actions = {each.action for grant in grants for each in grant.all}
+    return [] if "topics.read" in actions else None
+
+
 def _call(args: Args, connection: apsw.Connection) -> Needs:
     """Apply rejects a call whose topic could not be resolved, and says why."""
     yield Need("topics.call", ALL_TOPICS if args.topic is None else as_text(args.topic))
@@ -195,7 +203,11 @@ _RULES: Final = {
 
 RULES: Final = AccessRules(
     needs={"topics.call": _call, "timers()": _timers},
-    owner_rules={**dict.fromkeys(_RULES, _needs_as_deployer), "replay": _needs_for_own_replay},
+    owner_rules={
+        **dict.fromkeys(_RULES, _needs_as_deployer),
+        "replay": _needs_for_own_replay,
+        "reader": _needs_as_reader,
+    },
     targets={name: partial(_targets, rule) for name, rule in _RULES.items()},
     redactions={"history": _history},
 )

@@ -103,6 +103,7 @@ TASKS = {
     "handlers": "hook disable h; hook enable h; hook trigger h.x 1",
     "handlers.manage:own topics.read:orders.>": "hook list; hook info own; hook metrics;"
     " hook history own; hook explain --topic orders.new; hook disable own; hook enable own;"
+    " hook map; hook story k; hook activity own;"
     " group pause hook.own; group resume hook.own; group describe hook.own; dlq list own;"
     " dlq redrive own --all; dlq purge own --all; hook release own",
     "webhooks.manage:acme topics.read:acme.>": "webhook create https://127.0.0.1:9/ --name w"

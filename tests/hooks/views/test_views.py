@@ -143,7 +143,8 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
     observer = await teams.connect(await teams.token("observer", "observe"))
     assert "shop/" not in repr(await observer.hooks.map())
     empty: dict[str, Any] = {"key": "k", "entries": [], "before": None, "timers": []}
-    assert await observer.hooks.story("k", limit=1) == empty
+    other = await teams.connect(await teams.token("other", "observe", "topics.read:other"))
+    assert await other.hooks.story("k", limit=1) == empty
     clerk = await teams.connect(await teams.token("clerk", "observe", "topics.read:carts.add"))
     assert await outline(clerk, "k") == ["call: add ended"] * 2
     reader = await teams.connect(await teams.token("reader", "keys.read:carts/"))
@@ -151,6 +152,8 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
     assert "hook:" not in repr(await reader.hooks.story("carts/k"))
     with pytest.raises(Forbidden):
         await reader.hooks.map()
+    with pytest.raises(Forbidden):
+        await reader.hooks.story("k")
 
 
 def test_a_hook_with_many_outputs_shows_the_busiest() -> None:
