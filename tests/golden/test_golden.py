@@ -49,7 +49,7 @@ CLUSTER_IDS = {
     "format-11": "cb2d8c0cbb1fb6883e8dbb0f6652e367",
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
-    "format-14": "f8cc8c81b75dd4bf86547c540e145f0b",
+    "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
