@@ -1,6 +1,8 @@
 """The clock of the fake cluster, and clients that wait for its hooks."""
 
 import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -168,3 +170,41 @@ def test_a_missing_system_event_is_refused(fake_cluster: FakeCluster) -> None:
     handle.cancel()
     with pytest.raises(Rejected, match="which alert handles"):
         fake_cluster.run_hooks(alert)
+
+
+def test_an_absolute_time_keeps_the_order(fake_cluster: FakeCluster) -> None:
+    """The real time that passes between the requests makes no difference."""
+    work = job("q", name="work")(lambda job: None)
+    client = fake_cluster.client
+    with pytest.importorskip("freezegun").freeze_time() as clock:
+        at_ms = int(time.time() * 1000) + 60_000
+        for number in range(3):
+            client.publish_later("t", number, at_ms=at_ms)
+            client.submit("q", "work", at_ms=at_ms)
+            clock.tick()
+    assert fake_cluster.run_jobs(work, scheduled=True) == fake_cluster.jobs()
+    fake_cluster.advance("1m")
+    assert [event.content() for event in fake_cluster.events()] == [0, 1, 2]
+
+
+def test_a_hook_calls_from_its_threads(
+    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its client also has the patches of the test's client."""
+
+    @hook("sum", max_attempts=1)
+    def add(context: HookContext) -> int:
+        assert context.client.members() == "patched"
+        with ThreadPoolExecutor() as pool:
+            return sum(pool.map(lambda number: context.client.call(double, number), range(4)))
+
+    monkeypatch.setattr(fake_cluster.client, "members", lambda: "patched")
+    fake_cluster.run_hooks(add, double)
+    assert fake_cluster.client.call(add) == 12
+
+
+def test_hooks_with_one_name_get_their_own_events(fake_cluster: FakeCluster) -> None:
+    """Two modules may each have a function `handle`."""
+    hooks = [hook(topic, name="handle")(lambda context: None) for topic in "abab"]
+    fake_cluster.client.publish_batch([publish(topic, "") for topic in "ab"])
+    assert [len(fake_cluster.run_hooks(each)) for each in hooks] == [1, 1, 0, 0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
 import trio
@@ -124,10 +125,12 @@ class FakeAttempt(ABC, Generic[R]):
         return self._trio_client
 
     def of_asyncio(self, origin: Origin) -> AsyncioClient:
-        return AsyncioClient(self._client()._lifetime, lambda client: client)
+        return AsyncioClient(self._client()._lifetime, lambda each: each._caused_by(origin.cause))
 
     def of_sync(self, origin: Origin) -> BlockingClient:
-        return self._client()
+        view = copy(self._client())  # with the test's patches
+        view._find = lambda each: each._caused_by(origin.cause)
+        return view
 
 
 def _is_caller_cancelled(error: BaseException) -> bool:

@@ -55,6 +55,7 @@ class FakeHandler:
         self._state = state
         self._log = state.log
         self._position = 0  # in the log's events
+        self._taken: set[int] = set()  # the revisions of those that were for this handler
         self._throttled_ms: dict[str, int] = {}  # until when, by key
         self._reset_transactions = 0
         self.feed = FakeFeed(self._log, group_name(policy.name))  # used only with `keys`
@@ -73,7 +74,9 @@ class FakeHandler:
             raise unsupported(f"adding or removing the keys of {policy.name}")
         self.policy = policy
         self.has_worker = True
-        if previous.keys != policy.keys:
+        if policy.keys is None:
+            self._position = 0  # its patterns may now match earlier events
+        elif previous.keys != policy.keys:
             self.resync()
             if self._needs_on_reset():
                 self.feed.report("its `keys` have changed, and it reads `old` but has no on_reset")
@@ -121,7 +124,8 @@ class FakeHandler:
     def read(self) -> None:
         """Take the new events, and drop those that can no longer run."""
         for event in self._log.events[self._position :]:
-            if delivery := self._delivery_of(event):
+            if event.revision not in self._taken and (delivery := self._delivery_of(event)):
+                self._taken.add(event.revision)
                 self._accept(delivery, is_timer=event.topic == TIMER_FIRED)
         self._position = len(self._log.events)
         for item in list(self.items.values()):

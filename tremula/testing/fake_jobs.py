@@ -142,7 +142,7 @@ class FakeJobs:
             with_defaults(given, self._defaults_of(queue, name), name, payload)
         )
         delay_ms = options.get("delay_ms") or options.get("debounce_ms") or 0
-        delay_ms = max(delay_ms, options.get("at_ms", 0) - self._log.wall_ms())
+        delay_ms = max(delay_ms, self._log.delay_until(options.get("at_ms", 0)))
         job = SubmittedJob(
             id=job_id,
             queue=queue,

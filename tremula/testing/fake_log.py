@@ -55,10 +55,20 @@ class FakeLog:
         self.trace = NO_TRACE  # of the current request
         self.traces: dict[int, Trace] = {}  # by revision
         self.raised_hop_limits: dict[str | None, int] = {}  # by source
+        self.due_by_wall_ms: dict[int, int] = {}  # the results of `delay_until`, as elapsed times
         self._tables: list[dict[Any, Any]] = []
 
     def wall_ms(self) -> int:
         return int(time.time() * 1000) + self.elapsed_ms
+
+    def delay_until(self, at_ms: int) -> int:
+        """Keep absolute times in order, although real time passes between two requests."""
+        delay_ms = at_ms - self.wall_ms()
+        if delay_ms <= 0:
+            return 0
+        earlier = (due for wall, due in self.due_by_wall_ms.items() if wall <= at_ms)
+        due_ms = self.due_by_wall_ms[at_ms] = max([self.elapsed_ms + delay_ms, *earlier])
+        return due_ms - self.elapsed_ms
 
     def new_table(self) -> dict[Any, Any]:
         """Return a dictionary that `transaction` rolls back. Its values must be immutable."""

@@ -97,6 +97,7 @@ class FakeState:
         self.effects.clear()
         self.log.events.clear()
         self.log.traces.clear()
+        self.log.due_by_wall_ms.clear()
         self.jobs.forget_finished(jobs_kept)
 
     @contextmanager

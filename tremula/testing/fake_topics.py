@@ -77,7 +77,7 @@ class FakeTopics:
         delay_ms: int | None,
         at_ms: int | None = None,
     ) -> int:
-        wait_ms = (delay_ms or 0) if at_ms is None else max(0, at_ms - self._log.wall_ms())
+        wait_ms = (delay_ms or 0) if at_ms is None else self._log.delay_until(at_ms)
         if (delay_ms is None) == (at_ms is None) or not 0 <= wait_ms <= DELAY_MS_MAX:
             expected = f"either a delay or a time, at most {DELAY_MS_MAX} ms from now"
             raise Rejected("malformed", f"publish_later: expected {expected}")
