@@ -16,7 +16,7 @@ from tremula import Decline, Rejected, TrioClient, put
 from tremula.errors import Forbidden
 from tremula.limits.events import MAP_EVENTS_MAX, MAP_OUTPUTS_MAX
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Outcome, Succeeded
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.runner.protocol import Request
 
 
@@ -154,6 +154,28 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
         await reader.hooks.map()
     with pytest.raises(Forbidden):
         await reader.hooks.story("k")
+
+
+@workers.simulated()
+async def test_the_map_shows_failures_without_dead_letters(teams: Teams) -> None:
+    """A call fails, an event never ends, and the worker leaves."""
+
+    async def pack(request: Request, delivery: Delivery) -> Outcome:
+        return Failed("no boxes", final=True) if delivery.is_call else Postponed(10_000)
+
+    async def problems() -> str:
+        return "".join(each["problem"] or "" for each in (await teams.admin.hooks.map())["nodes"])
+
+    worker = await teams.start(await teams.token("shop", *SHOP), PACK, handle=pack)
+    assert await problems() == ""
+    with pytest.raises(Rejected, match="no boxes"):
+        await teams.admin.call("shop.pack", topic="shop.orders")
+    await teams.order()
+    assert await problems() == "1 recent failure without a dead letter"
+    await trio.sleep(61)
+    assert (await problems()).startswith("its oldest event has waited for")
+    await teams.drain(worker)
+    assert await problems() == "no worker runs it"
 
 
 def test_a_hook_with_many_outputs_shows_the_busiest() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,11 +14,15 @@ import msgpack
 from cluster.core.machine.access.grants import Need
 from cluster.core.server.caller import Caller
 from cluster.core.server.reads import read_in_thread
+from cluster.core.system.findings import format_seconds
+from cluster.core.system.terminal import count_of
 from cluster.features.handlers import requests
 from cluster.features.handlers.views.graph import Edge, Graph, Tally, Vertex, to_mermaid
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
+from cluster.features.support.diagnosis import lacks_worker
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.counts import stored_counts
+from hooks.control.group_state import FAILED, SKIPPED
 from hooks.control.known_handlers import unknown_handler
 from pubsub import log
 from pubsub.group_state import job_tables
@@ -75,6 +79,15 @@ def _build(
     builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)
+    skipped = Counter(
+        event.data[0]
+        for event, _ in window
+        if event.topic == FAILED and event.data[7] == SKIPPED and event.wall_ms >= now_ms - rate_ms
+    )
+    handlers = {
+        name: {**row, "problem": "; ".join(_problems(row, skipped[name])) or None}
+        for name, row in handlers.items()
+    }
 
     def counts(tally: Tally) -> Row:
         return {"count": tally.total, "rate": round(tally.recent * 1000 / rate_ms, 2)}
@@ -93,6 +106,18 @@ def _build(
         "omitted": omitted,
         "mermaid": to_mermaid(vertices, edges),
     }
+
+
+def _problems(handler: Row, skipped: int) -> Iterator[str]:
+    """Include the failures that leave no dead letter."""
+    if lacks_worker(handler):
+        yield "no worker runs it"
+    elif handler["state"] == "enabled" and "stalled_ms" in handler:
+        yield f"its oldest event has waited for {format_seconds(handler['stalled_ms'] / 1000)}"
+    if skipped:
+        yield f"{count_of(skipped, 'recent failure')} without a dead letter"
+    if handler["problem"]:
+        yield handler["problem"]
 
 
 def _describe(state: apsw.Connection, vertex: Vertex, handlers: dict[str, Row]) -> Row:
