@@ -128,7 +128,9 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/conditions.md
+      - reference/fake-cluster.md
       - reference/calls-and-timers.md
+      - reference/views.md
       - reference/key-hooks.md
       - reference/etcd.md
       - reference/processes.md

@@ -1,58 +1,79 @@
 """The changes that a hook on keys gets in a `FakeCluster`."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from typing import Final
 
-from tremula.events.key_changes import KEY_CHANGED, RESET, KeyChange, Reason
+from tremula.events.event import Event
+from tremula.events.key_changes import KEY_CHANGED, READ_OLD, READ_UNKNOWN, RESET, KeyChange, Reason
 from tremula.runtime.api.delivery import Delivery
-from tremula.testing.fake_state import make_event
+from tremula.testing.fake_log import NO_TRACE, FakeLog
+from tremula.testing.fake_store import DELETED, EXPIRED, WRITTEN
+
+_REASONS: Final[dict[str, Reason]] = {WRITTEN: "written", DELETED: "deleted", EXPIRED: "expired"}
 
 
-@dataclass
 class FakeFeed:
     """Turns the log into the events of one hook, which keep the revisions of their changes."""
 
-    prefix: str
-    group: str
-    pass_revision: int | None = None  # the end of the log when the hook first ran
-    superseded: set[int] = field(default_factory=set)  # these followed a failure, or have failed
-    reset_revision: int = 0  # of a pending `on_reset`; negative, to be that of no event
+    def __init__(self, log: FakeLog, group: str) -> None:
+        self.group = group
+        self.pass_number = 0
+        self.listed = 0  # the keys of that pass
+        self.reads_old = False
+        self.needs_resync: str | None = None  # why the hook's results may be wrong
+        self._log = log
+        self._prefix = ""
+        self._delivered: dict[str | None, tuple[int, bytes]] = {}  # revision and value, by key
 
-    def changes(self, log: Sequence[Delivery]) -> list[Delivery]:
-        """Return the keys that existed when the hook first ran, and then their changes."""
-        if self.reset_revision:
-            event = make_event(self.reset_revision, RESET, None, (self.group, self.prefix))
-            return [Delivery(event, RESET, triggered=False, fact=event.revision)]
-        if self.pass_revision is None:
-            self.pass_revision = log[-1].revision if log else 0
-        own = [
-            each
-            for each in log
-            if each.topic.startswith("hooks.kv.") and each.order_key.startswith(self.prefix)
+    def start_pass(self, prefix: str) -> list[Delivery]:
+        """Forget the previous values, and return the keys that exist."""
+        self._prefix = prefix
+        self._delivered.clear()
+        self.pass_number += 1
+        self.needs_resync = None
+        newest = {str(each.key): each for each in self._log.events if self._covers(each)}
+        existing = [each for _, each in sorted(newest.items()) if each.topic == WRITTEN]
+        self.listed = len(existing)
+        return [
+            self._change(each._replace(correlation_id=None, causation_id=None, hops=0), "existing")
+            for each in existing
         ]
-        existing = {each.order_key: each for each in own if each.revision <= self.pass_revision}
-        listed = [each for _, each in sorted(existing.items()) if each.event.value is not None]
-        later = [each for each in own if each.revision > self.pass_revision]
-        handled: dict[str, tuple[int, bytes | None]] = {}
-        changes = []
-        for each in (*listed, *later):
-            revision, value = each.revision, each.event.value
-            if revision in self.superseded:
-                continue
-            reason: Reason = "deleted" if value is None else "written"
-            if revision <= self.pass_revision:
-                reason = "existing"
-            old = handled.get(each.order_key, (0, None))
-            handled[each.order_key] = (0 if value is None else revision, value)
-            change = KeyChange(self.group, revision, reason, value, *old, failures=0)
-            event = each.event._replace(topic=KEY_CHANGED, data=tuple(change))
-            changes.append(Delivery(event, KEY_CHANGED, triggered=False, fact=revision))
-        return changes
 
-    def supersede(self, unfinished: Sequence[Delivery], failed: set[int]) -> None:
-        """Leave only the newest change of each key that has failed."""
-        newest = {each.order_key: each.revision for each in unfinished}
-        failing = {each.order_key for each in unfinished if each.revision in failed}
-        for each in unfinished:
-            if each.order_key in failing and each.revision != newest[each.order_key]:
-                self.superseded.add(each.revision)
+    def reset(self) -> Delivery:
+        """Return the event for one transaction of `on_reset`."""
+        revision = self._log.next_revision(NO_TRACE)
+        event = self._log.make_event(revision, RESET, None, (self.group, self._prefix), NO_TRACE)
+        return Delivery(event, RESET, triggered=False, fact=revision)
+
+    def note_reads(self, revision: int, key_flags: int) -> None:
+        self.reads_old |= bool(key_flags & READ_OLD)
+        if key_flags & READ_UNKNOWN:
+            self.report(f"it read an unknown `old` in event {revision}")
+
+    def report(self, reason: str) -> None:
+        self.needs_resync = self.needs_resync or reason
+
+    def change_of(self, event: Event) -> Delivery | None:
+        return self._change(event, _REASONS[event.topic]) if self._covers(event) else None
+
+    def _covers(self, event: Event) -> bool:
+        return event.topic in _REASONS and str(event.key).startswith(self._prefix)
+
+    def _change(self, event: Event, reason: Reason) -> Delivery:
+        old_revision, old = self._delivered.pop(event.key, (0, None))
+        if event.value is not None:
+            self._delivered[event.key] = (event.revision, event.value)
+        change = KeyChange(
+            self.group, event.revision, reason, event.value, old_revision, old, failures=0
+        )
+        event = event._replace(topic=KEY_CHANGED, data=tuple(change))
+        return Delivery(event, KEY_CHANGED, triggered=False, fact=event.revision)
+
+
+def change_in(delivery: Delivery) -> KeyChange:
+    return KeyChange.of(delivery.event.data)
+
+
+def with_old(delivery: Delivery, revision: int, value: bytes | None) -> Delivery:
+    """Return a change with another previous value."""
+    change = change_in(delivery)._replace(old_revision=revision, old_value=value)
+    return delivery._replace(event=delivery.event._replace(data=tuple(change)))

@@ -16,7 +16,7 @@ from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide
-from cluster.features.support.diagnosis import format_load_problem
+from cluster.features.support.diagnosis import format_load_problem, lacks_worker
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.spellings import MAX_ATTEMPTS
@@ -61,6 +61,7 @@ async def _list(
     """List handlers with their state, lag and problems."""
     async with cli.client() as client:
         handlers = await client.hooks.list(after=after, limit=limit, search=search)
+        handlers = list(map(_with_missing_worker, handlers))
         load_problems = []
         if await has_grant(client, OBSERVE):
             load_problems = (await client.hooks.settings())["load_problems"]
@@ -88,7 +89,7 @@ async def _list(
 async def _info(cli: Cli, name: HandlerName) -> None:
     """Show a handler's definition, partitions and dead letters."""
     async with cli.client() as client:
-        handler = await client.hooks.info(name)
+        handler = _with_missing_worker(await client.hooks.info(name))
 
     def print_text() -> None:
         details = {
@@ -191,6 +192,14 @@ async def _trigger(
     cli.out.print_result(f"revision {result['revision']}: {', '.join(result['handlers'])}", result)
 
 
+def _with_missing_worker(handler: dict[str, Any]) -> dict[str, Any]:
+    """Add a problem that nodes leave out, because it must not fail `cluster doctor`."""
+    if not lacks_worker(handler):
+        return handler
+    problems = filter(None, ["no worker runs it", handler["problem"]])
+    return {**handler, "problem": "; ".join(problems)}
+
+
 def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that differ from their defaults, plus the essential ones."""
     bare = HandlerDefinition(
@@ -259,6 +268,9 @@ COMMANDS = {
     "hook resync": Lazy("hooks.switches", "Reset a hook on keys, and send it all keys again."),
     "hook dismiss": Lazy("hooks.switches", "Clear the report that a hook needs a resync."),
     "hook settings": Lazy("hooks.switches", "Show or set which system events are published."),
+    "hook map": Lazy("hooks.views", "Show what triggers each hook, and what it writes."),
+    "hook story": Lazy("hooks.views", "Show the events of a key, and what hooks did with them."),
+    "hook activity": Lazy("hooks.views", "Show the recent rate and latency of a handler."),
     "hook explain": Lazy("hooks.explain", "Show how each handler treats an event."),
     "hook test": Lazy("hooks.history", "Test a handler on past events."),
     "hook history": Lazy("hooks.history", "List the recent attempts of a handler."),

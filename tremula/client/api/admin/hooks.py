@@ -177,7 +177,8 @@ class Hooks:
         """Test a handler on a range of the log.
 
         One call covers a bounded part, so continue from `next_revision` until it is None. With
-        `run`, the connected node calls the handler. Its effects are returned and not applied.
+        `run`, the connected node or one of its workers calls the handler. Its effects are returned
+        and not applied.
         """
         given = {"run": run or None, "policy": policy, "limit": limit}
         options = {name: value for name, value in given.items() if value is not None}
@@ -190,6 +191,24 @@ class Hooks:
         """Return the recent attempts of the connected node, newest first."""
         args = [name, limit]
         return dict(await self._requesting.request("hooks.history", args, **wait))
+
+    async def map(self, name: str | None = None, **wait: Unpack[TimeoutOptions]) -> Details:
+        """Return what triggers each hook and what it writes, as `nodes`, `edges` and `mermaid`."""
+        return dict(await self._requesting.request("hooks.map", [name], **wait))
+
+    async def story(
+        self,
+        key: str,
+        *,
+        before: int | None = None,
+        limit: int | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Details:
+        """Return a key's events, newest first, what hooks did with each, and its timers.
+
+        For older events, pass the result's `before`, until that is None.
+        """
+        return dict(await self._requesting.request("hooks.story", [key, before, limit], **wait))
 
     async def wait(self, name: str, revision: int, **wait: Unpack[TimeoutOptions]) -> Handled:
         """Wait until a handler has finished with an event, with any outcome. Raises Timeout."""
