@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+import apsw
+
 from hooks.configuration.definition import NODE_SEPARATOR, HandlerDefinition
 from hooks.configuration.terms import OnFailure
 from hooks.control.known_handlers import KnownHandler
@@ -86,13 +88,14 @@ def _changes_for(
     return found
 
 
-def _replacement(service: HookService, group: str, delivery: Delivery) -> tuple[int, int]:
+def find_replacement(
+    connection: apsw.Connection, group: str, delivery: Delivery
+) -> tuple[int, int]:
     """Return the revision whose completion settles an event, and the failures of its key.
 
     For a hook on keys, a retry or a pass may take the event's place. The revision is NOT_RESUMED
     while that has none, and 0 once a retry has committed.
     """
-    connection = service.port.connection
     feed = key_feeds.find(connection, group) if delivery.is_change else None
     if feed is None:
         return delivery.revision, 0
@@ -125,7 +128,7 @@ def group_states(
         has_dead_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
         # With node scope, each node reports its own failures.
         node = group.partition(NODE_SEPARATOR)[2] or None
-        revision, key_failures = _replacement(service, group, delivery)
+        revision, key_failures = find_replacement(connection, group, delivery)
         found.append(
             GroupEventState(
                 group=group,

@@ -27,6 +27,7 @@ from tremula import (
     open_trio_client,
     put,
 )
+from tremula.runtime.calls.failures import failure_of
 from tremula.testing import LocalCluster
 
 LONG = "90s"
@@ -165,6 +166,7 @@ def test_quitting_the_debugger_uses_no_attempt(client: Client) -> None:
         client.publish("quit.in", b"")
         attempts = until_sync(lambda: client.hooks.history("quits")["attempts"])
     assert attempts[0]["outcome"] == "not_yet"
+    assert "client.hook_worker" in failure_of(bdb.BdbQuit()).error  # in a supervised process
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from cluster.features.handlers.key_rounds import next_due
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import KEY_ROUND_KEYS_MAX
+from pubsub import groups
 from tests.cluster.entries import Driver
 from tremula.events.key_changes import KEY_CHANGED
 
@@ -23,6 +24,25 @@ def test_a_hook_starts_with_the_upgrade() -> None:
     driver.version = 13
     assert driver.do("hook.feed", 0) == 1
     assert driver.log()[-1].data[2:4] == ("existing", b"1")
+
+
+def test_a_failing_key_of_release_0_6_is_retried_after_the_upgrade() -> None:
+    """It gets one more event, and from then on none."""
+    driver = Driver(version=13)
+    deploy(driver)
+    driver.do("group.join", "hook.h", "node/1", 3_600_000)
+    driver.do("put", "a/1", b"1")
+
+    def fail_and_retry() -> int:
+        revision = [each.revision for each in driver.log() if each.topic == KEY_CHANGED][-1]
+        first, *_ = groups.assignments(driver.connection, "node/1", "hook.h")
+        row = [first.partition, first.token, revision, [], False, 1, [], [[revision, 1, "no"]]]
+        assert driver.do("group.checkpoint", "hook.h", "node/1", [row], []) == []
+        driver.connection.execute("UPDATE held_keys SET due_ms = 0")
+        driver.version = 14
+        return int(driver.do("hook.feed", 0))
+
+    assert [fail_and_retry(), fail_and_retry()] == [1, 0]
 
 
 def test_each_round_of_a_pass_costs_the_same() -> None:

@@ -143,6 +143,7 @@ def test_each_setting_has_a_change() -> None:
     assert keys_of(HandlerDefinition).keys() - CHANGES.keys() == {
         "type",
         "keys",
+        "on_reset",
     }  # see test_key_hooks
 
 

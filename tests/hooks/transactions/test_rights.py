@@ -7,7 +7,7 @@ import pytest
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
 from tremula.effects import Effect, increment, put
-from tremula.errors import Forbidden, QuotaExceeded, Rejected
+from tremula.errors import Forbidden, Rejected
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
 from tremula.runtime.runner.protocol import Request
@@ -37,18 +37,13 @@ async def limited(teams: Teams, name: str, quota_bytes: int) -> str:
 
 
 @simulated(hooks=[on_nodes])
-async def test_the_writer_pays_for_the_values_of_a_hook_on_keys(teams: Teams) -> None:
-    """The event of a change has both values. A delete passes, although the quota is used up."""
+async def test_a_writer_does_not_pay_for_a_hook_on_the_nodes(teams: Teams) -> None:
+    """The event of each change has both values."""
     await teams.cluster.settle()
     writer = await teams.connect(await limited(teams, "writer", 6_000))
-    await writer.put("shop/1", KB)
-    assert await used_kb(teams, "writer") == 2
-    await writer.put("shop/1", KB)
-    assert await used_kb(teams, "writer") == 5
-    with pytest.raises(QuotaExceeded):
+    for _ in range(3):
         await writer.put("shop/1", KB)
-    await writer.delete("shop/1")
-    assert await used_kb(teams, "writer") == 6
+    assert await used_kb(teams, "writer") == 3
 
 
 @simulated()

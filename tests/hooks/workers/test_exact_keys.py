@@ -168,8 +168,10 @@ async def test_retries_add_no_events_and_are_named(teams: Teams) -> None:
     ]
     await admin.request("erasure.start", ["shop/000"])
     await info_once(teams, lambda info: "erased" in info["failing_keys"][0]["error"])
+    assert "'retry'" in repr(await admin.hooks.story("shop/001"))
     total.is_down = False
     assert await result(teams) == (3, None)
+    assert "'done'" in repr(await admin.hooks.story("shop/001"))
 
 
 @simulated()

@@ -1,5 +1,6 @@
 """Convert the exception of a hook or a job to an outcome."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from math import ceil
@@ -13,6 +14,10 @@ from tremula.runtime.tasks.callables import NotRun, errors_in, is_wrong_loop
 from tremula.values.encoding import keep_tail
 
 _ERRORS_SHOWN: Final = 5  # per exception group
+_NO_DEBUGGER: Final = (
+    "BdbQuit: the debugger has quit, or has no terminal. To debug a function, run it in your own"
+    " program, with client.hook_worker or client.work"
+)
 LOOP_ADVICE: Final = {
     loop: f'it ran under {loop}: add loop="{other}" to its decorator, and use no {loop} in it'
     for loop, other in (("trio", "asyncio"), ("asyncio", "trio"))
@@ -62,4 +67,6 @@ def _whole(delay_ms: float | None) -> int | None:
 
 
 def _own_message(error: BaseException) -> str:
+    if "bdb" in sys.modules and isinstance(error, sys.modules["bdb"].BdbQuit):
+        return _NO_DEBUGGER
     return str(error) if isinstance(error, GiveUp) else ""

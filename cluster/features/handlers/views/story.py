@@ -16,9 +16,10 @@ from cluster.core.server.event_store import with_index
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.explain import REGISTERED
-from hooks.control.group_state import FAILED
+from hooks.control.group_state import FAILED, find_replacement
 from hooks.control.selection import selector_of
 from hooks.replicated import handler_groups, registrations
+from hooks.replicated.completion import RETRY
 from pubsub import groups, log
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.index import event_query
@@ -35,6 +36,7 @@ from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 
 Row = dict[str, Any]
 
+_PENDING: Final = ("pending", None)
 _ENTRIES_DEFAULT: Final = 20
 _KEY_KINDS: Final = {
     **dict(zip(addressing.KEY_CHANGES, ("write", "delete", "expiry"), strict=True)),
@@ -192,7 +194,8 @@ class _Reader:
                 outcomes[name] = outcome
         for failure in self._failures(event, delivery, caused):
             name, revision, _, _, _, error, _, verdict = failure.data[:8]
-            if revision == event.revision and self._viewer.sees_handler(name):
+            has_recovered = verdict == RETRY and outcomes.get(name, _PENDING) != _PENDING
+            if revision == event.revision and self._viewer.sees_handler(name) and not has_recovered:
                 outcomes[name] = verdict, error
         for name, (state, error) in sorted(outcomes.items()):
             current = self._definitions.get(name)
@@ -222,8 +225,9 @@ class _Reader:
             for letter in groups.dead_letters(self._state, group, event.revision - 1, 1):
                 if letter["revision"] == event.revision:
                     return "dead_letter", letter["error"]
-            if not groups.is_completed(self._state, group, delivery.order_key, event.revision):
-                return "pending", None
+            revision, _ = find_replacement(self._state, group, delivery)
+            if not groups.is_completed(self._state, group, delivery.order_key, revision):
+                return _PENDING
         if has_written:
             return "done", None
         if event.revision < self._first_revisions.get(definition.name, 0):

@@ -177,6 +177,7 @@ function summary({ handler, history, replays, lastDelivery }, onChange) {
         : actionButton("Enable …", needs, () => enable(name, onChange), "main"),
       groups.length > 0 &&
         !handler.queue &&
+        !handler.key_progress &&
         actionButton("Replay …", ["handlers", ...readNeeds(handler.pattern)], () =>
           replay({ name, groups, pattern: handler.pattern, commandWords }, onChange),
         ),
