@@ -314,7 +314,7 @@ async def test_an_older_node_repeats_no_job_for_its_result(tmp_path: Path) -> No
     ):
         calls = [(70_000, False), (1, False), (70_000, True)]
         handles = await client.submit_many([submit(jobs.repeats, *each) for each in calls])
-        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP):
+        with WorkerProcess(str(cluster.endpoint("a")), tmp_path, "-m", APP, "--only-jobs"):
             assert [await each.wait(timeout=LONG) for each in handles] == [None, "x", None]
             for handle in handles[::2]:
                 assert "the result is not kept" in (await handle.info())["log"]
