@@ -25,51 +25,58 @@ nav:
   - Home: README.md
   - tutorial.md
   - Guides:
-      - guides/hooks.md
-      - guides/key-hooks.md
-      - guides/shell-hooks.md
-      - guides/shaping.md
-      - guides/operating-hooks.md
-      - guides/hook-workers.md
-      - guides/hook-groups.md
-      - guides/deploying-hooks.md
-      - guides/stored-state.md
-      - guides/templates.md
-      - guides/testing.md
-      - guides/testing-hooks.md
-      - guides/jobs.md
-      - guides/workers.md
-      - guides/job-options.md
-      - guides/workflows.md
-      - guides/schedules.md
-      - guides/webhooks.md
-      - guides/locks.md
-      - guides/client.md
-      - guides/outbox.md
-      - guides/indexes.md
-      - guides/http.md
-      - guides/typescript.md
-      - guides/command-line.md
-      - guides/consumers.md
-      - guides/calls.md
-      - guides/timers.md
-      - guides/request-reply.md
-      - guides/veto.md
-      - guides/forwarding.md
-      - guides/erasure.md
-      - guides/etcd.md
-      - guides/one-node.md
-      - guides/django.md
-      - guides/from-celery-or-cron.md
-  - Operations:
-      - guides/deployment.md
-      - guides/retention.md
-      - guides/backups.md
-      - guides/access.md
-      - guides/tracing.md
-      - guides/upgrading.md
-      - guides/upgrading-older.md
-      - guides/benchmarking.md
+      - Hooks:
+          - guides/hooks.md
+          - guides/key-hooks.md
+          - guides/hook-groups.md
+          - guides/calls.md
+          - guides/timers.md
+          - guides/shaping.md
+          - guides/shell-hooks.md
+          - guides/templates.md
+          - guides/webhooks.md
+          - guides/veto.md
+      - Running and changing hooks:
+          - guides/hook-workers.md
+          - guides/operating-hooks.md
+          - guides/deploying-hooks.md
+          - guides/stored-state.md
+      - Jobs, workflows and schedules:
+          - guides/jobs.md
+          - guides/workers.md
+          - guides/job-options.md
+          - guides/workflows.md
+          - guides/schedules.md
+          - guides/django.md
+          - guides/from-celery-or-cron.md
+      - Testing:
+          - guides/testing.md
+          - guides/testing-hooks.md
+      - Keys, events and locks:
+          - guides/indexes.md
+          - guides/consumers.md
+          - guides/request-reply.md
+          - guides/locks.md
+          - guides/outbox.md
+      - Clients:
+          - guides/client.md
+          - guides/typescript.md
+          - guides/http.md
+          - guides/command-line.md
+          - guides/etcd.md
+      - Setting up a cluster:
+          - guides/one-node.md
+          - guides/deployment.md
+          - guides/access.md
+          - guides/tracing.md
+          - guides/forwarding.md
+          - guides/benchmarking.md
+      - Operating a cluster:
+          - guides/retention.md
+          - guides/backups.md
+          - guides/erasure.md
+          - guides/upgrading.md
+          - guides/upgrading-older.md
   - Runbooks:
       - guides/troubleshooting.md
       - runbooks/set-up.md
@@ -123,28 +130,33 @@ nav:
       - Django: reference/python/django.md
       - Testing: reference/python/testing.md
   - Reference:
-      - reference/workflows.md
-      - reference/values.md
-      - reference/cli.md
-      - reference/configuration.md
-      - reference/conditions.md
-      - reference/fake-cluster.md
-      - reference/calls-and-timers.md
-      - reference/views.md
-      - reference/key-hooks.md
-      - reference/etcd.md
-      - reference/processes.md
-      - reference/guessed-runtime.md
-      - reference/tuples.md
-      - reference/backup-format.md
-      - reference/events.md
-      - reference/errors.md
-      - reference/metrics.md
-      - reference/limits.md
-      - reference/measurements.md
-  - Protocol:
-      - reference/protocol.md
-      - reference/requests.md
-      - reference/protocol-events.md
-      - reference/protocol-groups.md
-      - reference/protocol-etcd.md
+      - Interfaces:
+          - reference/cli.md
+          - reference/configuration.md
+          - reference/events.md
+          - reference/errors.md
+          - reference/etcd.md
+      - Rules for hooks:
+          - reference/key-hooks.md
+          - reference/calls-and-timers.md
+          - reference/conditions.md
+          - reference/views.md
+      - Rules for jobs and workflows:
+          - reference/workflows.md
+          - reference/values.md
+      - Running and testing code:
+          - reference/processes.md
+          - reference/guessed-runtime.md
+          - reference/fake-cluster.md
+      - Operations:
+          - reference/metrics.md
+          - reference/limits.md
+          - reference/measurements.md
+      - Formats and protocols:
+          - reference/tuples.md
+          - reference/backup-format.md
+          - reference/protocol.md
+          - reference/requests.md
+          - reference/protocol-events.md
+          - reference/protocol-groups.md
+          - reference/protocol-etcd.md
