@@ -115,7 +115,8 @@ class LoopGuard:
         """Add the current write to the loop of its lineage, or reject it."""
         meta = self._apply.meta
         # A cycle of many handlers repeats only a few times among the causes that are read.
-        depth_min = 2 if expand_meta(meta)[3] > EFFECT_HOPS_MAX else LOOP_DEPTH_MIN
+        _, _, _, hops, _ = expand_meta(meta)
+        depth_min = 2 if hops > EFFECT_HOPS_MAX else LOOP_DEPTH_MIN
         if len(lineage) < depth_min:
             return None
         execute = self._apply.connection.execute

@@ -280,7 +280,11 @@ def _refusal(
             "dead_letters_full", f'group "{row.name}" holds {row.dead_held} dead letters'
         )
     dead = {letter.revision for item in progress.values() for letter in item.dead_letters}
-    reported = [each[0] for item in progress.values() for each in (*item.skipped, *item.executed)]
+    reported = [
+        revision
+        for item in progress.values()
+        for revision, _, _, _ in (*item.skipped, *item.executed)
+    ]
     verdicts = dict.fromkeys(reported, REPORT_STEPS) | dict.fromkeys(dead, DEAD_LETTER_STEPS)
     effects = {unit.revision: unit.operations for unit in units}
     return check_cost(apply, effects, verdicts, dead, reported)

@@ -130,7 +130,7 @@ def fetch(
         row.lease(member, row.token, deadline_ms, events)
     row.store()
     token = row.token if events else 0
-    leased: list[list[Any]] = [[event[0], event[1]] for event in events]
+    leased: list[list[Any]] = [[revision, attempt] for revision, attempt, _, _ in events]
     if isinstance(row, Queue) and len(events) == row.in_flight == 1:
         leased[0] += apply.jobs.on_leased_alone(row.name, events[0][0], token)
     return [token, deadline_ms, leased]

@@ -104,7 +104,7 @@ def take(apply: Apply, group: CompetingGroup, revision: int) -> PendingEvent | N
 def is_leased(apply: Apply, group: CompetingGroup, member: Any, token: int, revision: int) -> bool:
     """Check whether an unexpired lease contains this event."""
     return any(
-        revision == event[0]
+        revision == event.revision
         for _, _, blob in active_lease_rows(apply, group.id, member, token)
         for event in tables.unpack_events(blob)
     )

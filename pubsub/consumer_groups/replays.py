@@ -127,10 +127,21 @@ def start(
     replay_id = int(apply.connection.execute("SELECT next_replay_id FROM replay_state").get or 1)
     apply.connection.execute("INSERT OR REPLACE INTO replay_state VALUES(0, ?)", (replay_id + 1,))
     replay = Replay(
-        replay_id, row.id, from_revision, last, options.get("pattern"), options.get("key"),
-        options.get("rate_per_s"), RUNNING, from_revision, 0, 1000, apply.elapsed_ms,
-        apply.wall_ms, expand_meta(apply.meta)[0],
-    )  # fmt: skip
+        id=replay_id,
+        group_id=row.id,
+        from_revision=from_revision,
+        to_revision=last,
+        pattern=options.get("pattern"),
+        key=options.get("key"),
+        rate_per_s=options.get("rate_per_s"),
+        state=RUNNING,
+        next_revision=from_revision,
+        emitted=0,
+        credit=1000,
+        touched_ms=apply.elapsed_ms,
+        wall_ms=apply.wall_ms,
+        actor=expand_meta(apply.meta)[0],
+    )
     _store(apply.connection, replay)
     if apply.version >= IMMEDIATE_SINCE and from_revision == last <= apply.base_revision:
         step(apply, replay_id, 1)

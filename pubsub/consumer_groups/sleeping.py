@@ -63,7 +63,9 @@ def enrol(apply: Apply, row: Group) -> None:
         withdraw(apply, row)
         values = (row.id, row.pattern, ACTIVE, apply.revision)
         execute("INSERT INTO group_sleepers VALUES(?, ?, ?, ?)", values)
-        execute("INSERT OR IGNORE INTO sleeper_patterns VALUES(?, ?)", values[1::2])
+        execute(
+            "INSERT OR IGNORE INTO sleeper_patterns VALUES(?, ?)", (row.pattern, apply.revision)
+        )
         apply.sleeper_patterns.add(row.pattern, row.pattern)
         try_sleep(apply, row)
     tables.record_change(apply, row.name)

@@ -246,13 +246,14 @@ class CompetingGroup:
             (self.id, capacity),
         ).fetchall()
         size = 0
-        for *event, error in rows:
+        for *fields, error in rows:
             if not may_fail_more(self._apply, size):
                 break
-            size += event[2]
-            self.take_waiting([event[0]])
+            event = PendingEvent(*fields)
+            size += event.size_bytes
+            self.take_waiting([event.revision])
             self.dying -= 1
-            self._add_dead_letter(PendingEvent(*event), error)
+            self._add_dead_letter(event, error)
 
     def take_waiting(self, revisions: Iterable[int]) -> None:
         """Remove waiting events. The caller updates the counters."""

@@ -25,16 +25,18 @@ from pubsub.group_state import (
     rates,
 )
 from pubsub.group_state import job_tables as tables
+from pubsub.group_state.claims import Claims
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
+from pubsub.group_state.job_errors import store_error
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.worker_limits import MARK, WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
 from tremula.jobs.backoff import Retries
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, HELD, READY, SCHEDULED, rank_of
 from tremula.jobs.validation import QUEUE_PREFIX
-from tremula.limits.events import INTEGER_MAX, JOB_FAILURES_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
+from tremula.limits.events import INTEGER_MAX, JOBS_FINISHED_MAX, JOBS_SCANNED_MAX
 from tremula.values.units import format_duration
 
 LOWEST_FIRST_EVERY: Final = 10
@@ -91,7 +93,7 @@ class Queue(CompetingGroup):
         )
         worker = WorkerLimits(self._apply.connection, self.id, member)
         worker.wake(jobs_left)
-        claims = _Claims(jobs_left, bytes_max, worker)
+        claims = Claims(jobs_left, bytes_max, worker)
         if jobs_left > 0 and self._apply.version >= INTERLEAVED_SINCE:
             self._claim_interleaved(claims)
             while claims.is_outdated:
@@ -100,10 +102,9 @@ class Queue(CompetingGroup):
                 self._examined += _HOLD_COST
                 self._claim_interleaved(claims)
         elif jobs_left > 0:
-            from_the_end = (
-                self._claimed + jobs_left
-            ) // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
-            self._claim_from(self._priorities(is_reversed=True), claims, jobs_left - from_the_end)
+            total = self._claimed + jobs_left
+            from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
+            self._claim_from(self._priorities(is_reversed=True), claims, jobs_left - from_lowest)
             self._claim_from(self._priorities(), claims, 0)
         count = len(claims.events)
         if count:
@@ -114,7 +115,7 @@ class Queue(CompetingGroup):
             )
         return claims.events
 
-    def _claim_interleaved(self, claims: _Claims) -> None:
+    def _claim_interleaved(self, claims: Claims) -> None:
         """Claim a batch in the order in which single claims would return its jobs."""
         highest = next(self._priorities(), None)
         if highest is not None and highest == next(self._priorities(is_reversed=True)):
@@ -136,7 +137,7 @@ class Queue(CompetingGroup):
         while (rank := self._apply.connection.execute(query, (self.id, rank)).get) is not None:
             yield rank
 
-    def _claim_from(self, priorities: Iterable[int], claims: _Claims, leave: int) -> None:
+    def _claim_from(self, priorities: Iterable[int], claims: Claims, leave: int) -> None:
         """Claim in this order of priorities until only `leave` more are wanted. Hot path."""
         execute = self._apply.connection.execute
         for priority in priorities:
@@ -162,11 +163,11 @@ class Queue(CompetingGroup):
             if claims.jobs_left <= leave:
                 return
 
-    def _claim_some(self, rows: list[Any], claims: _Claims) -> None:
+    def _claim_some(self, rows: list[Any], claims: Claims) -> None:
         plain: list[tuple[int, int]] = []
         now_ms = self._apply.wall_ms
         queue = self.queue
-        for *row, is_version in rows:
+        for *row, is_debounced in rows:
             job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
             if claims.is_outdated:
                 break
@@ -177,7 +178,7 @@ class Queue(CompetingGroup):
                 self._hold_expired(job_id)
                 self._pass_on_keys(claims, order_key, limit_key)
                 continue
-            if is_version and debounce_order.hold_if_behind(self._apply, job_id):
+            if is_debounced and debounce_order.hold_if_behind(self._apply, job_id):
                 self._pass_on_keys(claims, order_key, limit_key)
                 self._examined += _HOLD_COST
                 continue
@@ -245,7 +246,7 @@ class Queue(CompetingGroup):
             )
         return int(execute(query, (self.id, limit_key)).get)
 
-    def _hold(self, claims: _Claims, job_id: int, key: str, limit_key: str | None) -> None:
+    def _hold(self, claims: Claims, job_id: int, key: str, limit_key: str | None) -> None:
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
             (HELD, key, key[0] != "=", job_id),
@@ -259,7 +260,7 @@ class Queue(CompetingGroup):
             "UPDATE jobs SET state = ?, held_by = 'expired' WHERE id = ?", (HELD, job_id)
         )
 
-    def _pass_on_keys(self, claims: _Claims, order_key: str | None, limit_key: str | None) -> None:
+    def _pass_on_keys(self, claims: Claims, order_key: str | None, limit_key: str | None) -> None:
         """Release the keys that a job cannot use, because this claim has held it."""
         if self.release_keys(order_key, limit_key) and self._apply.version >= WOKEN_IN_ORDER_SINCE:
             claims.is_outdated = True
@@ -284,7 +285,8 @@ class Queue(CompetingGroup):
         if not rate_ms:
             return self.settings.max_in_flight
         missing_us = max(0, self._full_us - self._apply.elapsed_ms * 1000)
-        return max(0, rate_jobs - -(-missing_us * rate_jobs // (rate_ms * 1000)))
+        missing_tokens = -(-missing_us * rate_jobs // (rate_ms * 1000))  # rounded up
+        return max(0, rate_jobs - missing_tokens)
 
     def _charge_rate(self, jobs: int) -> None:
         rate_jobs, rate_ms = self._rate
@@ -500,9 +502,10 @@ class Queue(CompetingGroup):
             " WHERE id = ?",
             [(state, due_ms, now_ms, job_id) for job_id in job_ids],
         )
-        actor, queue, topic = expand_meta(self._apply.meta)[0], self.queue, _TOPICS[state]
-        is_traced = self._apply.version >= TRACED_SINCE
-        traceparent = expand_meta(self._apply.meta)[4] if is_traced else None
+        queue, topic = self.queue, _TOPICS[state]
+        actor, _, _, _, traceparent = expand_meta(self._apply.meta)
+        if self._apply.version < TRACED_SINCE:
+            traceparent = None
         for *row, started_ms, is_debounced in rows:
             job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
             if state == COMPLETED:
@@ -521,7 +524,8 @@ class Queue(CompetingGroup):
                 debounce_order.release_behind(self._apply, self.id, job_id)
             if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:
                 self._keep_while_unique(job_id)
-            if hops == 1 and correlation.__class__ is str and state != CANCELLED:
+            may_be_from_schedule = hops == 1 and correlation.__class__ is str
+            if may_be_from_schedule and state != CANCELLED:
                 self._apply.job_ended(self._apply, job_id, details[0] if details else None)
         self._apply.jobs.on_ended(queue, job_ids, state)
 
@@ -544,30 +548,7 @@ class Queue(CompetingGroup):
         """Count a failed attempt, and store its error."""
         statistics = self._apply.job_statistics
         statistics.record_failure(self.queue, job.name, job.started_ms, self._apply.wall_ms)
-        self.store_error(job, error)
-
-    def store_error(self, job: Job, error: str) -> None:
-        """Add an error to a job's history, with the log of its last attempt."""
-        execute = self._apply.connection.execute
-        log, last = execute(
-            "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"
-            " FROM job_failures WHERE id = ?1",
-            (job.id,),
-        ).get
-        execute(
-            "INSERT INTO job_failures VALUES(?, ?, ?, ?, ?, ?)",
-            (
-                job.id, last + 1, job.started_ms, self._apply.wall_ms,
-                group_tables.truncate_error(error), log or "",
-            ),
-        )  # fmt: skip
-        if last >= JOB_FAILURES_MAX:
-            execute(
-                "DELETE FROM job_failures WHERE id = ? AND number <= ?",
-                (job.id, last + 1 - JOB_FAILURES_MAX),
-            )
-        if log is not None:
-            execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
+        store_error(self._apply, job, error)
 
     def _lowest(self) -> int:
         """Keep the floor unchanged: a queue has no position in the log."""
@@ -577,22 +558,3 @@ class Queue(CompetingGroup):
 def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:
     """Return when the rate limit allows the next job to start, on the elapsed clock."""
     return -(-(full_us - (rate_jobs - 1) * rate_ms * 1000 // rate_jobs) // 1000)
-
-
-class _Claims:
-    """The jobs that one fetch has claimed, and its remaining budget."""
-
-    __slots__ = ("bytes_left", "events", "is_outdated", "jobs_left", "rows_max", "worker")
-
-    def __init__(self, jobs_left: int, bytes_max: int, worker: WorkerLimits) -> None:
-        self.worker = worker
-        self.events: list[PendingFields] = []
-        self.jobs_left = jobs_left
-        self.bytes_left = bytes_max
-        self.rows_max = jobs_left  # read by one query
-        self.is_outdated = False  # a job woke, and may be ahead of the rows that were read
-
-    def add(self, event: PendingFields) -> None:
-        self.events.append(event)
-        self.jobs_left -= 1
-        self.bytes_left -= event[2]

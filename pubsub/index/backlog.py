@@ -141,7 +141,7 @@ def _find_indexed(
     for topic in topics:
         if topic not in ADDRESSED and not matches(topic):
             continue
-        if topic == KEY_CHANGED != pattern:  # these are many, and only for hooks on keys
+        if topic == KEY_CHANGED and pattern != KEY_CHANGED:  # many, and only for hooks on keys
             continue
         term = Term(TOPIC, topic)
         found = source.revisions(term, first, last, BACKLOG_COUNTED_MAX, descending=False)
@@ -184,7 +184,8 @@ def _find_scanned(
             if found is None or not first <= revision <= last:
                 continue
             topic, _, addressee, _ = found
-            if addressee == group if topic in ADDRESSED else matches(topic):
+            is_for_group = (addressee == group) if topic in ADDRESSED else matches(topic)
+            if is_for_group:
                 revisions.append(revision)
     return _Matches(revisions, 0, next(iter(revisions), None))
 

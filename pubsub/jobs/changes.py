@@ -9,6 +9,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases
 from pubsub.group_state import deadlines, failed_changes, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
+from pubsub.group_state.job_errors import store_error
 from pubsub.group_state.job_tables import Job
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import backfill
@@ -56,7 +57,7 @@ def _cancel_overdue(apply: Apply, steady_ms: int) -> int:
         queue, job = found
         if job.ended_ms is not None or (kind == deadlines.EXPIRY and job.state == RUNNING):
             continue
-        queue.store_error(job, deadlines.ERRORS[kind])
+        store_error(apply, job, deadlines.ERRORS[kind])
         if kind == deadlines.EXPIRY:
             queue.cancel(job)  # a run that has not begun has nothing to clean up
         else:
@@ -129,7 +130,7 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
 def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
     """Apply `job.retry`: make dead and scheduled jobs ready, and return how many."""
 
-    def now(found: Queue, job: Job) -> bool:
+    def retry_now(found: Queue, job: Job) -> bool:
         if job.state == DEAD:
             if not failed_changes.admit_job(apply, found.id, job.id, force=bool(force)):
                 return False
@@ -140,7 +141,7 @@ def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
             found.make_ready(job)
         return job.state == SCHEDULED
 
-    return _for_each_job(apply, queue, job_ids, now)
+    return _for_each_job(apply, queue, job_ids, retry_now)
 
 
 def change(apply: Apply, queue: Any, job_ids: Any, options: Any) -> Any:
@@ -208,7 +209,8 @@ def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
     correlation, hops = apply.connection.execute(
         "SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)
     ).get
-    meta = tables.job_event_meta(expand_meta(apply.meta)[0], job.id, correlation, hops)
+    actor = expand_meta(apply.meta)[0]
+    meta = tables.job_event_meta(actor, job.id, correlation, hops)
     apply.wakeups.cancelled_jobs += 1
     apply.emit(JOB_CANCELLING, str(job.id), (queue.queue, job.id, job.name), meta)
     return True

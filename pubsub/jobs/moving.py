@@ -85,7 +85,8 @@ def _move(apply: Apply, source: Queue, target: Queue, job: Job) -> None:
         )
     execute("INSERT OR IGNORE INTO job_moves VALUES(?, ?)", (job.id, source.queue))
     correlation, hops = execute("SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)).get
-    meta = tables.job_event_meta(expand_meta(apply.meta)[0], job.id, correlation, hops)
+    actor = expand_meta(apply.meta)[0]
+    meta = tables.job_event_meta(actor, job.id, correlation, hops)
     apply.emit(JOB_MOVED, str(job.id), (target.queue, job.id, job.name, source.queue), meta)
     source.release_keys(job.order_key, job.limit_key)
     debounce_order.release_behind(apply, source.id, job.id)

@@ -1,0 +1,30 @@
+"""Record why the attempts of a job have failed. Only the newest errors of each job are kept."""
+
+from pubsub.apply import Apply
+from pubsub.group_state import group_tables
+from pubsub.group_state.job_tables import Job
+from tremula.limits.events import JOB_FAILURES_MAX
+
+
+def store_error(apply: Apply, job: Job, error: str) -> None:
+    """Add an error to a job's history, with the log of its last attempt."""
+    execute = apply.connection.execute
+    log, last = execute(
+        "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"
+        " FROM job_failures WHERE id = ?1",
+        (job.id,),
+    ).get
+    execute(
+        "INSERT INTO job_failures VALUES(?, ?, ?, ?, ?, ?)",
+        (
+            job.id, last + 1, job.started_ms, apply.wall_ms,
+            group_tables.truncate_error(error), log or "",
+        ),
+    )  # fmt: skip
+    if last >= JOB_FAILURES_MAX:
+        execute(
+            "DELETE FROM job_failures WHERE id = ? AND number <= ?",
+            (job.id, last + 1 - JOB_FAILURES_MAX),
+        )
+    if log is not None:
+        execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
