@@ -7,6 +7,10 @@ of that context and its own arguments. Time enters only here, as the entry's two
 - `elapsed_ms` counts only while there is a leader, so sessions and leases survive an outage.
 
 Durations are measured on one of them. `wall_ms` is the time of day, and may jump forwards.
+
+Two more terms are used below. An event's *meta* is its actor, correlation id, causation id, hop
+count and traceparent (`expand_meta`). A field that is "not state" is local to this node, and never
+affects the result of an entry.
 """
 
 from collections import deque
@@ -34,8 +38,8 @@ JobEnded = Callable[["Apply", int, str | None], None]
 Terms = tuple[int | str, str | None, Meta | None]
 """The searchable fields of an event: its topic, key and meta."""
 
-_WARNINGS_MAX: Final = 10_000  # that wait for the node to log them
-_MIXED: Final = ()
+_WARNINGS_MAX: Final = 10_000  # warnings that wait for the node to log them
+_MIXED: Final = ()  # takes the place of `Terms` if the events of an entry differ in them
 _topic_and_key: Final = itemgetter(0, 1)
 
 
@@ -89,9 +93,10 @@ class Apply:
         # Called when a job completes or dies, if it has one hop and a string as its correlation id.
         # Schedules submit such jobs, and count their failures here.
         self.job_ended: JobEnded = _ignore_job_end
-        # `(apply, batch, revisions that stay)`, before retention removes events of a batch.
+        # Called with `(apply, batch, revisions that stay)` before retention removes events.
         self.events_removed: Callable[[Apply, Any, frozenset[int]], None] = lambda *_: None
-        # The prefixes of all hooks on keys, and perhaps others. The state decides.
+        # The key prefixes that hooks follow. This is only a quick filter: it may contain outdated
+        # prefixes, so a match is checked against the tables.
         self.fed_prefixes: tuple[str, ...] = ()
         self.jobs = JobExtension()
         self.job_statistics = JobStatistics()
@@ -110,7 +115,7 @@ class Apply:
         # that introduced it: an older release applies the older entries too, and must reach the
         # same state.
         self.version = 3
-        # of the wall clock; applies from the next entry
+        # The offset of the wall clock from the steady clock. A change applies from the next entry.
         self.correction: Correction = NO_CORRECTION
         self.meta: Meta | None = None  # of the current operation
         # The event whose effects are being applied. Unlike a causation id, no client can set it.
@@ -124,9 +129,10 @@ class Apply:
         # enclosing operations.
         self.published: dict[str, int] = {}
         self.published_before: list[dict[str, int]] = []
-        # The patterns of all groups that may sleep, and perhaps others. The state decides.
+        # The patterns of the groups that are suspended while idle (`sleeping`). Like
+        # `fed_prefixes`, this may contain outdated ones.
         self.sleeper_patterns: PatternIndex[str] = PatternIndex()
-        self.withdrawn_patterns: list[str] = []  # to be removed from them
+        self.withdrawn_patterns: list[str] = []  # to be removed from `sleeper_patterns`
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self.begin(0, 0, 0, 0)
 

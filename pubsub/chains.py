@@ -1,4 +1,12 @@
-"""Chains of causes: where they start, and how long they may be (docs/adr/0083-loops.md)."""
+"""Chains of causes: where they start, and how long they may be (docs/adr/0083-loops.md).
+
+A handler's effects emit events, which may trigger further handlers. Each event names the one that
+caused it, and counts its *hops*: the handlers that have run since the chain began. A write beyond
+the hop limit is rejected, which ends an endless loop. The error names the handlers that repeat.
+
+The *source* of a write is the handler, job or group that made it. A handler may declare a higher
+limit for its own writes. A long delay, or the retry of a dead letter, starts a new chain.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -14,16 +22,16 @@ from tremula.values.rejection import Rejection
 
 SINCE: Final = sources.SINCE
 """The entry version with declared hop limits, and with new chains after redrives and delays."""
-# Apply depends on these two.
+# These two affect the replicated state, so they must be the same on all nodes.
 _ANCESTORS_MAX: Final = 48  # a hop may take several events, as for a job
-NAMES_MAX: Final = 8  # of the handlers in an error
+NAMES_MAX: Final = 8  # how many handlers an error names
 
 
 class Ancestor(NamedTuple):
     """An event in a chain of causes."""
 
     revision: int
-    write: int  # its revision, or that of the change which it brings to a hook on keys
+    write: int  # its revision or, if it copies a key change for a hook, that change's revision
     topic: str
     key: str | None  # only of a key change
     job_name: str | None  # only of a submission
@@ -91,7 +99,10 @@ class ChainReader:
         return Rejection("hops_exceeded", detail if loop is None else f"{detail}: {loop}")
 
     def _follows_raised_limit(self, hops: int) -> bool:
-        """Handlers that react to a long chain count their hops from the one that declared it."""
+        """Return whether a recent cause was written by a handler with a raised limit.
+
+        Other handlers count their hops from that write, so that they can react to a long chain.
+        """
         return any(
             hops - each.hops <= EFFECT_HOPS_MAX and self.has_raised_limit(each.source)
             for each in self.ancestors()

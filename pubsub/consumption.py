@@ -8,6 +8,10 @@ assigned, releasing or lost before it sends any later event.
 One pass over the log serves all partitions of the member. A new partition that lags behind the
 others rewinds the pass to its floor. The others remember their position (`sent`), so nothing is
 sent twice.
+
+A partition's *floor* is the revision up to which all of its events are completed. *Credits* are the
+number of events that the member will still accept. A *bookmark* reports how far the log was read,
+so that the member can advance its floors past events that were not for it.
 """
 
 from collections.abc import Sequence
@@ -167,7 +171,7 @@ class Consumption:
         return min(read_to, self.matched_to) if self.idles else read_to
 
     def following(self) -> Idle | None:
-        """Return what it has found in the log, or None if it is not reading."""
+        """Describe since when the group has had no event, or return None if it is not reading."""
         if self.pattern is None or not self.credits or not self._is_reading():
             return None
         return Idle(self.group, self.pattern.text, self.member, self.matched_to)

@@ -3,6 +3,10 @@
 The newest are cached, because many fetches read the same batch. The cache is not state: results are
 the same without it. A batch from which retention deleted an event is shorter, so its old summary is
 no longer found.
+
+A *batch* is one row of the log: a msgpack array of `[topic, key, data, meta]`, with nil for a
+deleted event and a number for a system topic. An *addressed* event, such as a redrive, is for one
+named group, whatever that group's pattern.
 """
 
 from typing import Final

@@ -5,6 +5,10 @@ Only the state machine calls them. Reads (first argument `connection`) may be ca
 
 The other operations are in `membership` (joining and leaving), `checkpoint` (progress) and
 `group_control` (operator commands). Competing groups are in `competing`.
+
+A partition's *floor* is the revision up to which all of its events are completed. *Completions* are
+the events above the floor that have finished out of order. A *token* is a fencing token: it changes
+with the partition's owner, so that the checkpoints of a former owner are rejected.
 """
 
 from typing import Any, Final, NamedTuple
@@ -130,8 +134,8 @@ def define(
     `start` ("latest", "earliest", a first revision or `["time", wall_ms]`) applies only to a new
     group. The mode and the number of partitions (1 for a competing group) never change. The pattern
     and the other options (`group_settings`) change with a higher `version`. Given options replace
-    all earlier ones; nil keeps them. With `may_sleep`, the caller enrols the group (`sleeping`),
-    and it does not count against `GROUPS_MAX`.
+    all earlier ones; nil keeps them. With `may_sleep`, the caller lets the group be suspended while
+    it is idle (`sleeping`), and it does not count against `GROUPS_MAX`.
     """
     validate = validate_joined_patterns if may_join_patterns else validate_pattern
     problem = validate_name(group, "group") or validate(pattern)

@@ -4,6 +4,9 @@ A command that refers to many events usually refers to neighbours in one batch, 
 thousands. Recently used batches are therefore cached with the offset of each event. The cache is
 not state: results are the same without it. Its key includes the batch's size, so a copy is no
 longer found once retention removes an event from the batch.
+
+A *batch* is one row of the log: a msgpack array with `[topic, key, data, meta]` for each event of a
+Raft entry. The *meta* holds the actor and the tracing fields.
 """
 
 from collections.abc import Iterable
@@ -95,6 +98,7 @@ class EventLookup:
         self._cache[first_revision, size_bytes] = cached
         self._cached_bytes += size_bytes
         self.loaded_bytes += size_bytes
+        # Evict the oldest batches while either limit is exceeded, but keep the new one.
         while len(self._cache) > (
             1 if self._cached_bytes > LOOKUP_BYTES_MAX else LOOKUP_BATCHES_MAX
         ):
@@ -110,6 +114,7 @@ def batch_bytes(connection: apsw.Connection, revisions: Iterable[int]) -> int:
     for revision in sorted(revisions):
         if revision >= end:
             row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()
+            # These columns of `_BATCH_OF` are the first revision, the count and the size.
             if row is not None and revision < (end := row[0] + row[1]):
                 size += row[4]
     return size

@@ -1,10 +1,17 @@
-"""End and name the loops that multiply (docs/adr/0083-loops.md).
+"""Detect loops of handlers whose writes multiply, and reject them (docs/adr/0083-loops.md).
 
-The hop limit bounds the length of a chain, but two handlers that react to every change of a key
-double its width at each hop. The *lineage* of a write is those of its causes that it repeats: the
-changes of the same key, or the writes of the same handler if that has raised its hop limit. A write
-becomes a *branch* when two others descend from it, and a loop may have only so many branches. Most
-writes of a handler do not return to it, so those count only once they have a child of their own.
+A write can trigger a handler that writes again. Each such step is a *hop*, and the hop limit bounds
+the length of this chain of causes. But if two handlers rewrite a key on each of its changes, the
+writes double at every hop. So the state machine also limits the width, with `LoopGuard`:
+
+- The *lineage* of a write is the earlier writes in its chain that changed the same key. For a
+  handler that has raised its hop limit, its own earlier writes form a second lineage.
+- A loop is identified by its *origin*, the oldest write of the lineage.
+- A write becomes a *branch* when two others descend from it. When a loop has too many branches, its
+  further writes are rejected, with an error that names the handlers.
+
+Most writes of a handler never trigger it again. So in a handler's lineage, a write counts only once
+it has a child of its own.
 """
 
 from collections.abc import Callable
@@ -43,7 +50,7 @@ CREATE TABLE IF NOT EXISTS loop_writes(
     UNIQUE(revision, kind)
 ) STRICT;
 """
-_ROWS_MAX: Final = 65_536  # of each table; older ones are deleted. Apply depends on it.
+_ROWS_MAX: Final = 65_536  # of each table; older rows are deleted. The same on all nodes.
 
 
 class _Rule(NamedTuple):
@@ -139,6 +146,7 @@ class LoopGuard:
             query = "INSERT OR IGNORE INTO loop_writes VALUES(NULL, ?, ?, ?, 0)"
             execute(query, (rule.kind, parent.write, origin))
         for ancestor in counted:
+            # The second one makes it a branch.
             if self._add_descendant(rule, ancestor, origin) != 2:
                 continue
             if ancestor.hops > deepest:  # a chain that only gets longer is left to the hop limit

@@ -1,4 +1,9 @@
-"""Find the patterns that match a topic, at a cost independent of the number of other patterns."""
+"""Find the patterns that match a topic, at a cost independent of the number of other patterns.
+
+A topic consists of segments, as in `orders.eu.paid`. In a pattern, `*` matches one segment, and a
+final `>` matches all remaining ones. `matching` builds the patterns that could match, segment by
+segment, and follows only the prefixes with which a stored pattern begins.
+"""
 
 from collections.abc import Hashable
 from typing import Generic, TypeVar

@@ -1,4 +1,12 @@
-"""The loop rule of entry version 13, which counts every write that comes back to its key."""
+"""The loop protection that Raft entries of version 13 apply. Newer ones use `loops`.
+
+Nodes of an older release must reach the same state from those entries, so this must not change.
+
+A handler's write can trigger a handler that writes the same key again. The *ancestors* of a write
+are the events in its chain of causes, from the newest. This rule counts each write whose ancestors
+include several changes of its key. The count belongs to the oldest of those changes, the *origin*.
+Beyond `LOOP_WRITES_MAX`, writes are rejected with an error that names the handlers.
+"""
 
 from typing import Any, Final
 

@@ -4,6 +4,10 @@ The leader proposes `retention.trim` while `is_due` is true. The amount of work 
 remove depend only on the state. A rule is held back by the slowest protected group whose pattern
 overlaps its own. The cap on the whole log is not, and emits an event when it removes unread events.
 Nothing is counted on the write path: each slice counts what was written since the last one.
+
+A *slice* is the work of one `retention.trim`. Each rule has two positions in the log: its events
+are removed up to `gone_to`, and counted up to `counted_to`. A *protected* consumer group is one
+that retention waits for, and its *floor* is the revision up to which it has completed all events.
 """
 
 from collections.abc import Mapping, Sequence
@@ -138,7 +142,8 @@ class _RuleMatcher:
         self.cap = next((rule for rule in rules if rule.is_cap), None)
         self.counts = any(rule.is_counting for rule in rules)
         self._by_topic: dict[str, Rule | None] = {}
-        # The rules, one bit each, that have a segment at a depth. None is the end of a pattern.
+        # Maps (depth, segment) to a bit mask of the rules whose pattern has that segment there. Bit
+        # n stands for `rules[n]`, and the segment None for the end of a pattern.
         self._masks: dict[tuple[int, str | None], int] = {}
         for number, rule in enumerate(self.rules):
             for place in enumerate((*rule.pattern.split("."), None)):
@@ -161,6 +166,7 @@ class _RuleMatcher:
             if not candidates:
                 break
         matched |= candidates & mask_at((len(segments), None), 0)
+        # The rules are sorted, so the lowest set bit is the most specific match.
         return self.rules[(matched & -matched).bit_length() - 1] if matched else None
 
     def owns_all(self, rule: Rule) -> bool:

@@ -6,6 +6,9 @@ under the empty pattern.
 
 Every rule removes its oldest events first, so one revision per rule, `gone_to`, records what is
 gone. Readers learn about gaps from `retention_trims`, which outlives the rules.
+
+A *protected* consumer group holds a rule back at its *floor*, the revision up to which it has
+completed all events. `retention` does the removing.
 """
 
 from collections.abc import Callable, Iterable
@@ -348,6 +351,7 @@ def _is_limit(value: Any) -> bool:
 
 
 def _order(rule: Rule) -> tuple[tuple[int, str], ...]:
+    """Return a sort key that is lower for a more specific rule."""
     return specificity(rule.pattern)
 
 

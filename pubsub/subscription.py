@@ -4,6 +4,9 @@ The caller pumps it when events are applied or credits arrive, and sends the res
 event is delivered once and in order. Deliveries are numbered consecutively, so a reader can verify
 that it missed none. Across reconnects, delivery is at least once: a reader resumes after the last
 revision that it processed.
+
+*Credits* are the number of events that the reader will still accept. A *bookmark* reports how far
+the log was read without a match, so that the reader can resume from there.
 """
 
 from collections.abc import Callable

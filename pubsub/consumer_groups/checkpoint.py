@@ -3,6 +3,11 @@
 A checkpoint is what Kafka calls an offset commit, and it is atomic. It is rejected unless the
 member owns every named partition under the named fencing token. This fences a member that was
 paused and does not yet know that it has been replaced.
+
+A partition's *floor* is the revision up to which all of its events are completed. Events that
+finish out of order are stored as *completions* above the floor. `record` has the steps: parse the
+request, check the owner and the limits, apply each event's effects, and store the dead letters and
+the new floors.
 """
 
 from collections.abc import Collection, Container, Iterable, Sequence
@@ -98,7 +103,7 @@ class Outcome(NamedTuple):
 
 
 class CommitRules(Protocol):
-    """Further rules for the events of a group, which hooks on keys have."""
+    """Lets the caller veto the effects of single events. Hooks on a key prefix use this."""
 
     retried: dict[int, Meta]  # completed events that have run again, each with its meta
 
@@ -114,8 +119,8 @@ class _StoredPartition(NamedTuple):
 
     row: Partition
     completions: dict[int, None]
-    mark: int = 0  # completions up to here may have been folded
-    waiting: Container[int] = ()
+    mark: int = 0  # all events up to here are completed, even above the floor (`inheritance`)
+    waiting: Container[int] = ()  # the exceptions to `mark`
     retried: Container[int] = ()  # see `CommitRules`
 
     def ignores(self, revision: int) -> bool:
@@ -144,7 +149,8 @@ def checkpoint(
     this checkpoint completes. An optional fourth item lists the other events of the same batch,
     which are dead-lettered together with it.
 
-    `chains` is a list of `[partition, revision, ...]`; see `conflicts.py`.
+    `chains` is a list of `[partition, revision, ...]`, each with the events of one key in the order
+    in which they ran. If one has a transaction conflict, it and the later ones stay uncompleted.
 
     A checkpoint may be retried: floors never decrease, and the effects of events that were
     completed before are ignored.
@@ -285,6 +291,7 @@ def _refusal(
         for item in progress.values()
         for revision, _, _, _ in (*item.skipped, *item.executed)
     ]
+    # Estimate the cost of applying the checkpoint, so that one request cannot stall the nodes.
     verdicts = dict.fromkeys(reported, REPORT_STEPS) | dict.fromkeys(dead, DEAD_LETTER_STEPS)
     effects = {unit.revision: unit.operations for unit in units}
     return check_cost(apply, effects, verdicts, dead, reported)

@@ -4,6 +4,11 @@ An event is leased with a token that increases with every fetch of the group, so
 identifies one delivery. Delivery is at least once. With `ordered`, the events of a key are
 delivered one at a time, in log order. This module also exports settling (`competing_settle`) and
 lease expiry (`competing_leases`) to the state machine and the server.
+
+The group's *cursor* is the revision up to which it has read the log. An uncompleted event before it
+is *in flight* (leased), *waiting* for its redelivery, *held* behind an earlier event of its key, or
+*dying* (it waits for space among the dead letters). A job queue is a competing group too, but takes
+its jobs from a table instead of the log.
 """
 
 from typing import Any, Final, NamedTuple
@@ -131,6 +136,7 @@ def fetch(
     row.store()
     token = row.token if events else 0
     leased: list[list[Any]] = [[revision, attempt] for revision, attempt, _, _ in events]
+    # A queue's only running job starts at once, so a feature may send data along with it.
     if isinstance(row, Queue) and len(events) == row.in_flight == 1:
         leased[0] += apply.jobs.on_leased_alone(row.name, events[0][0], token)
     return [token, deadline_ms, leased]
@@ -194,6 +200,7 @@ class _Fetch:
             return
         skipped = tables.skipped_revisions(connection, group.id)
         summaries = self._apply.summaries
+        # The events left to scan, and the bytes read.
         scanned, scanned_bytes = FETCH_SCAN_EVENTS_MAX, 0
         rows = connection.execute(BATCHES, (group.cursor + 1,))
         for first_revision, count, size_bytes, blob in rows:

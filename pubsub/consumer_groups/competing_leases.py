@@ -1,4 +1,6 @@
-"""Leases of competing groups that end without being settled.
+"""End the leases of a competing group for which the member has reported no outcome.
+
+The events are delivered again. Whether the lost delivery counts depends on the cause:
 
     the lease or the member's session expired    counts as a failed delivery
     the member joined again (a restart)          also counts: the event may have crashed it
@@ -58,7 +60,7 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         if member is not None:
             size += sum(event.size_bytes for event in events)
         for event in events:
-            if member is None:
+            if member is None:  # the member has left (`end_leases`)
                 group.postpone(event, 0)
             else:
                 group.record_loss(event, LEASE_ENDED)
@@ -74,7 +76,11 @@ def next_due(connection: apsw.Connection) -> int | None:
 
 
 def take(apply: Apply, group: CompetingGroup, revision: int) -> PendingEvent | None:
-    """Remove and return an event that is leased, waiting or dying. Returns None for any other."""
+    """Remove and return an event that is leased, or waits for a redelivery or for space among the
+    dead letters (`dying`).
+
+    Return None for any other.
+    """
     execute = apply.connection.execute
     row = execute(
         "SELECT revision, attempt, size_bytes, order_key, due_ms FROM competing_waiting"

@@ -4,6 +4,10 @@ letters.
 Only the first outcome within the lease counts. A member that is late, was replaced, or repeats
 itself gets `fenced`, even if no other member has the event yet. So a request may be retried when
 its response was lost: it is not applied twice.
+
+A lease is one row with the events of one fetch, each as `[revision, attempt, size, order key]`.
+Settling removes events from that row. A request that has only *plain* acks, without results or
+effects, takes the fast path `_complete_all`. All others go through `_apply_verdicts`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -355,7 +359,8 @@ _ARGUMENTS: Final[dict[str, tuple[Callable[[Any], bool], str, int]]] = {
     ),
     "dead": (lambda argument: isinstance(argument, str), "the error", 3),
 }  # fmt: skip
-"""The argument of each verdict, and the entry version from which it may be other than nil."""
+"""For each verdict: the check of its argument, the expected form for an error, and the entry
+version from which the argument may be other than nil."""
 
 
 def _parse_effects(

@@ -4,7 +4,8 @@ A dead letter is stored under the revision of the event that failed. A redrive e
 is addressed to the group and carries the original or edited content. The same entry deletes the
 dead letter, so the content is always in exactly one of the two places.
 
-A redrive leaves a key change that a newer one has superseded (`failed_changes`), unless forced.
+A failed key change is *superseded* once the group has handled a newer change of that key. Redriving
+it would bring back an old value, so a redrive skips it unless it is forced (`failed_changes`).
 """
 
 from functools import cached_property, partial
@@ -117,7 +118,7 @@ def redrive(
             original = original._replace(hops=0)  # a redrive starts a new chain
         data: tuple[Any, ...] = redriven_data(row.name, original, copy.redrives + 1)
         if timer_table.unmark_dead(apply.connection, row.id, revision):
-            data = (*data, True)
+            data = (*data, True)  # marks the redriven event as a timer
         meta = redelivery_meta(apply.meta, original)
         redriven_as = apply.emit(GROUP_EVENT_REDRIVEN, original.key, data, meta)
         redriven.append([revision, redriven_as])

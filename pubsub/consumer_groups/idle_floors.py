@@ -5,6 +5,9 @@
 A node knows for each of its idle readers that no event after some revision was for its group. A
 floor that has reached that revision can therefore move to the end of what the node has read. This
 is a fact about the log, so it needs no fencing token, and holds after a seek or a handover.
+
+A *floor* is the revision up to which a partition's events are completed. Retention waits for the
+floors, so they have to move even while a group gets no events.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,11 @@
 Retention rules wait only for protected groups, and the cap of the whole log waits for none. A
 matching event counts as lost unless the group has completed it or, in a competing group, it has
 been dispatched. A dispatched one counts when its redelivery finds it gone.
+
+Retention passes each batch of the log to a `LossCounter` before it deletes from it. The counter
+compares the events with each group's *floors*, the revisions up to which its partitions are
+completed. *Sleepers* are the groups of webhooks, which are suspended while idle (`sleeping`). There
+may be thousands, so they are looked up by topic.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Members of consumer groups: sessions, joining, leaving, and the reassignment of partitions.
 
 A member is one named, running process. It has one session for all its groups, kept alive on the
-elapsed clock. Ownership carries a fencing token. Requests with an old token are rejected, so a
-member that was paused beyond its session cannot complete anything.
+elapsed clock, which stops while there is no leader. Ownership carries a fencing token. Requests
+with an old token are rejected, so a member that was paused beyond its session cannot complete
+anything.
 
 In a group with a cooldown, unowned partitions are assigned at once, but partitions move between
 live members only after the cooldown since the last move. So a rolling restart takes nothing from
@@ -10,6 +11,9 @@ the running members.
 
 A member that replaces another names it when it joins. The predecessor is then leaving: it keeps its
 partitions until it releases them, and gets no new ones.
+
+Leaving thousands of groups at once would stall the state machine. One operation therefore handles
+only a bounded *slice* of them, and leaves the rest to `expire` or `rebalance`.
 """
 
 from collections.abc import Sequence
@@ -100,6 +104,7 @@ def join(
     execute("DELETE FROM group_leavers WHERE group_id = ? AND member = ?", (row.id, member))
     if predecessor in others:
         execute("INSERT OR IGNORE INTO group_leavers VALUES(?, ?)", (row.id, predecessor))
+    # The first member of a group that was suspended while idle gets all partitions at once.
     if not sleeping.activate(apply, row, owner=member):
         if member in others or _owns_any(apply, row, member):
             row = _fence_previous_run(apply, row, member)

@@ -1,6 +1,10 @@
 """Send a group's events in their stored form, so that only the consumer decodes them.
 
 Decoding events and encoding them again is a third of what a node spends on a large fetch.
+
+The log stores the events of one Raft entry as a *batch*, which is a msgpack array. This module cuts
+the bytes of the wanted events out of it. An *ordinal* is an event's position in its batch. Events
+that the node has to resolve first, such as replays, are sent as ordinary decoded items instead.
 """
 
 from bisect import bisect_left
@@ -38,7 +42,7 @@ def pack(connection: apsw.Connection, leased: list[list[int]]) -> list[PackedEve
         return None
     packed: list[PackedEvents] = []
     batches: Iterator[log.Batch] = iter(())
-    at = following = 0
+    at = following = 0  # an index into `revisions`, and the revision after the previous batch
     skips_left = SKIPS_PER_EVENT * len(revisions)
     while at < len(revisions):
         if revisions[at] != following:  # otherwise its batch is the query's next row
@@ -64,6 +68,7 @@ def split(blob: bytes, ordinals: Sequence[int]) -> list[bytes] | None:
     unpacker.read_array_header()
     skip, tell = unpacker.skip, unpacker.tell
     starts = [tell()]
+    # `skip` returns None, so this collects the offset after each event.
     starts += [skip() or tell() for _ in range(ordinals[-1] + 1)]
     events = [blob[starts[each] : starts[each + 1]] for each in ordinals]
     return events if _NEED_AN_ITEM.isdisjoint([event[:2] for event in events]) else None

@@ -20,7 +20,7 @@ CREATE TABLE IF NOT EXISTS removed_groups(
 """
 SLICED_SINCE: Final = 10
 """The entry version from which dead letters may outlast the removal of their group."""
-_SLICE_MAX: Final = 200  # dead letters; apply depends on this
+_SLICE_MAX: Final = 200  # dead letters for each operation; must be the same on all nodes
 _TABLES: Final = ("dead_letters", "dead_letter_failures", "dead_letter_events")
 
 
@@ -53,6 +53,7 @@ def _delete_slice(connection: apsw.Connection, group_id: int) -> int:
         " WHERE group_id = ? ORDER BY revision LIMIT ?",
         (group_id, _SLICE_MAX + 1),
     ).fetchall()
+    # Take rows up to the one that reaches the byte limit, and always at least one.
     sizes = accumulate(size for _, size in rows[: _SLICE_MAX - 1])
     chosen = rows[: 1 + sum(size < FAILED_BYTES_MAX for size in sizes)]
     for table in _TABLES if chosen else ():

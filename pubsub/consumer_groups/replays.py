@@ -4,6 +4,8 @@
 step reads a bounded part of the log and emits one event for each replayed event (`addressing`). The
 rate limit is enforced in apply, on the elapsed clock. The group's other deliveries continue in log
 order. Events that retention has deleted are not replayed.
+
+The rate limit is a token bucket. Its `credit` counts thousandths of an event, to avoid floats.
 """
 
 from collections.abc import Iterable
@@ -61,7 +63,7 @@ CREATE TABLE IF NOT EXISTS replays(
 
 TABLES_BY_GROUP: Final = ("replays",)
 _OPTIONS: Final = ("pattern", "key", "rate_per_s")
-_SCAN_EVENTS: Final = 64  # read at a time before OUTLINED_SINCE, which decides where a step ends
+_SCAN_EVENTS: Final = 64  # read at a time before SUMMARIES_SINCE; it decides where a step ends
 SUMMARIES_SINCE: Final = 4  # from this entry version a step scans summaries instead of events
 IMMEDIATE_SINCE: Final = 10  # from this one a replay of one event ends when it starts
 

@@ -1,4 +1,4 @@
-"""Groups that sleep while they have no unread event, and then cost nothing.
+"""Suspend consumer groups that have no unread event, so that idle webhooks cost nothing.
 
     state    partition rows   its floor                        next state
     ASLEEP   none             the end of the log               WOKEN (an event), ACTIVE
@@ -8,6 +8,9 @@
 Only *enrolled* groups (those of stored webhooks) can sleep. Apply decides every transition, so no
 member has to be trusted or alive. A group falls asleep only if its floors have passed the newest
 event for it, and it is woken by the same entry that appends the next one.
+
+A *floor* is the revision up to which a partition's events are completed. An event is for a group if
+it matches the group's pattern, or is *addressed* to the group by name, as a redrive is.
 """
 
 from collections.abc import Iterable, Iterator
@@ -94,6 +97,7 @@ def activate(apply: Apply, row: Group, owner: str | None = None) -> bool:
     if (floor := tables.unstored_floor(connection, row.id)) is None:
         return False
     connection.execute(
+        # Insert one row for each partition. With an owner, each gets the next fencing token.
         "WITH RECURSIVE numbers(n) AS (VALUES(0) UNION ALL SELECT n + 1 FROM numbers LIMIT ?5)"
         " INSERT OR REPLACE INTO group_partitions"
         " SELECT ?1, n, ?2, iif(?2 IS NULL, 0, ?3 + 1 + n), NULL, ?4 FROM numbers",

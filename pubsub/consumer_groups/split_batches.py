@@ -2,6 +2,9 @@
 
 Every member passes over the whole log. Those that work through the same backlog share the work of
 finding each event's topic and partition, and none of them needs the events decoded.
+
+A *batch* is the msgpack array of the events of one Raft entry. Each is `[topic, key, data, meta]`,
+with a numeric code for a system topic. Members are sent the stored bytes of their events.
 """
 
 import apsw
@@ -28,6 +31,7 @@ class SplitBatch:
         self.topics = list(map(names.__getitem__, codes))
         self.distinct_topics = sorted(names.values())
         self._keys = [self.topics[at] if key is None else key for at, key in enumerate(keys)]
+        # The last argument and result of `partitions`.
         self._partitions: tuple[int, list[int]] = (0, [])
 
     def partitions(self, count: int) -> list[int]:

@@ -1,6 +1,8 @@
-"""The calls that wait for their outcome, and those that have ended in the last seconds.
+"""The table of calls: requests in which a client runs one handler and waits for its result.
 
-An expired call has an outcome too, so a missing row says nothing about what has happened.
+A row is added with the call's event, gets the outcome when the call ends, and is deleted some
+seconds later. A call that expires gets an outcome too. So a missing row does not show whether the
+handler has run.
 """
 
 from typing import Any, Final

@@ -106,7 +106,7 @@ class PendingEvent(NamedTuple):
 
 
 PendingFields = tuple[int, int, int, str | None]
-"""The fields of a Pending, for bulk use: a named tuple would take four times as long."""
+"""The fields of a `PendingEvent`, for bulk use: a named tuple would take four times as long."""
 
 
 class CompetingGroup:
@@ -185,10 +185,11 @@ class CompetingGroup:
     def complete_all(self, events: Sequence[PendingFields]) -> None:
         """Complete several events. Hot path."""
         self.completed += len(events)
+        # Only events after their first attempt can have recorded failures.
         if failed := [event[0] for event in events if event[1] > 1]:
             self._forget_failures(failed)
         for event in events:
-            if event[3] is not None:
+            if event[3] is not None:  # it has an order key
                 self.advance_key(PendingEvent(*event))
 
     def record_failure(self, event: PendingEvent, error: str, delay_ms: int | None = None) -> None:

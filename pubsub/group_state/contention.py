@@ -1,4 +1,13 @@
-"""Validate a transaction, and keep track of those that have conflicted (docs/adr/0101)."""
+"""Validate a transaction, and keep track of those that have conflicted (docs/adr/0101).
+
+A handler or job that reads the store is an optimistic transaction. Its effects begin with a *check*
+of what it has read. If any of that has changed, the transaction *conflicts* and runs again. It is
+identified by the revision of its event or job, and by its *source*, which names the function.
+
+A *contender* is a transaction that has conflicted and has not committed since. So that it does not
+starve, it reserves the keys and ranges (*spans*) that it needs, and newer transactions may not
+write those (`reservations`). If no reservation can help, a job pauses between its runs instead.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
@@ -44,7 +53,11 @@ class Starving(NamedTuple):
 
 
 def validate(apply: Apply, events: Sequence[int], check: Any, writes: Any) -> Rejection | None:
-    """Reject a transaction whose reads have changed, or whose writes are reserved. Hot path."""
+    """Reject a transaction whose reads have changed, or whose writes are reserved. Hot path.
+
+    `events` are the revisions that it handles. `check` is `[operation, arguments]`, and those
+    arguments are the last ones of `_on_conflict`.
+    """
     if apply.version < reservations.SINCE:
         return released_reservations.validate(apply, events, check, writes)
     revision = min(events)  # a batch that runs again may have newer events
@@ -94,6 +107,7 @@ def starving(connection: apsw.Connection, now_ms: int, age_ms_min: int) -> list[
         "SELECT source, revision, conflicts, ?1 - first_ms, id IS NOT NULL"
         " FROM contenders LEFT JOIN (SELECT id, state FROM jobs) ON id = revision"
         " WHERE conflicts > 1 AND first_ms <= ?1 - ?2 AND (id IS NULL OR state <= ?3)"
+        # Omit those whose next conflict is overdue, judging by twice their mean interval.
         " AND ?1 < last_ms + pause_ms + 2 * (last_ms - first_ms) / (conflicts - 1) + ?4"
         " ORDER BY revision, source",
         (now_ms, age_ms_min, RUNNING, _OVERDUE_MS),
@@ -106,7 +120,10 @@ def _source(apply: Apply) -> str:
 
 
 def _has_contenders(apply: Apply) -> bool:
-    """Forget those that have expired. No reservation outlasts its contender. Hot path."""
+    """Return whether there may be contenders, and delete the expired ones. Hot path.
+
+    Without contenders there are no active reservations either.
+    """
     execute = apply.connection.execute
     until_ms = execute("SELECT min(until_ms) FROM contenders").get
     if until_ms is not None and until_ms <= apply.elapsed_ms:
@@ -121,6 +138,7 @@ def _on_conflict(
     reserve_ms: int | None = None,
     read_only: Iterable[int] | None = None,
 ) -> None:
+    """Reserve the reads for `reserve_ms`, except those at the positions in `read_only`."""
     if not reserve_ms:
         return
     spans = [*map(_span_of, reads)]
@@ -137,6 +155,7 @@ def _on_conflict(
 
 
 def _changed(apply: Apply, reads: dict[Span, read_sets.Read]) -> set[Span]:
+    """Find out which reads have changed, by checking them separately."""
     if len(reads) == 1:
         return set(reads)
     ranges = [span for span in reads if span.is_range]
@@ -160,7 +179,9 @@ def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> None:
     query = "DELETE FROM contenders WHERE revision = ? AND source = ? RETURNING conflicts, first_ms"
     conflicts, first_ms = execute(query, key).get or (0, now_ms)
     pause = 0
-    if conflicts and not is_protected:  # together, those of one function use less than half a slot
+    # The pause grows with the number of the function's paused jobs, so that together they occupy
+    # one worker slot for less than half of the time.
+    if conflicts and not is_protected:
         query = "SELECT count(*) FROM contenders WHERE source = ? AND pause_ms > 0"
         paused = 1 + execute(query, (conflict.source,)).get
         run_ms = max(conflict.run_ms, _TURN_DELAY_MS)

@@ -2,6 +2,11 @@
 
 Both ways to complete an event apply its effects here: the checkpoint of a partitioned group, and
 the ack of a competing group.
+
+`apply_unit` marks the writes as caused by the event, and adds one to their *hop* count, which ends
+loops of handlers. If the first operation is a check of what the handler has read, the unit is a
+transaction (`contention`). `check_cost` limits the work of one request, measured in stored bytes
+and in *steps*, an estimate of the time that it takes to apply.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -35,8 +40,9 @@ STORED_BYTES_SINCE: Final = 10
 TRACED_SINCE: Final = 10
 """The first entry version in which a unit may end with the traceparent of its attempt, and in
 which the event that ends a job has a traceparent."""
-_UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX // (3 << 19)  # a value has up to 1.5 MiB
-_NESTING: Final = frozenset(("batch", "txn", read_sets.CHECK))
+# So few operations cannot exceed the limit, because a value has at most 1.5 MiB (3 << 19).
+_UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX // (3 << 19)
+_NESTING: Final = frozenset(("batch", "txn", read_sets.CHECK))  # these contain many keys
 _LISTS: Final = (list, tuple)  # faster than a union
 
 
@@ -104,7 +110,7 @@ def apply_unit(
     hops += hop
     if apply.version < sources.SINCE:
         source = None
-    elif not hop:
+    elif not hop:  # a job
         hops, source = _chain_of_job(apply, revision, cause)
     meta = apply.meta
     apply.meta = compress_meta(
@@ -162,6 +168,7 @@ def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> An
 
 def _reads_problem(apply: Apply, check: Any) -> Rejection | None:
     """Reject a read set whose values are too large to compare. Hot path."""
+    # `check` is `[operation, [reads, ...]]`.
     reads = check[1][0] if check[1] else ()
     if not isinstance(reads, _LISTS) or len(reads) <= _UNMEASURED_OPERATIONS_MAX:
         return None

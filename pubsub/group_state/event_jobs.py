@@ -1,4 +1,4 @@
-"""What became of the jobs that a handler's group submitted for its events.
+"""Count the outcomes for a handler that runs each of its events as a job.
 
 The group counts an event as completed once its job is submitted. The jobs that have not ended are
 counted from their rows. Those that died or were cancelled are counted here, because their rows
@@ -22,6 +22,8 @@ CREATE TABLE IF NOT EXISTS group_job_failures(
 """
 TABLES_BY_GROUP: Final = ("group_job_failures",)
 COUNTED_SINCE: Final = 13
+# Selects a handler's consumer groups: `hook.NAME`, or `hook.NAME@NODE` if each node has its own.
+# "A" follows "@" in ASCII, so the range covers all nodes.
 _GROUPS_SQL: Final = (
     "SELECT * FROM consumer_groups WHERE name = 'hook.' || ?1 UNION ALL SELECT * FROM"
     " consumer_groups WHERE name > 'hook.' || ?1 || '@' AND name < 'hook.' || ?1 || 'A'"

@@ -1,12 +1,13 @@
 """Track which dead letters are key changes that a newer one has superseded.
 
-Redriving such a change would overwrite a newer value or bring back a deleted key. Only the hook
-service knows which changes pass a handler's filter, so its checkpoints report the handled changes
-of the keys that have a row here. A row follows its change through a redrive until it is handled,
-because a newer change may be handled in between.
+Suppose that a handler fails on `k = 1`, and then handles `k = 2`. The dead letter of the first
+change is now *superseded*. Redriving (redelivering) such a change would overwrite a newer value or
+bring back a deleted key. Only the hook service knows which changes pass a handler's filter, so its
+checkpoints report the handled changes of the keys that have a row here. A row follows its change
+through a redrive until it is handled, because a newer change may be handled in between.
 
-The job of a handler in job mode contains its event, and reports it by completing. Its row belongs
-to no group, since a job keeps its id when it moves to another queue.
+A handler may also run each event as a job. The change then counts as handled when the job
+completes. Its row belongs to no group, since a job keeps its id when it moves to another queue.
 """
 
 from collections.abc import Iterable
@@ -42,7 +43,7 @@ END;
 TABLES_BY_GROUP: Final = ("failed_changes",)
 JOBS: Final = 0  # in the place of a group id
 SUPERSEDED_ERROR: Final = "superseded: the handler got a newer change of this key first"
-# A group also gets the redrives of the groups that it continues.
+# Matches the rows of a group, and of the earlier groups whose position it has taken over.
 _OF_GROUP: Final = (
     "group_id IN (SELECT id FROM consumer_groups WHERE name = ?1 UNION ALL SELECT source_id"
     " FROM group_sources JOIN consumer_groups ON id = group_id WHERE name = ?1)"
@@ -206,6 +207,7 @@ def _change_in_job(connection: apsw.Connection, group_id: int, job_id: int) -> F
     if content_type != EVENT_TYPE:
         return None
     try:
+        # Read the first three fields of the job's first event.
         revision, topic, key = msgpack.unpackb(payload, strict_map_key=False)[0][0][:3]
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):  # a forged payload
         return None

@@ -24,7 +24,11 @@ _NO_TENANT: Final = ""  # not a valid name
 def next_turn(
     apply: Apply, group_id: int, priority: int, tenant: str | None, order_key: str | None
 ) -> int:
-    """Assign the turn of a job that becomes ready. Hot path."""
+    """Assign the turn of a job that becomes ready. Hot path.
+
+    Jobs with the same order key must keep their order. So the turn is never lower than that of the
+    tenant's ready or held jobs (states 1 and 2) with that key.
+    """
     if tenant is None and apply.version < MIXED_SINCE:
         return 0
     connection = apply.connection

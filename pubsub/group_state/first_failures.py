@@ -1,6 +1,9 @@
-"""When a handler with `retry_for` first failed an event, so that the next owner continues its time.
+"""Store when a handler first failed on an event, for the time limit of its option `retry_for`.
 
-A row is deleted with a later report, once the group has passed its event.
+A node keeps its retries in memory, so the time would start again whenever the partition moves to
+another node. The node therefore reports first failures with `hook.retrying`, and the next owner
+looks them up. Each report also deletes the rows up to the group's lowest *floor*, the revision up
+to which all events are completed.
 """
 
 from typing import Any, Final
@@ -57,5 +60,5 @@ def find(connection: apsw.Connection, group: str, revision: int) -> int | None:
 
 
 def forget(connection: apsw.Connection, group_id: int) -> None:
-    """Give all events of a group their whole time again."""
+    """Restart the `retry_for` time of all events of a group."""
     connection.execute("DELETE FROM first_failures WHERE group_id = ?", (group_id,))

@@ -1,7 +1,13 @@
-"""Carry positions over to a group whose patterns differ from those that were read so far.
+"""Keep a handler's progress when the topic patterns of its consumer group change.
 
-The group restarts at the lowest of these positions, and keeps each of them with its pattern. So it
-repeats no event, still finds those of a pattern that it has lost, and continues one that returns.
+Suppose that a handler for `a.*` at revision 100 and one for `b.*` at revision 150 are merged. The
+new group restarts at 100, and must skip the `b.*` events up to 150. It therefore stores each
+*former pattern* with the position that was reached for it. So it repeats no event, still handles
+the backlog of a pattern that was removed, and continues a pattern that is added again.
+
+A position (`inheritance`) has a *floor* for each partition, up to which all events are completed
+except those listed as `waiting`. The *sources* are the groups whose positions are taken over. A
+group with several patterns stores them as one string, separated by spaces.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -97,6 +103,7 @@ def merge(
         FormerPattern(new, apply.revision, start) for new in patterns if new not in by_pattern
     ]
     _, floors, _, waiting = _lowest(former, floor_max, resumed=patterns)
+    # Keep all patterns that may still have unhandled events, and the newest of the others.
     former.sort(key=lambda each: (-each.until, each.pattern))
     lowest = min([*floors, *waiting])
     needed = sum(each.until >= lowest for each in former)
@@ -118,6 +125,10 @@ def _lowest(former: Sequence[FormerPattern], floor_max: int, resumed: Collection
 
 
 def _patterns_of(apply: Apply, group: Group, position: Position) -> Iterator[FormerPattern]:
+    """Yield a group's current and former patterns, each with a position reached for it.
+
+    A former pattern appears twice: as it was stored, and with the group's progress since then.
+    """
     for pattern in split_patterns(group.pattern):
         yield FormerPattern(pattern, apply.revision, position)
     for each in load(apply.connection, group.name):

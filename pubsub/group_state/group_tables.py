@@ -1,6 +1,10 @@
 """The tables of consumer groups, and the statements that several operations share.
 
 Only group operations use this module; other code reads through `groups`.
+
+A partition's *floor* is the revision up to which all of its events are completed. *Completions* are
+the events above the floor that have finished out of order. An idle group may *sleep*, and then has
+no partition rows (`sleeping`).
 """
 
 from collections.abc import Sequence

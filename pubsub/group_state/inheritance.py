@@ -1,11 +1,18 @@
 """Carry a group's position over to another number of partitions, or to another group.
 
-Merged partitions had different floors, and the new one must start at the lowest. So the group keeps
-the former floors and completions as its *inherited position*, and its members skip the events that
-this covers. Only the hook service does that, so only the groups of handlers inherit.
+A partition's *floor* is the revision up to which all of its events are completed. *Completions* are
+the finished events above it. If partitions with the floors 100 and 150 are merged, the new one must
+start at 100, without repeating what the second has done. So the group keeps the former floors and
+completions as its *inherited position*, and its members skip the events that this covers. Only the
+hook service does that, so only the groups of handlers inherit. The groups that one takes over from
+are its *sources*.
 
-A snoozed event holds its partition's floor for long. The completions above it are then *folded*
-into the same position, so that they do not pile up (docs/adr/0084-snoozed-keys.md).
+Partition counts are powers of two. A key's *slot* is its partition at the highest count, so `slot %
+count` is its partition at any count.
+
+The same position has a second use. An event that its handler has snoozed (postponed) holds back the
+floor, and completions pile up above it. They are then *folded*: replaced by a higher inherited
+floor, with the snoozed events as `waiting` exceptions (docs/adr/0084-snoozed-keys.md).
 """
 
 from collections.abc import Mapping, Sequence

@@ -3,6 +3,11 @@
 Each name has the definition of the newest running worker that has it. So a deploy, a rollback and
 the removal of a function all follow from which workers run. While an owner has no worker, its last
 definitions stay.
+
+A *definition* holds the default options of the jobs with one name or name pattern. Its *owner* is
+the principal whose worker registered it. Jobs may have been submitted before the definition
+arrived. The defaults that they lack are its *late options*, and a *backfill* adds them
+(pubsub/jobs/backfill.py).
 """
 
 from hashlib import blake2b

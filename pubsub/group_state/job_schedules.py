@@ -1,7 +1,11 @@
 """The schedules that a queue's definitions declare (docs/adr/0091-periodic-jobs.md).
 
-A new or changed row is pending until the leader has computed its first slot, and has installed it
-as an ordinary schedule (hooks/schedules/periodic.py). Deleting the row deletes that schedule.
+A new or changed row is pending until the leader has computed its first run time, and has installed
+it as an ordinary schedule (hooks/schedules/periodic.py). Deleting the row deletes that schedule.
+
+A worker registers these schedules with its job functions. The *owner* of a row is that worker's
+principal, and its *program* identifies the worker's application across versions. A schedule ends
+when its owner's running workers no longer declare it, but not merely because all of them are down.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -89,7 +93,10 @@ def _delete(connection: apsw.Connection, group_id: int, name: str) -> None:
 
 
 def _delete_with_jobs(apply: Apply, group_id: int, name: str) -> None:
-    """The function is gone, so the schedule's jobs would wait forever. A running one may finish."""
+    """Delete a schedule whose function is gone, and let its waiting jobs expire.
+
+    No worker would ever run them. A running job may finish.
+    """
     for job_id in _unfinished_jobs(apply.connection, group_id, name):
         if apply.jobs.may_expire(job_id):
             deadlines.remove_expiry(apply, job_id)

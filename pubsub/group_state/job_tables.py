@@ -5,6 +5,10 @@ members of a competing group do with events (pubsub/consumer_groups/competing.py
 stored here and not in the log, so that no job holds back retention.
 
 A job's id is the revision of its submission event, which is the cause of all its later events.
+
+The indexes name states by number: 1 is READY, 2 is HELD (due, but blocked by a key or a limit), and
+3 is RUNNING. The *steady clock* is the cluster's clock that follows real time and never jumps. The
+*elapsed clock* is the cluster's clock that runs only while there is a leader.
 """
 
 import json
@@ -40,7 +44,9 @@ from tremula.limits.events import (
 SLICED_BY_BYTES_SINCE: Final = 10
 LARGE_RESULTS_SINCE: Final = 13
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
-_ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)  # its start
+# How the content of a job begins after its data was erased: the msgpack header of an array of five
+# items, an empty payload, and a special content type.
+_ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)
 IS_ERASED: Final = (
     f"SELECT instr(content, x'{_ERASED_CONTENT.hex()}') = 1 FROM job_contents"
     " WHERE length(content) < 4096"
@@ -182,7 +188,10 @@ class Job(NamedTuple):
     order_key: str | None
     limit_key: str | None
     limit_jobs: int
-    held_by: str | None  # =ORDER_KEY, #LIMIT_KEY, ~BUCKET of a rate, >JOB_ID, @NAME, or "expired"
+    # What blocks a held job: "=" and its order key, "#" and its concurrency key, "~" and the bucket
+    # of its rate, ">" and the id of another debounced job, "@" and a function at its limit, or
+    # "expired".
+    held_by: str | None
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None
@@ -435,7 +444,10 @@ def result_bytes_max(version: int) -> int:
 
 
 def deletable(connection: apsw.Connection, jobs: list[Job], version: int) -> list[Job]:
-    """Return as many of the first jobs as one command may delete: each page of them is read."""
+    """Return as many of the first jobs as one command may delete.
+
+    The limit is in bytes, because SQLite reads every page that it frees.
+    """
     if version < SLICED_BY_BYTES_SINCE:
         return jobs
     results: dict[int, int] = {}

@@ -1,9 +1,18 @@
 """A queue during one operation: dispatch jobs to workers and record their outcomes.
 
-Ready jobs are dispatched by priority, and by turn within a priority. Every tenth job is taken from
-the lowest priority, so that those do not starve. A job that is blocked by another job with the same
-key is held until the key is free. The running jobs of a key are counted from their rows, so there
-is no counter that could drift.
+The state machine loads a `Queue` for each operation. A worker's fetch calls `claim`, and its
+outcomes call `complete`, `record_failure`, `postpone` or `dead_letter`.
+
+Ready jobs are dispatched by priority, and then by *turn*, a number that makes tenants alternate
+(`fairness`). Every tenth job is taken from the lowest priority, so that those do not starve.
+
+Jobs with the same *order key* run one at a time: the column `leads` marks the job that has the key,
+also between its retries. A *limit key* allows `limit_jobs` at a time. They are counted from their
+rows, so no counter can drift. A claim *holds* a blocked job, so that later claims need not read it,
+until `release_keys` makes it ready. Its `held_by` is "=" and the order key, or "#" and the limit
+key. In SQL, state 1 is READY and state 3 is RUNNING.
+
+The `*_SINCE` constants let Raft entries of older releases apply as they did then.
 """
 
 from __future__ import annotations
@@ -53,7 +62,7 @@ LOSS_EXPLAINED_SINCE: Final = 10
 """From this entry version, the error of a lost attempt names its likely causes."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
-_HOLD_COST: Final = 3  # for a rate, a debounced version or a woken job, in scanned jobs
+_HOLD_COST: Final = 3  # holding or waking a job takes as long as scanning this many
 _KEYED: Final = ""
 """Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
@@ -75,7 +84,7 @@ class Queue(CompetingGroup):
                 (self.id,),
             ).get
         )
-        self._examined = 0
+        self._examined = 0  # the jobs that this operation has scanned, which bounds its time
 
     @property
     def queue(self) -> str:
@@ -101,7 +110,7 @@ class Queue(CompetingGroup):
                 claims.is_outdated, claims.rows_max = False, 1
                 self._examined += _HOLD_COST
                 self._claim_interleaved(claims)
-        elif jobs_left > 0:
+        elif jobs_left > 0:  # an entry of an older release
             total = self._claimed + jobs_left
             from_lowest = total // LOWEST_FIRST_EVERY - self._claimed // LOWEST_FIRST_EVERY
             self._claim_from(self._priorities(is_reversed=True), claims, jobs_left - from_lowest)
@@ -120,6 +129,8 @@ class Queue(CompetingGroup):
         highest = next(self._priorities(), None)
         if highest is not None and highest == next(self._priorities(is_reversed=True)):
             self._claim_from([highest], claims, 0)  # the usual case needs few queries
+        # Alternate between up to nine jobs from the highest priorities and one from the lowest.
+        # `leave` is how many are still wanted after a step. A step that falls short ends the loop.
         leave = claims.jobs_left
         while 0 < claims.jobs_left == leave and not claims.is_outdated:
             until_lowest = -(self._claimed + len(claims.events) + 1) % LOWEST_FIRST_EVERY
@@ -164,7 +175,11 @@ class Queue(CompetingGroup):
                 return
 
     def _claim_some(self, rows: list[Any], claims: Claims) -> None:
-        plain: list[tuple[int, int]] = []
+        """Start each of these jobs, or hold it if something blocks it.
+
+        The column `check` is "expired", "rate" if the job has its own rate limit, or None.
+        """
+        plain: list[tuple[int, int]] = []  # jobs without keys, which start in one statement
         now_ms = self._apply.wall_ms
         queue = self.queue
         for *row, is_debounced in rows:
@@ -247,6 +262,7 @@ class Queue(CompetingGroup):
         return int(execute(query, (self.id, limit_key)).get)
 
     def _hold(self, claims: Claims, job_id: int, key: str, limit_key: str | None) -> None:
+        """Hold a job for `key`. It leads its order key, unless that is what blocks it."""
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
             (HELD, key, key[0] != "=", job_id),
@@ -281,6 +297,7 @@ class Queue(CompetingGroup):
     # --- rate limit ---
 
     def _rate_allowance(self) -> int:
+        """Return the tokens in the queue's token bucket, which is full again at `_full_us`."""
         rate_jobs, rate_ms = self._rate
         if not rate_ms:
             return self.settings.max_in_flight

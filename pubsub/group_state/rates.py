@@ -3,6 +3,10 @@
 The jobs of a queue with the same rate and rate key share a token bucket, and each start takes a
 token. Due jobs stand in the bucket's line, and only as many as it has tokens are admitted to the
 ready jobs. The others are held, where no claim reads them, until `job.due` admits them.
+
+A *claim* is a worker's request for jobs. `job.due` is the operation that the leader proposes when a
+stored due time has come. A bucket stores no token count, only the time `full_us` at which it is
+full again. Taking a token moves that time forward by one interval.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ CREATE TABLE IF NOT EXISTS job_buckets(
 CREATE INDEX IF NOT EXISTS job_buckets_by_due ON job_buckets(due_ms) WHERE due_ms IS NOT NULL;
 """
 _LINE: Final = "job_rates WHERE group_id = ? AND bucket = ? AND is_admitted = ?"
-# A retry may have kept its concurrency slot, so it must not stand behind jobs that wait for that.
+# A line is ordered by priority. But a retry with a concurrency key goes first: it may still occupy
+# the slot for which the other jobs wait.
 _RANK: Final = f"iif(limit_key NOT NULL AND started_ms NOT NULL, -{INTEGER_MAX}, priority)"
 
 
@@ -67,7 +72,7 @@ class _Bucket:
         self._key = (group_id, name)
         self._rate_jobs = rate_jobs
         self._rate_ms = rate_ms
-        self._interval_us = -(-rate_ms * 1000 // rate_jobs)
+        self._interval_us = -(-rate_ms * 1000 // rate_jobs)  # the time for one token, rounded up
         self._now_us = apply.steady_ms * 1000
         self._full_us = max(full_us, self._now_us)
 
@@ -200,7 +205,7 @@ def charge_or_hold(apply: Apply, job_id: int) -> bool:
 
 
 def withdraw(apply: Apply, job_id: int) -> None:
-    """Release the slot of a job that is about to be cancelled, delayed or moved."""
+    """Take a job out of its line, because it is about to be cancelled, delayed or moved."""
     if found := _load(apply, job_id):
         bucket, _, _ = found
         _remove_from_line(apply, job_id)
@@ -224,7 +229,7 @@ def next_due(connection: apsw.Connection) -> int | None:
 
 
 def admit_due(apply: Apply, steady_ms: int, limit: int) -> int:
-    """Admit jobs from the buckets that are due. Return the number of both, at most `limit`."""
+    """Admit jobs from the due buckets. Return the buckets plus the jobs, at most `limit`."""
     rows: list[Any] = apply.connection.execute(
         "SELECT group_id, bucket, rate_jobs, rate_ms, full_us FROM job_buckets WHERE due_ms <= ?"
         " ORDER BY due_ms, group_id, bucket LIMIT ?",

@@ -1,6 +1,11 @@
-"""The reservations of entry version 13, which `reservations` replaces. Do not change them.
+"""Key reservations as Raft entries of version 13 apply them. Newer ones use `reservations`.
 
-Each conflict reserves all keys that were read, without a limit on how often.
+Do not change this code: nodes of an older release must reach the same state from those entries.
+
+A handler's transaction *conflicts* if a key that it has read changes before it commits. It then
+runs again, and reserves all keys that it has read, without a limit on how often. The transactions
+of newer events may not write those keys, so the oldest one makes progress. After repeated
+conflicts, ordinary writes to the keys are briefly delayed too.
 """
 
 from collections.abc import Iterable, Sequence
@@ -29,7 +34,11 @@ CREATE INDEX IF NOT EXISTS key_reservations_by_delay ON key_reservations(delay_u
 
 
 def validate(apply: Apply, events: Sequence[int], check: Any, writes: Any) -> Rejection | None:
-    """See `contention.validate`."""
+    """Reject a transaction whose reads have changed, or whose writes are reserved.
+
+    `events` are the revisions that it handles. `check` is `[operation, [reads, reserve_ms,
+    positions of read-only keys]]`, of which the last two are optional.
+    """
     revision = min(events)
     has_reservations = _exist(apply)
     if has_reservations:

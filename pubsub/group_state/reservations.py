@@ -1,9 +1,16 @@
 """Reserve what a transaction has read, for a few runs after a conflict (docs/adr/0101).
 
-A reservation stops the transactions of newer events, so the oldest makes progress. The first
-conflict reserves what has changed, the second everything that was read, and the third also delays
-all other writes (cluster/core/server/write_delays.py). A reservation that ends without a commit has
-a *cooldown*, during which the same function reserves nothing if it loses on that key.
+The transaction of a handler or job *conflicts* if something that it has read changes before it
+commits. It then runs again, and on a busy key it could lose every time. A reservation stops the
+transactions of newer events from writing the key, so the oldest makes progress. It escalates:
+
+1. The first conflict reserves what has changed.
+2. The second reserves everything that was read.
+3. The third also delays all other writes (cluster/core/server/write_delays.py), unless the function
+   is too slow for them to wait.
+
+A reservation that ends without a commit has only obstructed others. A *cooldown* follows, during
+which the same function (the *source*) reserves nothing if it conflicts on that key.
 """
 
 from collections.abc import Iterable
@@ -66,7 +73,7 @@ class Conflict(NamedTuple):
     source: str
     revision: int
     reserve_ms: int
-    writable: set[Span]  # what it has read, and its token may write
+    writable: set[Span]  # what it has read, and has the permission to write
     changed: set[Span]
 
     @property
@@ -118,10 +125,13 @@ def reserve(apply: Apply, conflict: Conflict) -> bool:
     taken = {span for span, row in active.items() if row.revision < conflict.revision}
     held = {span for span, row in active.items() if row.revision == conflict.revision}
     available = conflict.writable - cooling - taken
+    # A reservation is useless unless it covers everything that has caused the conflict.
     if not changed <= available:
         _delete(apply, conflict, held)
         return changed - available <= taken  # its turn follows that of an older event
-    if not held:  # a key that is known to be busy must hold first
+    # This is the first conflict. If some changed keys were reserved before, reserve only those, so
+    # that no others are blocked until a reservation has worked on the busy ones.
+    if not held:
         _store(apply, conflict, changed.intersection(rows) or changed, rows, conflicts=1)
         return True
     last = max(rows[span] for span in held)
@@ -133,7 +143,7 @@ def reserve(apply: Apply, conflict: Conflict) -> bool:
         if now_ms < last.delay_until_ms:
             return True  # a delay is never extended, so all nodes end it together
         has_failed = last.delay_until_ms > 0
-    if has_failed:
+    if has_failed:  # the last stage has not helped: end the reservation, which starts its cooldown
         lost = held & changed or held
         _delete(apply, conflict, held - lost)
         ends = [(now_ms, *key) for key in _primary_keys(conflict, lost)]

@@ -1,7 +1,11 @@
-"""The names of delayed events that are timers. A row lasts until its timer's outcome is committed.
+"""The table of timers: named, delayed events that are delivered to one handler.
 
-A timer names its group through an *owner*, so that renaming a handler changes a few rows, however
-many timers it has. There is one for each pattern, because a `HookGroup` may be split again.
+The event itself is stored with the other delayed events. Its row here lets it be replaced or
+cancelled by name, even after it has fired, until the handler's outcome is committed.
+
+A timer refers to its handler's consumer group through an *owner* row. So renaming a handler changes
+a few rows, however many timers it has. A group has one owner for each topic pattern, because a
+handler with several patterns (`HookGroup`) may later be split.
 """
 
 from typing import Final
@@ -55,7 +59,7 @@ def ensure_owner(connection: apsw.Connection, group: str, pattern: str) -> int:
 
 
 def transfer(connection: apsw.Connection, group: str, heir: str | None, pattern: str = ">") -> None:
-    """Give a group's timers of a pattern to another group, or with None to the purge."""
+    """Give a group's timers of a pattern to the group `heir`. With None, they are deleted later."""
     rows = connection.execute("SELECT id, pattern FROM timer_owners WHERE group_name = ?", (group,))
     moved = [(heir, owner) for owner, own in rows if patterns_overlap(own, pattern)]
     connection.executemany("UPDATE timer_owners SET group_name = ? WHERE id = ?", moved)

@@ -1,8 +1,11 @@
 """Lease a worker no more jobs of a function than the limit that it has registered.
 
-A claim holds the further ones, so that the jobs behind them get the worker's other slots. The next
-claim of any worker with capacity for that function wakes them. The running jobs are counted from
-the leases, so there is no counter that could drift.
+When a worker claims (fetches) jobs, those beyond the limit are *held*: they leave the ready jobs,
+and their column `held_by` names the function. So the jobs behind them get the worker's other slots.
+The next claim of any worker with capacity for that function wakes them. The running jobs are
+counted from the leases, so there is no counter that could drift.
+
+A job's *turn* is its position among the jobs of its priority (`fairness`).
 """
 
 import json
@@ -19,7 +22,7 @@ from tremula.limits.events import JOBS_DUE_MAX
 
 MARK: Final = "@"
 """The prefix of a function's name in `held_by`."""
-_AFTER_MARK: Final = chr(ord(MARK) + 1)
+_AFTER_MARK: Final = chr(ord(MARK) + 1)  # ends the range of values that start with MARK
 _HELD: Final = "jobs INDEXED BY jobs_held WHERE group_id = ?1 AND held_by = ?2"
 _WAKE: Final = f"""
 UPDATE jobs SET state = {READY}, held_by = NULL WHERE id IN (

@@ -1,6 +1,11 @@
-"""How often a hook's worker was lost while it ran an event (docs/adr/0096).
+"""Count how often a hook's worker was lost while it ran an event (docs/adr/0096).
 
-A row is deleted with a later report, once the group has passed its event.
+One event may crash every worker that gets it. A worker runs many events at once, so a loss does not
+show which one is at fault. After `SUSPECT_FROM` losses an event is a *suspect*, and runs alone.
+After `ALONE_MAX` further losses it fails.
+
+Each report also deletes the rows up to the group's lowest *floor*, the revision up to which all
+events are completed.
 """
 
 from collections.abc import Iterable

@@ -3,6 +3,10 @@
 The count is computed on demand from the event index, so nothing is counted on the write path.
 Ranges that the index does not cover are scanned up to a limit, and all events beyond it count as
 pending.
+
+In the arguments, `floor` is the revision up to which the group has completed everything, `state` is
+the database with the log, and `parts` are the pieces of the index, each for a range of revisions.
+An *addressed* event, such as a redrive, is for one named group, whatever its pattern.
 """
 
 from __future__ import annotations
@@ -168,6 +172,7 @@ def _find_scanned(
     examined, size = 0, 0
     matches = cache(compiled(pattern).matches)
     patterns = [each for each in split_patterns(pattern) if each not in ADDRESSED]
+    # Decode only the batches whose bytes contain the group's name or the start of a pattern.
     needles = [msgpack.packb(group), *map(_stored_prefix, patterns)]
     for batch in log.batches(state, first):
         if batch.first_revision > last:

@@ -3,12 +3,13 @@
 The index is local to a node and derived from the log alone. Queries return the same results if it
 is lost, lagging or being rebuilt, so it is optimized for cheap writes.
 
-A *posting* is one integer that combines the hash of a term with the revision of an event that has
-it. The postings of the newest events are in memory (`RecentIndex`). When there are enough, they are
-written as a *run*: a sorted, immutable list of postings in blocks. A term that all events of a run
-share, as an actor or topic often is, has no postings and is listed in the run's row instead.
-Sixteen adjacent runs are merged into one of the next level, in bounded steps. Runs cover disjoint
-revision ranges, so a query reads them one by one from either end and stops when its page is full.
+A *posting* records that an event has a term. It is the integer `hash << 32 | low 32 bits of the
+revision`, so sorted postings are grouped by term. The postings of the newest events are in memory
+(`RecentIndex`). When there are enough, they are written as a *run*: a sorted, immutable list of
+postings in blocks. A term that all events of a run share, as an actor or topic often is, has no
+postings and is listed in the run's row instead. Sixteen adjacent runs are merged into one of the
+next level, in bounded steps. Runs cover disjoint revision ranges, so a query reads them one by one
+from either end and stops when its page is full.
 
 Hashes can collide, so readers must check the events themselves. A run is dropped only when its last
 event leaves the log. Until then, the index may return revisions that the log no longer has.
@@ -30,9 +31,9 @@ FORMAT: Final = 3
 
 BLOCK_POSTINGS: Final = 500  # 4000 bytes: one file page, the unit that a lookup reads
 
-_DENSE: Final = 16  # postings worth reading in bulk per candidate
+_DENSE: Final = 16  # up to this many postings for each candidate, read the whole range
 
-LIVE, GROWING, DEAD = range(3)
+LIVE, GROWING, DEAD = range(3)  # a run is in use, is being written by a merge, or awaits deletion
 
 SCHEMA: Final = """
 CREATE TABLE position(
@@ -178,6 +179,7 @@ class RunSource:
             if descending:
                 part.reverse()
             found += part
+            # Stop if the term's postings end within this block.
             if left > 0 if descending else right < len(block):
                 break
             at += -1 if descending else 1

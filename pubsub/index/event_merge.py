@@ -1,6 +1,11 @@
 """Merge adjacent runs of the event index, and delete the merged ones.
 
 All work is done in steps of about a millisecond, each in its own transaction.
+
+The index is a log-structured merge tree (`event_index`). A *run* is a sorted list of *postings*,
+each `term hash << 32 | low 32 bits of a revision`, stored in blocks with the ids `run id << 32 |
+number`. A *stretch* replaces the postings of a term that all events of a range share. A merge
+writes a GROWING run. When that is complete, it becomes LIVE, and its inputs become DEAD.
 """
 
 from __future__ import annotations
@@ -109,6 +114,7 @@ class Merger:
             neighbours: list[Run] = []
             for run in every:
                 alike = run.level == level and not self._is_merging(run)
+                # Postings omit the high bits of a revision, so those must be equal within a run.
                 if neighbours and run.first_revision >> 32 != neighbours[0].first_revision >> 32:
                     neighbours = []
                 neighbours = [*neighbours, run] if alike else []

@@ -8,6 +8,10 @@ time but never change the result.
 
 The work for a page is proportional to what it finds, and is bounded. A page that reaches the bound
 says where to continue, and may hold few events or none.
+
+A *term* is a field with a value, such as the actor "ann". Its *postings* are the index entries for
+the events that have it. A *clause* lists alternative terms, such as the topics that match a
+pattern.
 """
 
 from bisect import bisect_left

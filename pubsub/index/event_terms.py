@@ -1,6 +1,12 @@
 """The searchable terms of an event, and the in-memory index of the newest events.
 
-A posting is one integer: 30 bits of a term's hash, and the low 32 bits of a revision.
+A *term* is a field with a value, such as the actor "ann". A *posting* records that an event has a
+term. It is the integer `hash << 32 | low 32 bits of the revision`, so sorted postings are grouped
+by term. Variables called `number` hold such a hash.
+
+`RecentIndex` collects postings until there are enough for a *run*, a sorted list that `event_index`
+writes to disk. For a term that all of its events share, a run stores only the range of revisions,
+called a *stretch*.
 """
 
 from bisect import bisect_left, bisect_right

@@ -1,6 +1,13 @@
 """Give unfinished jobs the options of a definition that was registered after their submission.
 
-`job.due` does this in slices. Meanwhile the queue starts no job, so that none runs without its key.
+A *definition* holds the default options that a worker declares for a job function, such as its
+order key or priority. For each earlier job, this module reconstructs the submitted options from the
+job's rows, and stores the defaults that it lacks. An explicit option that looks unset there, such
+as the priority "normal", is recorded as an *override* at submission, so that no default replaces
+it.
+
+The leader's timer operation `job.due` does this for a bounded number of jobs at a time. Meanwhile
+the queue starts no job, so that none runs without its order key.
 """
 
 from typing import Any, Final
@@ -24,7 +31,8 @@ from tremula.limits.events import (
 )
 
 _NORMAL: Final = "normal"
-_ONLY_BEFORE_START: Final = (*job_definitions.TIMES, "rate_ms")  # a run may be half done
+# These options could delay or cancel a job that is half done, so a started job does not get them.
+_ONLY_BEFORE_START: Final = (*job_definitions.TIMES, "rate_ms")
 
 
 def record_overrides(apply: Apply, job_id: int, options: dict[str, Any]) -> None:
@@ -145,14 +153,18 @@ def _add_policy(apply: Apply, queue: Queue, job: Job, policy: dict[str, Any]) ->
 
 
 def _place(apply: Apply, queue: Queue, job: Job, options: dict[str, Any]) -> None:
-    """Store what decides a job's turn. A held job is released, and a claim checks it again."""
+    """Store a job's keys, tenant and priority, which decide when it is dispatched.
+
+    A held (blocked) job becomes ready, and the next claim checks it again.
+    """
     execute = apply.connection.execute
     rates.withdraw(apply, job.id)
     key = options.get("key")
     tenant = options.get("tenant")
     priority = rank_of(options.get("priority") or _NORMAL)
     state = READY if job.state == HELD else job.state
-    if key != job.order_key:  # two leaders of a key would wait for each other
+    # `leads` marks the job that has the order key. Two such jobs would wait for each other.
+    if key != job.order_key:
         execute(
             "UPDATE jobs SET order_key = ?1, leads = state = ?2 AND NOT EXISTS(SELECT 1 FROM jobs"
             " WHERE group_id = ?3 AND order_key = ?1 AND leads = 1) WHERE id = ?4",

@@ -1,4 +1,9 @@
-"""Changes to jobs that come from timers and operators, and progress notes from workers."""
+"""Changes to jobs that come from timers and operators, and progress notes from workers.
+
+The state machine calls these functions for the `job.*` operations. The leader proposes `job.due` at
+the time that `next_due` returns. A job's `due_ms` is its start time while it is scheduled, and its
+deletion time once it has ended.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -194,6 +199,10 @@ def cancel_one(apply: Apply, queue: Queue, job: Job) -> None:
 
 
 def _request_cancel(apply: Apply, job: Job) -> bool | None:
+    """Ask a workflow to end itself, and return whether that request is new.
+
+    Return None if the job has to be cancelled in the ordinary way.
+    """
     is_active = job.ended_ms is None and not job.is_cancelling
     return apply.jobs.request_cancel(job.id) if is_active else None
 

@@ -60,6 +60,11 @@ def move(apply: Apply, queue: Any, job_ids: Any, to: Any) -> int | Rejection:
 
 
 def _move(apply: Apply, source: Queue, target: Queue, job: Job) -> None:
+    """Move one job, and wake the jobs of the source queue that it has blocked.
+
+    A held (blocked) job becomes ready, because the target checks its keys again. `turn` is its
+    position within its priority, and `leads` marks the job that has an order key.
+    """
     execute = apply.connection.execute
     rates.withdraw(apply, job.id)
     state = READY if job.state == HELD else job.state

@@ -1,4 +1,8 @@
-"""Create, configure and list queues. The first job or worker creates a queue implicitly."""
+"""Create, configure and list queues. The first job or worker creates a queue implicitly.
+
+A queue is a competing consumer group whose members are its workers. So some of its options are
+settings of that group, and the others are columns of `job_queues`.
+"""
 
 from typing import Any, Final
 
@@ -93,7 +97,8 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
             named: dict[str, Any] = {shared: changed}
             settings = settings._replace(**named)
         elif name in _QUEUE_ONLY_OPTIONS:
-            # Only a new rate refills the rate limit; earlier entries refill it for any option.
+            # Setting `full_us` to 0 refills the token bucket of the queue's rate limit. Only a
+            # changed rate does that, but in the entries of older releases any option does.
             is_rate, is_old = name.startswith("rate_"), apply.version < _IDEMPOTENT_SINCE
             apply.connection.execute(
                 f"UPDATE job_queues SET {name} = ?1,"

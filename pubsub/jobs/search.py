@@ -35,7 +35,11 @@ def register_functions(connection: apsw.Connection) -> None:
 
 
 def _bytes_after_length(length_bytes: int) -> str:
-    """Return SQL for a msgpack byte string that is the first item of the array `content`."""
+    """Return SQL for a msgpack byte string that is the first item of the array `content`.
+
+    Byte 1 is the array's header, and byte 2 the type: c4, c5 or c6 for a big-endian length of 1, 2
+    or 4 bytes. The length and the data follow.
+    """
     length = "0"
     for position in range(3, 3 + length_bytes):
         # SQLite has no function for the value of a byte, so look up its position among all bytes.

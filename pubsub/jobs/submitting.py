@@ -1,4 +1,13 @@
-"""Submit a job, and resolve a conflict with an existing job that has the same unique key."""
+"""Submit a job, and resolve a conflict with an existing job that has the same unique key.
+
+`submit` adds the defaults that the queue's workers have registered, looks for a duplicate, applies
+the option `if_exists` to it, and inserts the job. A *derived* unique key is one that was computed
+from the job's name and arguments. With `debounce`, each duplicate postpones the start, but not
+beyond a latest time that the first submission sets.
+
+The *entry version* (`apply.version`) is the feature level of a Raft entry. Older entries must keep
+their old behaviour, so that nodes of every release reach the same state.
+"""
 
 from typing import Any, Final
 
@@ -188,7 +197,8 @@ def _debounce(apply: Apply, known: Job | None, options: dict[str, Any]) -> tuple
         return None, own_latest_ms
     if latest_ms > apply.steady_ms:
         return if_exists, latest_ms
-    # It keeps its place in the queue, or it would never start while there is a backlog.
+    # The existing job has reached its latest start, and must keep its position in the queue.
+    # Otherwise it would never start while there is a backlog.
     return (RETURN if if_exists == RESCHEDULE else None), own_latest_ms
 
 

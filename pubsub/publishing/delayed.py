@@ -4,6 +4,10 @@ A delay is measured on the steady clock, and an absolute time on the corrected w
 leader proposes publishing due events. Each is published once, never early, in (due, id) order, and
 gets its revision, time and position at that moment. It keeps the actor, correlation id and other
 metadata of the original request, but a long delay resets its hop count.
+
+The *steady clock* is the cluster's clock that follows real time and never jumps. The wall clock is
+that clock plus an offset, which can be corrected. A *timer* is a delayed event with a name, which
+goes to one handler instead of its topic (`timer_table`).
 """
 
 from typing import Any, Final, NamedTuple
