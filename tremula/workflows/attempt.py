@@ -1,5 +1,8 @@
 """One attempt of a run's job: its requests to the cluster, and the reason for which it ends.
 
+A run of a workflow is a job, and its journal records the outcomes of its steps and waits. Each
+attempt calls the function from the start, and replays those outcomes.
+
 Only what the journal records may reach the function as an ordinary exception. Anything else, such
 as a lost lease, unwinds it with `Suspended`: a replay would not take the same `except` branch.
 
@@ -111,7 +114,10 @@ class Attempt:
 
     @property
     def is_process_tainted(self) -> bool:
-        """See `SupervisedChannel`, for which `isinstance` is too slow here. Hot path."""
+        """Whether any sync code was interrupted in this process, which is then replaced.
+
+        Only a `SupervisedChannel` knows that, but `isinstance` is too slow here. Hot path.
+        """
         return getattr(self._channel, "is_process_tainted", False)
 
     @property
@@ -128,7 +134,7 @@ class Attempt:
         return round((self.runtime.now() - moment) * 1000)
 
     def units(self, effects: list[Effect], traceparent: str | None = None) -> list[Any]:
-        """Return effects in the form that requests take."""
+        """Return effects as requests take them: [[job id, effects, optional traceparent]]."""
         if not effects:
             return []
         unit: list[Any] = [self.job_id, [each.to_wire() for each in effects]]
@@ -162,6 +168,8 @@ class Attempt:
                     raise self.give_up(error.message()) from None
                 if not is_temporary(error):
                     raise
+                # Only a step's result is worth resending, because the step would otherwise run
+                # again.
                 if request != "workflow.step":
                     raise self.postpone(error.message()) from None
                 if self.runtime.now() >= resend_until:

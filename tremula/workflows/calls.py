@@ -1,4 +1,8 @@
-"""The common base of a workflow function's calls: steps, waits and children."""
+"""The common base of a workflow function's calls: steps, waits and children.
+
+The journal is the cluster's record of a run. `Execution` calls `start` until the call's entry there
+has an outcome, and then `result`. In a replay the entry already has one, so only `result` runs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class Call(ABC):
         self.attempt = journal.attempt
         self.name = name  # with its count, if the name is repeated
         self.kind = kind
-        self.fingerprint = fingerprint
+        self.fingerprint = fingerprint  # a checksum of its arguments
         self.handled_error = sys.exception()  # if it was made in `except` or `finally`
         self.is_cleanup = self.handled_error is not None
         self.task: Any = None  # that awaits it
@@ -63,7 +67,11 @@ class Call(ABC):
         raise StepFailed(self.name, entry.error or "")
 
     async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> Entry:
-        """Write the call's entry. Its details go between `args` and `last`. Hot path."""
+        """Write the call's entry with a request, and add it to the local journal. Hot path.
+
+        If the cluster supports them, details for later replays go between `args` and `last`. They
+        include the pending receipts, which record the order in which the function got its outcomes.
+        """
         journal = self.journal
         receipts = journal.take_receipts()
         if journal.has_details:

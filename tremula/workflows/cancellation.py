@@ -1,5 +1,9 @@
 """Decide which calls the cancellation of a run interrupts: one in each of its branches.
 
+A call is a step or a wait, with an entry in the run's journal. A branch is a task of the workflow
+function. Calls in `except` or `finally` are cleanup, and are not interrupted. A cancellation passes
+through three stages:
+
     requested   the worker knows of the cancellation, and no call has recorded it
     reached     a call has found its entry cancelled
     raised      one branch has got `RunCancelled`, and may clean up. Each other branch is unaware,
@@ -36,6 +40,7 @@ class Cancellation:
         self._is_raised = False
         self._unaware_tasks: set[Any] = set()  # existed then, and have not received it since
         recorded = journal.replay.recorded
+        # The entries before the first cancelled one, or all if none is cancelled.
         self._earlier = {e.name for e in takewhile(lambda e: e.state != CANCELLED, recorded)}
         self._was_recorded = len(self._earlier) < len(recorded)
 
@@ -84,6 +89,7 @@ class Cancellation:
             self._journal.entries[call.name] = Entry(call.name, call.kind, 0, CANCELLED)
 
     async def _interrupts(self, call: Call) -> bool:
+        """Return whether the cancellation applies to a call that is about to start."""
         if self._is_raised:
             # A task that was started since then knows no more than those that wait for it.
             return any(map(self.is_unaware, [call.task, *self._runtime.ancestors(call.task)]))

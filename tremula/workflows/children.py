@@ -1,4 +1,9 @@
-"""Start the children of a run, and return their results."""
+"""Start the children of a run, and return their results.
+
+Children are jobs or other workflows. All children of one call share an entry in the run's journal,
+which counts how many have started. They are submitted in pages, so `start` is called until
+`is_registered`, and can continue after a crash. The cluster ends the entry when all have ended.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`@workflow`: turn a workflow function into a job function, for nodes and worker programs."""
+"""`@workflow`: turn a workflow function into a job function, for nodes and worker programs.
+
+A run of a workflow is an ordinary job. The job function that is built here picks a runtime
+(blocking, asyncio or trio), and calls `run_attempt`, which replays the run's journal and continues
+it. With `on=`, the decorator also attaches a hook that starts a run for each matching event.
+"""
 
 from __future__ import annotations
 
@@ -198,6 +203,7 @@ def _leased_run(definition: Definition, context: Any) -> LeasedRun:
     submitted: Event = context.delivery.event
     if submitted.content_type == ERASED_TYPE:
         raise GiveUp("the run was erased")
+    # The node may append the result of `workflow.begin`, which saves that request.
     _payload, _content_type, _headers, *begun = submitted.data
     return LeasedRun(
         context=context,
@@ -210,7 +216,11 @@ def _leased_run(definition: Definition, context: Any) -> LeasedRun:
 
 
 def _claimed_origin(submitted: Event) -> int | None:
-    """Return the event that a job's header names, if that is also the cause of its submission."""
+    """Return the event that a job's header names, if that is also the cause of its submission.
+
+    `_start` writes that header as "REVISION" or "REVISION KEY". The run's waits see the events
+    after this revision.
+    """
     revision, _, _ = submitted.headers.get(EVENT_HEADER, "").partition(" ")
     cause = submitted.causation_id
     if isinstance(cause, int) and revision == str(cause):

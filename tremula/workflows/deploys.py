@@ -1,4 +1,15 @@
-"""Match the code of a workflow with a journal that other code has written."""
+"""Match the code of a workflow with a journal that other code has written.
+
+A run replays its journal, in which each step or wait has an entry under its name. After a deploy,
+the code may have calls without an entry, and the journal may have entries that no call has reached
+(`replay.unreached`). `look_ahead` is a dry run that checks whether the code will still reach one.
+This module handles four cases:
+
+- `run.patched` tells the code whether the run had passed that point before the deploy.
+- A new wait takes over the entry of a removed wait for the same event or signal.
+- A timeout that release 0.4 did not record happens again.
+- A removed wait gives back its signal, so that another wait can receive it.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +76,7 @@ async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhea
 
 
 def _can_replace(call: WaitCall, entry: Entry) -> bool:
+    """Return whether a new wait shares a source with an entry, and could have its outcome."""
     sources = sources_of(entry)
     if not any(on in call.sources for on in sources):
         return False

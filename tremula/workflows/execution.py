@@ -1,4 +1,17 @@
-"""Carry out the calls of a workflow function: from the journal if it has them, or else for real."""
+"""Carry out the calls of a workflow function: from the journal if it has them, or else for real.
+
+The journal is the cluster's record of a run, with an entry for each call (a step, a wait or
+children). Each attempt runs the function from the start. `Run` passes every call to `submit`, and
+awaiting the result runs `_perform`:
+
+    _open       notes which task makes the call; any but the function's own is a branch
+    _work       starts the call or waits for the cluster, until its entry has an outcome
+    _receive    returns or raises that outcome, in the same order as in earlier attempts
+
+A replay skips `_work`. The scheduler decides when each stage may proceed, and suspends the run if
+only waits are left. A call is *cleanup* if it is made in `except` or `finally`, and *interrupted*
+if the function has cancelled its task, as a timeout does.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +95,7 @@ class Execution:
         return PendingCall(self._restart(submission), self._expect_await("run.restart"))
 
     def _expect_await(self, name: str) -> Callable[[], object]:
+        """Note a call as not awaited yet, and return the function that clears the note."""
         self.unawaited[name] = None
         return partial(self.unawaited.pop, name, None)
 
@@ -209,6 +223,7 @@ class Execution:
     async def _restart(self, submission: Effect) -> NoReturn:
         journal = self.journal
         await self.scheduler.wait_for_restart()
+        # Pass on how far each source was read, so that the restarted run gets no event twice.
         sources = [[on.kind, on.name, on.of_key, at, at] for on, at in journal.cursors.items()]
         try:
             await self.scheduler.interruptions.record()

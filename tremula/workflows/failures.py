@@ -1,4 +1,10 @@
-"""End a run whose function has raised, and tell the cluster what a retry should repeat."""
+"""End a run whose function has raised, and tell the cluster what a retry should repeat.
+
+A retry replays the run's journal, and would meet the same recorded failure. So `abort` names the
+*culprits*: the calls whose failure or timeout has led to the exception. A retry runs those again.
+But the function may have reacted with a *compensation*, such as a refund in an `except` block.
+Continuing after that is unsafe, so it takes a forced retry.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,8 @@ class CallHistory:
     def __init__(self) -> None:
         self._opened: list[Call] = []
         self._closed: dict[Call, int] = {}  # in order, with the number of calls opened by then
-        self.cancelled: list[Call] = []  # with their task, and only cleanup has begun since
+        # The calls whose task was cancelled, if only cleanup calls have begun since.
+        self.cancelled: list[Call] = []
 
     def opened(self, call: Call) -> None:
         self._opened.append(call)
@@ -49,6 +56,8 @@ class CallHistory:
         if failed:
             since = dropwhile(lambda call: call.name not in failed, self._closed)
             return [call for call in since if call.name in failed or _is_interrupted(call)]
+        # No step has failed, so blame the last consecutive calls that were interrupted. After a
+        # timeout, skip any calls that have followed them.
         latest: Iterator[Call] = reversed(self._closed)
         if any(map(_is_timeout, causes)):
             latest = dropwhile(lambda call: not _is_interrupted(call), latest)

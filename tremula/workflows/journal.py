@@ -1,4 +1,15 @@
-"""A worker's copy of a run's journal during one attempt, and what it has yet to report."""
+"""A worker's copy of a run's journal during one attempt, and what it has yet to report.
+
+The journal has an entry for each step, wait or group of children, from which a later attempt
+replays their outcomes. Besides entries, the worker reports:
+
+- *Receipts*: pairs of an entry's name and its position in the order in which the function got its
+  outcomes. They travel with the next write.
+- *Notes*: the run's status and warnings, which need a request of their own.
+
+A cluster stores these only from entry version 12 of its Raft log (release 0.5). `has_details` says
+whether it does.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +49,10 @@ class Journal:
     """The entries of a run by name."""
 
     def __init__(self, attempt: Attempt, begun: Sequence[Any], claimed_origin: int | None) -> None:
-        """`claimed_origin` counts only before entry version 12, which keeps a run's origin."""
+        """The origin is the revision of the event that started the run.
+
+        An older cluster does not store it, so `claimed_origin` from the job's header is used there.
+        """
         self.attempt = attempt
         self.begun = Begun(*begun[: len(Begun._fields)])
         self.has_details = len(begun) > Begun._fields.index("origin")  # since entry version 12

@@ -23,7 +23,7 @@ class _LeftStep(NamedTuple):
 
 
 class LeftSteps:
-    """Those of one attempt."""
+    """The threads that the steps of one attempt have left running."""
 
     def __init__(self, runtime: Runtime, job_id: int) -> None:
         self._runtime = runtime

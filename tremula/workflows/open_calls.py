@@ -1,4 +1,9 @@
-"""The calls that the tasks of an async workflow are awaiting, by what each of them needs next."""
+"""The calls that the tasks of an async workflow are awaiting, by what each of them needs next.
+
+This is the bookkeeping of `TaskScheduler`. A task blocks its call (a step or a wait) in a stage,
+and the scheduler resumes it by moving it to another. Calls with an outcome are also in a heap, so
+that each replay hands them to the function in the same order.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""The function's progress through the entries of earlier attempts."""
+"""The function's progress through the entries of earlier attempts.
+
+Each attempt calls the workflow function from the start, and its calls find their entries in the
+run's journal by name. With several tasks (branches), the function must also get the outcomes in the
+same order as before. An entry therefore has two ordinals, and a replay passes it twice:
+
+    number      the order of creation; the entry is *reached* when the function makes its call
+    position    the order of outcomes; the entry is *received* when that call returns or raises
+
+If two tasks start waits A and B, and B ends first, then A has number 1 and position 2. The
+scheduler asks `is_next` before it hands over an outcome. Entries that stay unreached belong to
+calls that a deploy has removed.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +38,12 @@ class Replay:
         self._furthest: dict[object, int] = {}  # the highest number that each task has reached
         order = sorted((entry.position, entry.name) for entry in outcomes if entry.position)
         names = [name for _, name in order]
+        # For each entry with a position, the one that was received just before it. The first has
+        # None, which counts as received.
         self._predecessors = {name: before for before, name in pairwise([None, *names])}
         self._last_position = order[-1][0] if order else 0
         self._received: set[str | None] = {None}
+        # Steps that ended before the first branch began cannot race with anything.
         before_branches = list(takewhile(lambda entry: not entry.is_in_branch, outcomes))
         self.has_branches = len(before_branches) < len(outcomes)  # or has started one since
         # An earlier entry may have ended later, beside the branches or in a retry.
@@ -89,7 +104,8 @@ class Replay:
             return True
         if entry.fingerprint is not None or not entry.has_ended or not self.recorded:
             return False
-        # Release 0.4 kept no receipts, but an entry that started afterwards is evidence.
+        # An entry without a fingerprint is from release 0.4, which recorded no positions. Its
+        # outcome counts as received if another entry of that release started after it had ended.
         legacy = (each for each in reversed(self.recorded) if each.fingerprint is None)
         last = next(legacy, entry)
         return last.number > entry.number and last.started_ms >= (entry.ended_ms or 0)

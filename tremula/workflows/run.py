@@ -1,4 +1,9 @@
-"""The first argument of an async workflow function."""
+"""The first argument of an async workflow function.
+
+Each method builds a call, gives it a unique name, and passes it to `Execution`. That returns the
+outcome from the run's journal if an earlier attempt has recorded one, and otherwise carries the
+call out. The overloads exist only for type checkers.
+"""
 
 from __future__ import annotations
 

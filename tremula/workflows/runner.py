@@ -1,4 +1,15 @@
-"""Run one attempt of a workflow's job. The worker settles it by what this returns or raises."""
+"""Run one attempt of a workflow's job. The worker settles it by what this returns or raises.
+
+An attempt loads the run's journal, which has the outcomes of its steps and waits so far, and calls
+the function from the start. It ends in one of three ways:
+
+- The function returns. `_complete` converts the value to the job's result.
+- The function raises. `failures.abort` records what a retry should repeat.
+- `Suspended` unwinds the function, for example because it has to wait. The worker then gets
+  `attempt.outcome`, usually a `Snooze` that puts the job back into its queue.
+
+Before it gives up the job, it waits for the threads of steps that have timed out (`left_steps`).
+"""
 
 from __future__ import annotations
 
@@ -48,6 +59,7 @@ async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) 
         await journal.load()
         if definition.deadline_ms is not None and not journal.has_deadline:
             journal.require_details("a deadline")
+            # Record only the deadline, without receipts, warnings or a status.
             await attempt.send("workflow.note", [], [], None, definition.deadline_ms)
         return await _execute(definition, job, journal)
     except Suspended:

@@ -1,4 +1,12 @@
-"""Decide when a call may start, when it gets its outcome, and when the run is suspended."""
+"""Decide when a call may start, when it gets its outcome, and when the run is suspended.
+
+A call is a step or a wait of a workflow, and `Execution` consults the scheduler at each of its
+stages. This base class serves sync workflows, where little is to decide: a wait suspends the run,
+and the next attempt replays it. The empty methods matter only in `TaskScheduler`, for async ones.
+
+A running step learns of a cancellation by polling the cluster. A *watch* is a long poll in the
+background, whose response only makes the next poll happen sooner.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The transaction of one attempt of a step (docs/adr/0081)."""
+"""`current_step().store`: the transaction of one attempt of a step (docs/adr/0081).
+
+Its writes commit together with the step's result. A `Store` needs a client for its reads, and the
+two readers here offer just those methods, over the workflow's own connection. A sync step of an
+async workflow runs in another thread, so it gets a blocking client instead.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Run a step, and record each of its attempts."""
+"""Run a step, and record each of its attempts.
+
+`Execution` calls `StepCall.start` until the step's entry in the run's journal has an outcome. Each
+call runs the function once, and records either its result and effects, or its error and the delay
+until the retry.
+
+If `start` returns without recording anything, the attempt does not count, and runs again. That
+happens when the step's transaction has conflicted, or when the process is *tainted*: sync code was
+interrupted in it, and may have left shared connections broken.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +37,9 @@ from tremula.workflows.step_store import StepTransaction
 from tremula.workflows.types import Step, StepFailed, StepOptions
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_CONFLICT_DELAYS_S: Final = (0, 0.01, 0.03, 0.1, 0.3)  # the last repeats; a reservation outlasts it
+# The delays after conflicts, of which the last repeats. They are shorter than the time for which
+# the cluster reserves the contested keys.
+_CONFLICT_DELAYS_S: Final = (0, 0.01, 0.03, 0.1, 0.3)
 _STALE_FAILURES_MAX: Final = 16  # so that a step that always fails ends, however busy its keys are
 
 
@@ -86,7 +97,10 @@ class StepCall(Call):
 
     @property
     def needs_other_process(self) -> bool:
-        """The async steps of other runs continue, as async jobs do, if they may be repeated."""
+        """Whether the step must not start here, because the process is tainted.
+
+        An async step with retries may still start, unless its own run has caused the taint.
+        """
         if not self.attempt.is_process_tainted:
             return False
         may_stay = is_async(self._function) and self._policy.max_attempts > 1
@@ -94,12 +108,16 @@ class StepCall(Call):
 
     async def start(self) -> None:
         if self._policy.max_attempts == 1:
-            self.attempt.report_once()  # first, because a supervisor taints before it kills
-        if self.needs_other_process:  # since the scheduler has checked, which it now does again
+            # Ask not to be killed before checking for a taint. A supervisor taints a process before
+            # it kills it, so either it sees this report or we see the taint.
+            self.attempt.report_once()
+        # The process may have become tainted since the scheduler's check, which now runs again.
+        if self.needs_other_process:
             return
         entry = self.entry
         if entry is None and self.journal.is_full:
-            await self._record(error="not started", retry_ms=0)  # for the cluster's refusal
+            # Let the cluster refuse the entry before the function has any side effects.
+            await self._record(error="not started", retry_ms=0)
             return
         number = 1 if entry is None else entry.attempts + 1
         if self.attempt.traceparent is None:
@@ -239,7 +257,8 @@ class StepCall(Call):
             retry_ms,
         )
         entry.attempts = 0 if earlier is None else earlier.attempts
-        if error is not None or entry.state != WAITING:  # otherwise it pauses after conflicts
+        # Without an error, WAITING is a pause after conflicts, which uses no attempt.
+        if error is not None or entry.state != WAITING:
             entry.attempts += 1
         entry.result = result
         entry.error = error

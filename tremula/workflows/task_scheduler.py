@@ -1,5 +1,10 @@
 """The scheduler of an async workflow, whose tasks make calls concurrently.
 
+A call is a step or a wait, whose outcome the run's journal records. Each attempt replays the
+function from the start, and its tasks (branches) must see the outcomes in the same order each time.
+An *interruption* is a call whose task the function has cancelled, as a timeout does. An *orphan* is
+a call that the function no longer waits for. `OpenCalls` keeps each call in a `Stage`.
+
 The calls block, and the worker's task resumes them by these rules, of which the first wins:
 
 1. The function receives one outcome at a time, in the order of the earlier attempts. A recorded
@@ -50,7 +55,7 @@ TIMER_WARNING: Final = (
 
 
 class TaskScheduler(Scheduler):
-    """See the module, and `Scheduler` for the public methods."""
+    """Blocks calls in the methods of `Scheduler`, and resumes them in `_decide`."""
 
     def __init__(self, journal: Journal, cancellation: Cancellation, runtime: LoopRuntime) -> None:
         super().__init__(journal, cancellation)
@@ -149,6 +154,7 @@ class TaskScheduler(Scheduler):
         self._attempt.check()
 
     def _note_change(self, rounds: int) -> None:
+        """Wake the worker's task, which lets this many rounds pass before its next decision."""
         self._rounds_due = max(self._rounds_due, rounds)
         self._quiet_rounds = 0
         self._changed_at = self._runtime.now()
@@ -255,6 +261,7 @@ class TaskScheduler(Scheduler):
         """Apply the first rule that fits. Return False if there is nothing to do but wait."""
         calls = self._calls
         replay = self._replay
+        # Rule 1: hand over the next outcome, which is a timer, an interruption or an ended call.
         if calls[Stage.RETURNING]:
             return False
         self.note_expired_timers()
@@ -284,9 +291,11 @@ class TaskScheduler(Scheduler):
             if not calls[Stage.BUSY] or self._runtime.now() >= self._grace_ends_at:
                 self._restart.set()
             return False
+        # Rule 2: cancel the branches that were left behind.
         orphans = self._find_orphans()
         if orphans is not None and self._cancel_orphans(orphans):
             return True
+        # Rule 3: record what is pending, and then start new calls.
         startable = list(calls[Stage.NEW]) if orphans is None else orphans.startable()
         is_active = self._result is None or startable or calls[Stage.WAITING]
         if is_active and self._has_unrecorded():
@@ -303,6 +312,7 @@ class TaskScheduler(Scheduler):
             return False
         if startable:  # they all need another process
             raise await self._release()
+        # Rule 4: every call is blocked.
         return self._settle() or await self._handle_idle()
 
     def _timer_to_fire(self) -> DueTimer | None:
@@ -324,7 +334,10 @@ class TaskScheduler(Scheduler):
         return None if self._timers.has_unrecorded_before(due.timer) else due
 
     def _settle(self) -> bool:
-        """Let the tasks run until they are surely blocked. Return False if they have."""
+        """Schedule more rounds of the loop, unless the tasks have had enough to become blocked.
+
+        Return True if any were scheduled. The caller then postpones its decision.
+        """
         if not self._replay.has_branches and self._runtime.is_root_alone():
             return False
         rounds = SETTLE_ROUNDS if self._replay.has_branches else START_ROUNDS

@@ -2,6 +2,12 @@
 
 A timer is recorded as a sleep if it is pending when the run is suspended, or if it expires during a
 call. A replay sets it again, and the scheduler fires it early, at its place among the outcomes.
+
+For example, a run that waits inside `asyncio.timeout(3600)` gets the journal entry "#timer
+3600s#1", which wakes it after an hour. The name has the duration, and a count of the timers with
+that duration. An entry's *position* is its place in the order of outcomes. A *tick* is a timer that
+fires with no call of the run since the previous one; their limit keeps a polling loop from filling
+the journal.
 """
 
 from __future__ import annotations
@@ -49,13 +55,15 @@ class Timers:
         self._names: dict[Timer, str] = {}
         self._watched: dict[Timer, None] = {}  # were pending at the last check
         self.expired: list[tuple[str, int]] = []  # names and positions that are not recorded yet
+        # The recorded timers that the function has not set again in this attempt.
         self._unmatched = set(journal.replay.timers)
         self._recorded = set(journal.replay.timers)  # including those in `expired`
         self._ticks = 0
         self._is_ticking = False  # no call has begun or ended since a timer fired
 
     def add(self, timer: Timer) -> None:
-        """Name a new timer by its duration, in whole seconds because that is measured."""
+        """Name a new timer by its duration, rounded to seconds to hide the error of measuring it.
+        """
         duration_s = timer.due_at - self._runtime.now()
         if not SHORTEST_S <= duration_s < DELAY_MS_MAX / 1000:
             return
@@ -146,6 +154,7 @@ class Timers:
         by_name = {self._names[timer]: timer for timer in durable[:ENTRIES_WAITING_MAX]}
         for name in self.waiting():
             if name not in by_name:
+                # The function has cancelled this timer, so end its entry.
                 await self._sleep(name).record("workflow.interrupt", name, "sleep", None, 0)
         for name, timer in by_name.items():
             entry = self._entry_of(timer)

@@ -1,4 +1,12 @@
-"""Record a sleep or a wait, and return what has ended it."""
+"""Record a sleep or a wait, and return what has ended it.
+
+Each becomes an entry in the run's journal, which the cluster ends at its time, or when one of its
+*sources* (an event pattern or a signal) matches. A wait also looks back at past events. For each
+source, a cursor keeps the revision up to which the run has consumed them.
+
+The cluster scans only a bounded part of the log when it registers a wait. If it responds with
+"too_costly", the worker searches the event index itself, and tries again from there.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The argument of a hook on keys."""
+"""The argument of a hook on keys.
+
+A hook on keys (`@hook(keys=PREFIX)`) first gets every existing key with its prefix, which is called
+a pass, and then each change. `Change` notes whether the function reads `old`, because only such a
+function depends on previous values. The attempt reports that to the cluster through `read_flags`.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields

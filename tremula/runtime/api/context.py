@@ -1,4 +1,13 @@
-"""The context that a handler is called with."""
+"""The context that a handler is called with.
+
+A context belongs to one attempt, which is one call of the function. The function changes the
+cluster in three ways: it returns effects (writes that commit together with the event's completion),
+it uses `store` (a transaction that becomes such effects), or it uses `client` (immediate requests).
+
+An attempt may start before the effects of the previous event of its key have committed. `earlier`
+describes those effects. The store reads their values from there if it can, and otherwise the client
+waits at a `Barrier` until they have committed.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +82,7 @@ class ClientUnavailable(Exception):
 
 
 class Usage:
-    """What an attempt has used of its context."""
+    """What an attempt has used of its context. This is the mutable part of a frozen context."""
 
     store: Store | None = None
     barrier: Barrier | None = None

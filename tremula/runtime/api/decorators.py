@@ -43,7 +43,8 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _E = TypeVar("_E", bound=Effects | None)
-_L = TypeVar("_L", bound=list[Never])  # only list[Any], which would otherwise pass for effects
+# Matches only a result of type list[Any], which a type checker would otherwise take for effects.
+_L = TypeVar("_L", bound=list[Never])
 _Errors = type[Exception] | Iterable[type[Exception]]
 _Async = Coroutine[Any, Any, _R]
 
@@ -98,7 +99,7 @@ def hook(
 
 
 def given_options(options: Mapping[str, object]) -> dict[str, object]:
-    """Return a hook's options as a table would have them."""
+    """Return a hook's options in the form of a `[[hooks.handlers]]` table of the configuration."""
     known = HookKeywords.__annotations__
     given = {key: value for key, value in options.items() if value is not None or key not in known}
     if given.pop("on_reset", None):
@@ -217,7 +218,7 @@ def job(
 
 
 def _report_invalid_options(name: str, defaults: Mapping[str, Any]) -> None:
-    """Do not raise, because the function can still run the jobs that are submitted by name."""
+    """Log an invalid option. The function still loads, to run jobs that are submitted by name."""
     try:
         check_default_options(defaults)
     except (TypeError, ValueError) as error:
@@ -267,6 +268,7 @@ def _add_callback(when: str, loop: Loop | None, function: Callable[[], object] |
 
 
 def _noting_calls(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a start-up callback, so that a call by the program adds it to CALLED_DIRECTLY."""
     def call(*args: object, **kwargs: object) -> Any:
         CALLED_DIRECTLY.add(function)
         return function(*args, **kwargs)

@@ -7,6 +7,12 @@ published event.
 
 A replay or redrive is also logged as its own event, which names the group
 (`tremula.events.addressing`). The handler gets the original event with a `replayed` flag.
+
+Such an event for one consumer group is called addressed. `Delivery.fact` tells the cases apart:
+
+    None                    an ordinary event, or a timer
+    the event's revision    a call (`client.call`), or a change or a reset for a hook on keys
+    another revision        a replay or a redrive, which was requested at that revision
 """
 
 import json
@@ -66,7 +72,11 @@ class Delivery(NamedTuple):
         return self.fact == self.event.revision and self.topic == RESET
 
     def logs_failure(self, attempt: int) -> bool:
-        """Return False for the retries of a key, which never end. `hooks.info` has their errors."""
+        """Return whether to log the failure of this attempt.
+
+        A hook on keys retries without end, so only its first failure is logged. `hooks.info` has
+        the later errors.
+        """
         return attempt == 1 or not self.is_change
 
     @property

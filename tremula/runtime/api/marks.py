@@ -1,4 +1,9 @@
-"""The record that `@hook` leaves on a function."""
+"""The record that `@hook` leaves on a function.
+
+The decorator stores its arguments in a `Mark`, as an attribute of the function, where the module
+loader finds it. Stacked decorators form a linked list: the function has the top mark, whose `below`
+is a copy of the function with the next mark.
+"""
 
 import sys
 from collections.abc import Callable
@@ -24,7 +29,8 @@ class Mark:
 
 
 MARKS_BY_MODULE: Final = WeakKeyDictionary[ModuleType, dict[tuple[str, int, str], Mark]]()
-"""The marks that have a pattern, by function, line and pattern, so that none is lost unnoticed."""
+"""Each module's marks that have a pattern, by function name, line and pattern. The loader uses
+this to report hooks that it cannot find among the module's variables."""
 
 
 def set_mark(function: Any, mark: Mark) -> None:

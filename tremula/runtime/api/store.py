@@ -1,4 +1,16 @@
-"""`context.store`: reads and writes that commit with the completion of an event or a job."""
+"""`context.store`: reads and writes that commit with the completion of an event or a job.
+
+This is optimistic concurrency control. The store buffers its writes as effects, and records the
+keys and ranges that it reads (the read set). `close` puts a check of the read set in front of the
+writes. If a value has changed by then, the cluster refuses the commit, and the function runs again.
+
+A read combines three layers, of which the first wins: this attempt's writes, the *known* values,
+and a request to the cluster. Known values come with the attempt, and include what earlier events of
+the same key have written but not committed yet.
+
+Reads are written once, as coroutines. For a sync function they never suspend, and `finish` runs
+them without an event loop.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +86,10 @@ class Store:
         self._clock = loop_clock() if is_async else time.monotonic
         self._began = self._clock()
         self._reads: dict[str, bytes | None] = {}
-        self._ranges: dict[tuple[str, Range], None] = {}  # with their starts
-        self._in_ranges: dict[str, bytes] = {}  # the values that those validate
+        # The ranges that were read, as an ordered set of (first key, range).
+        self._ranges: dict[tuple[str, Range], None] = {}
+        # The values found in those ranges. They need no entry of their own in the read set.
+        self._in_ranges: dict[str, bytes] = {}
         self._writes: list[Effect] = []
         self._on_writes = on_writes
         self._fetches = 0
@@ -268,6 +282,7 @@ class Store:
             found |= earlier
             keys = sorted(overlaid(found, self._written_keys(), start, page_end))[:wanted]
             position = page_end
+        # A full result depends only on the part of the range up to its last key.
         if len(keys) == limit:
             end = successor(keys[-1])
             found = overlaid(found, {}, start, end)
@@ -287,7 +302,7 @@ class Store:
         self, start: str, end: str, limit: int, keys_only: bool
     ) -> tuple[dict[str, bytes], bool]:
         """Return committed rows, and whether more follow."""
-        # Uncommitted deletes may hide some, as at the front of a queue.
+        # Fetch one more row for each uncommitted delete in the range, which may hide a row.
         for key, value in {**self._known, **self._written_keys()}.items():
             limit += value is None and read_sets.is_within(key, start, end)
         if isinstance(self._known, LocalValues):
@@ -369,8 +384,9 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
         store._on_writes()
     store._values.check_returned(returned)
     writes = (*store._writes, *returned)
+    # Without writes, a single response is a consistent snapshot, and needs no check.
     is_serializable = not writes and store._fetches == 1 and not store._has_known_read
-    if is_serializable or not (store._reads or store._ranges):  # one response is consistent
+    if is_serializable or not (store._reads or store._ranges):
         return writes
     took_ms = int(1000 * (store._clock() - store._began))
     check = Effect(read_sets.CHECK, (reads_of(store), read_sets.reservation_ms(took_ms)))

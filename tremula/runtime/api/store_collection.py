@@ -1,4 +1,9 @@
-"""`store.collection`: records and their indexes, inside the transaction of one attempt."""
+"""`store.collection`: records and their indexes, inside the transaction of one attempt.
+
+Records, index entries and the list of indexes (the schema) are ordinary keys. `Layout` computes
+those keys, as it does for `client.collection`. This module reads and writes them through the
+attempt's `Store`, so that they commit together with the event or job.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +49,12 @@ class _Operation:
         return {key: _Entry(key, value) for key, value in values.items()}
 
     async def is_empty(self, bounds: tuple[str, str]) -> bool:
-        """Return whether the records were missing when the schema was found to be missing."""
+        """Return whether a collection whose schema was not found can be treated as new."""
         has_keys = partial(self._store._read_range, limit=1, keys_only=True)
         if not await has_keys(*bounds):
             return True
-        # If both were created since then, the commit conflicts. An error would use an attempt.
+        # Another writer may have created the schema and the records since our first read. Carry on
+        # in that case: the commit will conflict, which costs no attempt, unlike an error here.
         return bool(await has_keys(self._schema_key, successor(self._schema_key)))
 
 

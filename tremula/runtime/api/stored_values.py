@@ -1,4 +1,9 @@
-"""Keep the fields that a class does not know from a transaction's `get` to its `put` (ADR 0100)."""
+"""Keep the fields that a class does not know from a transaction's `get` to its `put` (ADR 0100).
+
+During a deploy, old code may read `{"name": ..., "email": ...}` into a class that has only `name`,
+and write it back. That would lose `email`. So `decode` remembers the stored JSON of such a read,
+and `to_put` adds the unknown fields again if the key is written with the same class.
+"""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -83,7 +88,11 @@ class StoredValues:
 
 
 def _with_unknown_fields(key: str, value: object, body: bytes, reads: list[_Read]) -> bytes:
-    """Add them, except any that would change the next read because a validator renames it."""
+    """Return `body` with the unknown fields of these reads.
+
+    A field is left out if it would change the decoded value. That happens when a validator renames
+    an old field to a current one.
+    """
     originals = [each.original for each in reads]
 
     def add(names: Iterable[FieldName]) -> bytes:

@@ -13,7 +13,7 @@ _BINARY: Final = (bytes, bytearray, memoryview)
 
 
 class ValueType:
-    """An annotation. Only that says whether "123" is a number or a string."""
+    """Decodes bytes as one annotation, which decides whether b"123" is a number or a string."""
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint
@@ -24,7 +24,10 @@ class ValueType:
         self._is_binary = kinds == [self._binary]
 
     def decode(self, body: bytes) -> Any:
-        """Raises TypeError or ValueError, or whatever the validator of a model does. Hot path."""
+        """Return the value. For a union with bytes, the other types are tried first. Hot path.
+
+        Raises TypeError or ValueError, or whatever the validator of a model does.
+        """
         if self._binary is None:
             return self._parse(body)
         if not self._is_binary:
@@ -35,6 +38,7 @@ class ValueType:
         return self._binary(body)
 
     def _parse(self, body: bytes) -> Any:
+        """Try the body as JSON and as plain text. Text comes first if the type is a string."""
         if self._is_text:
             with suppress(TypeError, ValueError):  # an enum's member may also be written as JSON
                 return decode_complete(body.decode(), self.hint)

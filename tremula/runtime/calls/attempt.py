@@ -1,5 +1,11 @@
 """Run one attempt of a hook or a job: decode the payload, call the function inside the middleware,
-and convert what it returns or raises to an outcome."""
+and convert what it returns or raises to an outcome.
+
+`call_sync` and `call_async` are the entry points. Both run the function inside an `_Attempt`, a
+context manager whose `__exit__` does the rest: it turns an exception into an outcome, leaves the
+user's middleware, and adds the transaction of `context.store` to the outcome's effects (the writes
+that commit with it). The subclasses hold what differs between hooks and jobs.
+"""
 
 from __future__ import annotations
 
@@ -162,6 +168,7 @@ class _Attempt:
             usage = self._context.usage
             if usage.store is not None or usage.has_client:
                 self.outcome = _with_usage(self.outcome, usage)
+            # A hook on keys reports whether it has read `Change.old`, or called `continue_reset`.
             if (usage.changes or usage.continues_reset) and isinstance(self.outcome, Succeeded):
                 flags = CONTINUES if usage.continues_reset else read_flags(usage.changes)
                 self.outcome = replace(self.outcome, key_flags=flags) if flags else self.outcome
@@ -273,20 +280,24 @@ class _HookAttempt(_Attempt):
             self.outcome = hook_results.outcome_of(self._function, self._context.delivery, returned)
 
     def _finish(self, *, has_raised: bool) -> None:
-        """Make a refusal the result of its call. The middleware has seen it as an exception."""
+        """If the hook has refused a `client.call`, succeed with that refusal as the result.
+
+        The middleware has already seen it as an exception.
+        """
         if isinstance(self.outcome, Failed) and self._context.delivery.is_call:
             refusal = hook_results.refusal_of(self._context.delivery, self.outcome)
             if refusal is not None:
                 self.outcome = _without_writes(refusal, self._context.usage)
 
     def _on_late_end(self) -> None:
-        """Released hooks may catch their cancellation to return a fallback, so that counts."""
+        """Accept a late result, because hooks may catch their cancellation to return a fallback."""
         if isinstance(self.outcome, Succeeded):
             self._context.log.warning("the hook returned after its timeout, and counts as done")
 
     def _failure(self, error: BaseException) -> Failed:
         failed = failure_of(error)
-        # As for rejected effects: a retry has the same hops, and would only hold up the key.
+        # The chain of hooks that trigger each other is too long. A retry would fail in the same
+        # way, and hold up the later events of the key.
         if all(isinstance(e, Rejected) and e.reason == "hops_exceeded" for e in errors_in(error)):
             return replace(failed, final=True, never_blocks=True)
         return failed
@@ -318,6 +329,7 @@ class _JobAttempt(_Attempt):
         return function(job, *bound.args, **bound.kwargs)
 
     def accept(self, returned: object) -> None:
+        # A call of `job.complete`, `job.fail` or the like overrides the return value.
         decided = self._context.decided
         if decided:
             returned = decided[0]

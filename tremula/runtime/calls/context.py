@@ -1,4 +1,18 @@
-"""The first argument of a function with `@job`, wherever it runs."""
+"""The first argument of a function with `@job`, wherever it runs.
+
+`JobContext` extends `HookContext`, because a job is delivered as an event: its id is the revision,
+and its name is the topic. Two fields lead to the worker:
+
+- `job` is the channel for progress, log lines and cancellation.
+- `leased` is the client's own `Job` object. It exists only in `client.work`, where the function
+  runs in the process that holds the lease.
+
+With `leased`, methods such as `fail` send their request at once. Without it, they store the outcome
+in `decided`, and the worker sends it when the function ends.
+
+In release 0.4, `client.work` passed the `Job` itself. `__getattr__`, `LeasedJobType` and
+`_set_own_attribute` let functions that rely on that keep working.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +137,8 @@ class JobContext(HookContext):
 
     def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> Any:
         """Complete the job, at the latest when the function ends. Await it in an async one."""
-        if self.leased is None or self.usage.store is not None:  # a conflict would undo it
+        # With a store, the completion must wait for the transaction, which may conflict.
+        if self.leased is None or self.usage.store is not None:
             given = [Effect(name, tuple(arguments)) for name, arguments in as_list(effects)]
             return self._decide(WithEffects(result, given))
         return self.leased.complete(_as_data(result), effects)
@@ -223,7 +238,11 @@ def context_class(delivery: Delivery, queue: str | None) -> Callable[..., HookCo
 def attach(
     context: HookContext, *, leased: object = None, scope: trio.CancelScope | None = None
 ) -> None:
-    """Set what depends on the event loop. A sync wrapper may have passed the context on."""
+    """Set the fields that depend on the event loop.
+
+    This changes the frozen context in place, because a sync decorator may already have passed it to
+    the async function.
+    """
     object.__setattr__(context, "scope", scope)
     if isinstance(context, JobContext):
         object.__setattr__(context, "leased", leased)

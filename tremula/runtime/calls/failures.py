@@ -54,7 +54,8 @@ def failure_of(
 
 def with_loop_advice(failed: Failed, advice: str) -> Failed:
     """Give up on code that ran on the wrong event loop. A retry would repeat its side effects."""
-    if failed.cause is None or isinstance(failed.cause, TryAgain | Veto):  # these quote others
+    # The messages of these two may quote another program's error about its own loop.
+    if failed.cause is None or isinstance(failed.cause, TryAgain | Veto):
         return failed
     if not is_wrong_loop(failed.cause):
         return failed
@@ -62,7 +63,7 @@ def with_loop_advice(failed: Failed, advice: str) -> Failed:
 
 
 def _whole(delay_ms: float | None) -> int | None:
-    """A delay is often computed from seconds, but an outcome has only integers."""
+    """Round a delay up to an integer, which is what an outcome can carry."""
     return ceil(min(REDELIVERY_DELAY_MS_MAX, delay_ms)) if isinstance(delay_ms, float) else delay_ms
 
 

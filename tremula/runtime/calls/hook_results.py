@@ -1,4 +1,12 @@
-"""Convert the result of a hook for its caller, and back."""
+"""Convert the result of a hook for its caller, and back.
+
+A hook normally returns effects: writes that commit with the event's completion. If a client has
+invoked it with `client.call`, it may also return a result, or refuse with `Decline`. Either becomes
+one more effect, FINISH_CALL, so the caller gets its response only if the hook's writes commit.
+
+The process that runs the hook uses `outcome_of` and `refusal_of`. The client uses `target_of` and
+`decode_result`.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +54,21 @@ def outcome_of(function: Callable[..., Any], delivery: Delivery, returned: objec
 
 
 def _is_result(function: Callable[..., Any], delivery: Delivery, returned: object) -> bool:
-    """Without a caller, a value that is not declared is a mistake, as in `return "key", 1`."""
-    if not delivery.revision:  # a veto rule's question, which `return False` must not allow
+    """Return whether a value is meant as a result. Otherwise it must consist of effects.
+
+    Without a caller, a result needs a return annotation, so that a mistake like `return "key", 1`
+    is reported.
+    """
+    # Revision 0 marks a request that a veto rule checks. There, `return False` must be an error,
+    # because a success would allow the request.
+    if not delivery.revision:
         return False
     if isinstance(returned, list | tuple) and any(isinstance(each, Effect) for each in returned):
         return False
     if not are_effects(returned):
         is_expected = delivery.is_call or delivery.is_reset  # as in `lambda _: redis.flushdb()`
         return is_expected or _declared_type(function) not in (Any, object, NoneType)
+    # Only an empty list or tuple gets here, and could be either.
     return delivery.is_call and _declared_type(function) is not NoneType
 
 
@@ -109,7 +124,7 @@ def target_of(function: Callable[..., Any], topic: str | None) -> tuple[str, str
 
 
 def decode_result(body: bytes, hint: Any) -> Any:
-    """Raises ValueError, which is no DefiniteError: the call has committed."""
+    """Decode a result for the caller. A mismatch raises ValueError, but the call has committed."""
     data = zoned_json.loads(body)
     try:
         return None if data is None else decode_complete(data, hint, body)

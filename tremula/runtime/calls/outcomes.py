@@ -1,4 +1,14 @@
-"""The three ways in which an attempt can end, and their form between processes."""
+"""The three ways in which an attempt can end, and their form between processes.
+
+An attempt is one call of a hook or a job. The process that has run it sends the outcome to its
+supervisor in one of these forms, to which other releases may add fields:
+
+    [] or took_us      a success with nothing else to report
+    ["succeeded", effects, result, exchange, took_us, used_client, key_flags]
+    ["failed", kind, {field: value}]
+    ["postponed", delay_ms]
+    None               no outcome: the attempt was stopped, or has not begun
+"""
 
 from __future__ import annotations
 

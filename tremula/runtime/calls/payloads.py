@@ -1,4 +1,10 @@
-"""Pass the payload of an event to a hook's second parameter, as the type of its annotation."""
+"""Pass the payload of an event to a hook's second parameter, as the type of its annotation.
+
+For `def on_order(context, order: Order)`, `call_hook` finds the parameter once, caches it on the
+function, and decodes each payload as an `Order`. A batch hook gets a list. A hook on keys
+(`@hook(keys=PREFIX)`) gets a `Change` with the key's new and old value. `validate_hook` checks the
+signature when the module is loaded.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -41,7 +47,7 @@ class PayloadType:
         self._value = ValueType(hint)
 
     def decode(self, delivery: Delivery) -> object:
-        """Raises Refused, because another attempt would get the same payload. Hot path."""
+        """Return the payload. A mismatch raises Refused, which prevents retries. Hot path."""
         event = delivery.event
         if delivery.is_change or self._is_change:
             return self._decode_change(delivery)
@@ -116,7 +122,7 @@ class PayloadParameter:
         return (self.item_type() if is_batch else self._single).takes_changes
 
     def call(self, function: Callable[..., Any], context: HookContext) -> object:
-        """Hot path."""
+        """Call the function with its context and the decoded payload. Hot path."""
         payload: Any
         if context.is_batch:
             payload = list(map(self.item_type().decode, context.deliveries))
@@ -214,7 +220,10 @@ def _takes_only_a_context(function: Callable[..., Any]) -> bool:
 
 
 def _find_parameter(function: Callable[..., Any]) -> PayloadParameter | None:
-    """A parameter with a default keeps it, so that a publisher cannot replace it."""
+    """Return the parameter for the payload: the only required one after the context.
+
+    A parameter with a default keeps it, so that a publisher cannot replace it.
+    """
     required = list(filter(is_required, _parameters(function)[1:]))
     if len(required) != 1 or definition_of(function) is not None:
         return None

@@ -1,4 +1,14 @@
-"""Convert what a hook, a job, a step or a workflow returns to its stored form."""
+"""Convert what a hook, a job, a step or a workflow returns to its stored form.
+
+A function may return a result, effects (writes such as `put(...)` that commit with its completion),
+or both as `WithEffects`. The rules differ by the kind of function:
+
+- `hook_outcome` is for a hook without a result, and accepts only effects.
+- `job_outcome` is for a job, whose result `encode_job_result` stores as JSON or bytes. If that
+  fails, the job normally still succeeds, so that its work is not repeated; see `without_result`.
+- `split` is for a step or a workflow, whose result `encode_result` stores as JSON. If that fails,
+  so does the function, because the run needs the result to continue.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +32,8 @@ if TYPE_CHECKING:
     from tremula.runtime.calls.context import JobContext
 
 _SCALARS: Final = (int, str, bool, float)
-_TOLERATED: Final = typed_json.Severity.LOST  # the work is done, and a refusal would lose all of it
+# Store a result even if decoding will not restore all of it. A refusal would lose the whole result.
+_TOLERATED: Final = typed_json.Severity.LOST
 
 
 def hook_outcome(returned: object) -> Outcome:
@@ -89,6 +100,7 @@ def result_type(function: object) -> Any:
 
 
 def _stored_type(hint: Any) -> Any:
+    """Unwrap `WithEffects[T]` and `Awaitable[T]` to `T`."""
     kind = get_origin(hint) or hint
     arguments = get_args(hint)
     if kind is WithEffects or hasattr(kind, "__await__"):
@@ -168,7 +180,8 @@ def without_result(
     headers: Mapping[str, str], log: Log, reason: object, effects: Sequence[Effect] = ()
 ) -> Succeeded | Failed:
     """Return the outcome of a job whose result cannot be stored. Its work must not be repeated."""
-    if PARENT_HEADER in headers:  # the run would continue with None
+    # The child of a workflow must fail, or its parent would continue with None as the result.
+    if PARENT_HEADER in headers:
         text = error_text(f"the result cannot be stored: {reason}")
         return Failed(text, final=True, cause=Refused(text))
     log.error(error_text(f"{DROPPED_RESULT_NOTE}{reason}"))

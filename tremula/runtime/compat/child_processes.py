@@ -1,5 +1,8 @@
 """Give the child processes of a hook its cause, so that their clients continue its chain.
 
+The cause names the hook's event, and counts the hooks that have triggered each other so far.
+Clients add it to their writes, so that the cluster can stop an endless loop.
+
 Hooks share a process and its environment, so the variable is added to each child as it starts.
 """
 

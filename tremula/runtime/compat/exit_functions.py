@@ -1,5 +1,12 @@
 """Call a runner's exit functions, but let them remove no path that other processes still use.
 
+A runner is one of a worker's processes for user code. If that code has
+`atexit.register(shutil.rmtree, "cache")`, the first runner to exit would remove the folder while
+the others use it. So such removals are skipped until the whole worker stops.
+
+`_Removals` replaces `os.remove` and similar functions with guarded ones. That misses a remover
+which was registered directly, as above, so an audit hook aborts that one with `_Skipped`.
+
 A path counts as shared if the user's code or the environment spells out its name, unlike one from
 `mkdtemp`, or if a library removes it whose exit function all forks have inherited.
 """
@@ -24,6 +31,7 @@ from tremula.runtime.interpreter.modules import imported_modules, is_user_file, 
 log: Final = logging.getLogger("tremula.jobs")
 _REMOVERS: Final = (os.remove, os.unlink, os.rmdir, shutil.rmtree)
 _REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")  # audit events
+# The audit events that open or create a path, with the position of that path in their arguments.
 _WRITTEN_ARGUMENT: Final = {
     "open": 0, "os.link": 1, "os.mkdir": 0, "os.rename": 1, "os.symlink": 1, "shutil.move": 1,
     "sqlite3.connect": 0,
@@ -62,6 +70,7 @@ class _Removals:
     def _remove(self, remover: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         remove = partial(remover, path, *args, **kwargs)
         caller = sys._getframe(1)
+        # `rmtree` removes each file in turn. Only its folder is checked.
         is_part = _package_of(caller) == "shutil" or kwargs.get("dir_fd") is not None
         if not is_part and self._must_skip(_absolute(path), caller):
             self._skipped[_absolute(path)] = remove

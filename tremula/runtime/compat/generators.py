@@ -1,4 +1,10 @@
-"""Give each fork its own random numbers, unless the code has chosen a seed."""
+"""Give each fork its own random numbers, unless the code has chosen a seed.
+
+A worker imports the user's code once, and then forks. All forks would draw the same numbers from a
+generator that the import has created. So `watch_seeds` notes the generators without an explicit
+seed, and `reseed` seeds those again in each fork. If `exclusive_generator` finds any other, each
+process has to import the code itself.
+"""
 
 import inspect
 import random
@@ -40,7 +46,7 @@ def watch_seeds() -> Iterator[None]:
 
 
 def reseed() -> None:
-    """Call this in a fork."""
+    """Seed the generators again that have no explicit seed. Call this in a fork."""
     for generator in list(_unseeded.values()):
         random.Random.seed(generator)
     if _unseeded_numpy_default() is not None:
@@ -48,7 +54,10 @@ def reseed() -> None:
 
 
 def exclusive_generator() -> str | None:
-    """Name one that `reseed` does not cover. Its seed may come from the time or the process id."""
+    """Name a generator that `reseed` does not cover, if there is one.
+
+    Forks must not share it, because its seed may come from the time or the process id.
+    """
     if "torch" in sys.modules:
         return "PyTorch's random number generator"
     if "numpy.random" in sys.modules:
@@ -69,7 +78,11 @@ def exclusive_generator() -> str | None:
 
 
 def _unseeded_numpy_default() -> object:
-    """`numpy.random.seed` removes the seed sequence. An old numpy does not show it."""
+    """Return numpy's global generator if the operating system has seeded it, or else None.
+
+    The evidence is a seed sequence with more than 64 bits. `numpy.random.seed` removes that
+    sequence, and old versions of numpy do not show it.
+    """
     get = getattr(sys.modules.get("numpy.random"), "get_bit_generator", lambda: None)
     entropy = getattr(getattr(get(), "seed_seq", None), "entropy", None)
     return get() if isinstance(entropy, int) and entropy.bit_length() > 64 else None

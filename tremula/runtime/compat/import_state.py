@@ -1,4 +1,10 @@
-"""Find what an import has left that forks of its process could not share."""
+"""Find what an import has left that forks of its process could not share.
+
+A worker prefers to import the user's code once, and to fork its processes from that import.
+`GuessedPreloading` first looks for two kinds of obstacle. *Unforkable* state, such as a thread or a
+connection, works in no fork. *Exclusive* state, such as an exit function that saves data, works in
+only one.
+"""
 
 import atexit
 import fcntl
@@ -45,19 +51,22 @@ def exclusive_state() -> str | None:
 
 
 def libraries_with_exit_functions() -> set[str]:
-    """Each fork calls these, as under a web server that preloads its application."""
+    """Return the libraries whose exit functions each fork calls, as under a forking web server."""
     return {_package_of(each) for each in exclusive_exit_functions() if _is_of_library(each)}
 
 
 def _is_of_library(function: object) -> bool:
-    """A function such as `shutil.rmtree` does not show who has registered it."""
+    """Return whether a function belongs to a third-party package.
+
+    The standard library does not count, because the user may have registered `shutil.rmtree`.
+    """
     file = namespace_of(str(getattr(function, "__module__", ""))).get("__file__")
     is_standard = _package_of(function) in sys.stdlib_module_names
     return file is not None and not is_standard and not is_user_file(file)
 
 
 def exclusive_exit_functions() -> list[object]:
-    """Return those that might save one process's data, or remove what all of them use."""
+    """Return the exit functions that might save one process's data, or remove what all use."""
     functions = _atexit_functions()
     for finalizer in _finalizers():
         call = finalizer.peek()
@@ -67,7 +76,7 @@ def exclusive_exit_functions() -> list[object]:
 
 
 def _finalizers() -> list["weakref.finalize[Any, Any]"]:
-    """Return those that would be called at the exit."""
+    """Return the finalizers that run at exit. `peek` gives (object, function, args, kwargs)."""
     return [each for each in instances("weakref.finalize") if each.atexit]
 
 

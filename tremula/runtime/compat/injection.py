@@ -1,7 +1,12 @@
 """Guess which parameters a decorator supplies, as in `function(job, db, *args)`.
 
+A program that submits the job must leave out `db`, so the client has to know about it. A job can
+declare that with `injected=[...]`; this module is for those that do not.
+
 The signature of such a wrapper is the same as that of one that only passes its arguments on, so
 this reads its source. If that is not certain, the types of each submission's arguments decide.
+
+`supplied_parameters` is the first method, and `guess_payload` the second.
 """
 
 import ast
@@ -62,6 +67,12 @@ def _calls_of(inner: object, wrapper: object) -> list[ast.Call]:
 
 
 def _supplied_by(call: ast.Call, wrapper: FunctionType, parameters: list[Parameter]) -> set[str]:
+    """Return the parameters that one call in a wrapper fills with the wrapper's own values.
+
+    In `def wrapper(job, *args): function(job, db, *args)`, `job` and `*args` are forwarded, and the
+    second parameter is supplied. The result is empty unless all positional arguments are forwarded
+    in order.
+    """
     code = wrapper.__code__
     own = inspect.getargs(code)
     passed = [ast.unparse(each) for each in call.args]
@@ -71,7 +82,8 @@ def _supplied_by(call: ast.Call, wrapper: FunctionType, parameters: list[Paramet
         return set()
     supplied = {each.arg for each in call.keywords if each.arg}
     positional = [each for each in parameters if each.kind < Parameter.KEYWORD_ONLY]
-    # A gap must stay in the signature, so that the arguments after it are passed by keyword.
+    # A positional parameter that is supplied by keyword counts only at the end of the signature.
+    # One in the middle must stay, so that the arguments after it are passed by keyword.
     names = [each.name for each in reversed(positional)]
     supplied -= set(dropwhile(supplied.__contains__, names))
     # With `*args`, the function also accepts stored payloads that name the supplied parameter.
@@ -95,6 +107,7 @@ def guess_payload(
     """Bind and encode a submission. `fits` returns whether arguments have the annotated types."""
     given = signature.bind_partial(*args, **kwargs).arguments
     shifted = _skip_supplied(signature, args, kwargs)
+    # Prefer the plain binding, unless only the shifted one has the annotated types.
     if not shifted or fits(given) or not fits(shifted):
         return encode(given)
     first = next(iter(given))

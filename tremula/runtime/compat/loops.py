@@ -1,5 +1,9 @@
 """Guess trio or asyncio for a user's function before it runs (docs/adr/0064).
 
+`References` lists the modules and names that the function uses, and `_classify` says which loop
+each module needs. If the project has set a loop, only clear evidence overrides it (`_needed_loop`).
+Otherwise weaker evidence counts too (`_likely_loop`).
+
 In doubt the choice is trio, which ran all async functions in earlier releases.
 """
 
@@ -24,6 +28,7 @@ from tremula.runtime.tasks.callables import is_async
 
 _PORTABLE: Final = frozenset(("anyio", "httpcore", "httpx", "sniffio"))  # these run on both loops
 _STARTS_ASYNCIO: Final = frozenset(("asyncio.run", "run_until_complete"))  # fails inside asyncio
+# The async methods of Django's ORM, such as `aget` and `abulk_create`.
 _ASYNC_ORM: Final = re.compile(
     "async for|a(get|create|save|delete|update|count|exists|first|last|latest|earliest|bulk|in_bulk"
     "|aggregate|contains|refresh|add|remove|clear|set|authenticate|enqueue)(_|$)"
@@ -99,7 +104,15 @@ def _likely_loop(function: Any, found: References, used: set[str], follows_proje
 
 
 def _classify(module: str) -> str:
-    """Return what the use of a module says about the loop."""
+    """Return what the use of a module says about the loop.
+
+        trio, asyncio      it is that loop, or is written for it
+        asyncio library    it imports asyncio, or is not loaded yet
+        portable           it works on both loops
+        django             the answer depends on which methods of the ORM are used
+        library            any other third-party package
+        neutral            the user's code, ours, or the standard library
+    """
     return _classify_cached(module, len(sys.modules))
 
 

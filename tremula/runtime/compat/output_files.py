@@ -1,7 +1,15 @@
 """Let all processes write to the files that the code opens on import, as one process would.
 
-A fork inherits them. A process that imports the code again would truncate them and repeat their
-headers. Its import therefore writes to stand-ins, which the first import's files then replace.
+Consider `out = open("report.csv", "w")` and a header line at the top of a user's module. A fork
+inherits that file. But a process that imports the module again would truncate it and repeat the
+header. So:
+
+- After the first import, `share` collects the descriptors, which later processes inherit.
+- During a later import, `open` returns a temporary file for such a path: a *stand-in*.
+- `end_import` then points the stand-in's descriptors at the real file, with `dup2`.
+
+Compressed streams must not interleave. Each process therefore keeps writing to its stand-in, and
+appends it to the real file when it is closed.
 """
 
 import builtins
@@ -30,7 +38,7 @@ log: Final = logging.getLogger("tremula.jobs")
 
 
 def open_descriptors() -> set[int]:
-    """One of these is the listing's own, and is closed again."""
+    """Return this process's descriptors, including the closed one that has listed them."""
     return set(map(int, os.listdir("/dev/fd")))
 
 
@@ -74,7 +82,9 @@ class SharedFiles:
         """Add this import's files, and return all descriptors. This closes compressed streams."""
         plain, compressed = written_files()
         flush(plain)
-        if _has_subprocess():  # that of a later import might inherit a stand-in, and keep it
+        # Share no new files if the import starts a subprocess. In a later import, that subprocess
+        # might inherit a stand-in, which we could not redirect.
+        if _has_subprocess():
             return list(self.descriptors.values())
         known = {*self.descriptors, *map(file_id, self._stand_ins.values())}
         replaced = []
@@ -106,7 +116,7 @@ class SharedFiles:
         return opened
 
     def _append_stand_in(self, real_id: FileId | None, close: Callable[[], None]) -> None:
-        """Readers of the compressed formats take several streams in a row for one."""
+        """Close a compressed stand-in, and append it. Readers accept concatenated streams."""
         close()
         stand_in = self._stand_ins.pop(real_id, None)
         if stand_in is not None:
@@ -134,7 +144,7 @@ def _temporary_file(*, beside: Any) -> IO[bytes]:
 
 
 def _redirect(stand_in: IO[bytes], real: int) -> None:
-    """Include the copies that the import has made, as for its standard output."""
+    """Point every descriptor of a stand-in at the real file, including duplicates."""
     stand_in_id = file_id(stand_in)
     stand_in.close()
     for descriptor in open_descriptors():

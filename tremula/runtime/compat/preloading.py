@@ -1,5 +1,9 @@
 """Guess from what an import has left whether to fork it, and protect its files and generators.
 
+Preloading means that one process, the template, imports the user's code, and the processes that run
+it (runners) are its forks. This class applies if the project has not declared `preload`.
+`Preloading` describes when each method is called.
+
 If only one fork can have the import's state, the first runner is still forked, so that the import's
 exit functions are called once, by the process that has used that state.
 """
@@ -85,6 +89,7 @@ class GuessedPreloading(Preloading):
         call_exit_functions(self._libraries, is_last=is_last)
 
     def _find_files(self) -> None:
+        """Find the open output files, and warn of those that several processes would damage."""
         self._module_count = len(sys.modules)
         plain, compressed = written_files()
         new = [each for each in plain if each not in self._files]

@@ -2,6 +2,10 @@
 
 The search follows the user's own code: globals, closures, imports, and those attributes of modules
 and classes that the code names. It stops at libraries.
+
+It is a breadth-first search over live objects. `_follow` yields the neighbours of an object, and
+`_read` those that a function's bytecode mentions. `loops` and `shared_state` use the result to
+guess the function's event loop, and the state that it shares with others.
 """
 
 import dis
@@ -64,6 +68,7 @@ class References:
                 seen[id(value)] = value
                 with suppress(Exception):  # an object that resists inspection is no evidence
                     pending += self._follow(value)
+            # Continue with those attributes of the user's modules and classes that the code names.
             if not pending:
                 named = (each[name] for each in self._namespaces for name in self.names & {*each})
                 pending += [each for each in named if id(each) not in seen]
@@ -97,6 +102,7 @@ class References:
         return is_users
 
     def _read(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+        """Record the names in some bytecode, and yield the globals and modules that it loads."""
         self.names.update(code.co_names)
         steps = instructions(code)
         for index, (before, step) in enumerate(pairwise(steps), 1):

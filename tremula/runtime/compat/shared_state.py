@@ -2,6 +2,11 @@
 
 State is whatever exists after the import and may change afterwards: a lock, an iterator, an empty
 container, and any variable or object that one of the functions visibly changes.
+
+A node uses this for jobs that do not declare their `isolation`. `References` lists the variables
+and objects that each function can reach, and `_state_of` picks those that are state. A job that
+reaches the same state as a hook runs in the hooks' process ("none"). One that reaches other state
+runs in the jobs' common process ("shared"). The rest are isolated ("process").
 """
 
 import dis
@@ -103,7 +108,7 @@ def _reached(found: References) -> set[_Key]:
 
 
 def _state_of(found: References) -> _Named:
-    """A later name for the same state is the better one."""
+    """Yield the state that a function reaches, with names for messages. Later names are better."""
     instances: dict[str, list[object]] = defaultdict(list)  # with the classes, by class name
     for value in found.objects:
         kind = type(value)
@@ -131,7 +136,12 @@ def _is_empty(value: object) -> bool:
 def _changed_by(
     function: FunctionType, code: CodeType, instances: Mapping[str, Sequence[object]]
 ) -> _Named:
-    """All instructions of an expression like `a.b[c].append` begin where its first name does."""
+    """Yield the objects and variables that a function's bytecode changes.
+
+    The instructions of an expression like `a.b[c].append` all have the same start in the source, so
+    they are grouped by that. `a` is resolved as a global, a closure variable or `self`, and
+    `_changed_in` follows the rest.
+    """
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     owner, _, method = function.__code__.co_qualname.rpartition(".")
     is_method = function.__code__.co_argcount and method not in ("__init__", "__post_init__")

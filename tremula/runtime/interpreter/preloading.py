@@ -1,4 +1,9 @@
-"""Whether the processes are forks of one import, or each imports the code itself."""
+"""Whether the processes are forks of one import, or each imports the code itself.
+
+A worker or a node starts a *template* process, which imports the user's code. *Runners* are the
+processes that execute it. With preloading they are forks of the template, which saves memory and
+time. These processes call the methods of `Preloading` at each stage of their lives.
+"""
 
 import atexit
 import threading

@@ -1,6 +1,10 @@
 """Decide how code runs: by the function's declaration, or the project's, or else by a guess.
 
 A project with `runtime = "declared"` gets the plain default instead of a guess (docs/adr/0095).
+
+The decisions are a function's event loop, its isolation (whose process and globals a job shares),
+and preloading (whether processes are forks of one import). The guesses are in `compat`, which is
+imported only when one is needed.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,9 @@
-"""Find what a module declares with `@hook`, `@job` and `@workflow`, and what it has lost."""
+"""Find the functions that a module declares with `@hook`, `@job` and `@workflow`.
+
+Each decorator leaves a `Mark` on its function, and `marked` looks for those among the module's
+variables. `unreachable` reports the hooks that this misses, such as a nested function, or one whose
+name a later definition has taken.
+"""
 
 import inspect
 from collections.abc import Callable, Iterator

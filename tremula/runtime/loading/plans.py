@@ -1,4 +1,9 @@
-"""Describe where and on which loop each function runs, and why."""
+"""Describe where and on which loop each function runs, and why.
+
+The process that imports the user's code makes a `Plan` for each function, and sends it to its
+supervisor (a worker or a node). The supervisor places jobs by these plans, and `cluster hook info`
+shows them. A route identifies a function: by its queue and job names, or by None and a hook's id.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

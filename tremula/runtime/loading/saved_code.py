@@ -1,7 +1,9 @@
 """A copy of the user's modules, for processes that start after a failed reload.
 
-A fork has its template's code. A process that must import the code itself would find the broken
-files instead, so that the worker could start no more processes.
+A worker keeps running its old code if the new code does not load. A forked process inherits the old
+code, but one that imports the modules itself would find the broken files. So `save_code` puts the
+sources into an anonymous file, as {module name: [path, source]}. New processes inherit its
+descriptor, and `use_saved_code` installs an import finder for it.
 """
 
 from __future__ import annotations

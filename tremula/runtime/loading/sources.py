@@ -1,4 +1,8 @@
-"""Import the user's modules, files and entry points. Only a template or a runner does this."""
+"""Import the user's modules, files and entry points, and collect their hooks.
+
+This runs in a node's child processes for user code (the handler host), never in the node itself. A
+source that fails becomes a `SourceProblem`, and the others still load.
+"""
 
 import importlib.util
 import sys
@@ -133,6 +137,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
         loaded = load()
     except BaseException as error:
         found.problems.append(SourceProblem(name=name, text=_reason(error)))
+        # Drop the start-up and shut-down callbacks that the failed import has registered.
         imported = sys.modules.keys() - {name}
         CALLBACKS[:] = [each for each in CALLBACKS if _home(each[1]) in imported]
         return
@@ -150,6 +155,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
     with_callbacks = {_home(callback) for _, callback in CALLBACKS}
     if not functions and getattr(loaded, "__name__", name) not in with_callbacks:
         found.problems.append(SourceProblem(name=name, text=text))
+    # Stacked decorators give several functions for one variable. The first is the top one.
     topmost = dict(reversed(functions))
     for where, function in functions:
         try:

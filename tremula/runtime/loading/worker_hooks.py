@@ -1,4 +1,9 @@
-"""Find the hooks that a worker offers to the cluster."""
+"""Find the hooks that a worker offers to the cluster.
+
+Each `Handler` carries its hook's declaration: the options of the decorator, as a dictionary. For a
+hook that cannot run, the declaration is instead a string with the reason. A hook has several
+handlers if it is a `HookGroup` or has an `on_reset` function.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
@@ -23,10 +28,7 @@ from tremula.runtime.processes.frames import pack
 
 
 def find_hooks(sources: Iterable[Any]) -> dict[str, list[Handler]]:
-    """Return each hook's functions. The declaration of one that cannot run is the reason.
-
-    A source is a module, a group or a marked function.
-    """
+    """Return the handlers of each hook. A source is a module, a group or a marked function."""
     hooks: dict[str, list[Handler]] = {}
     declared: dict[str, object] = {}
     for source in sources:

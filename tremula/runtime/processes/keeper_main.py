@@ -12,6 +12,10 @@ or paused (docs/adr/0054). The two exchange lines of a word and numbers over a s
     expired 0            The command is terminated because the lease was not renewed.
     exited STATUS        It has exited. STATUS is -N after signal N.
     ended SURVIVED       So have its descendants, unless SURVIVED is 1.
+
+The wrapper sends the first three. It is the Tremula process that runs the command under a lock or a
+job's lease, and the command must not outlive that lease. `Keeper.run` is a loop over deadlines:
+when to forward signals, when to send SIGTERM, and when to send SIGKILL.
 """
 
 import errno
@@ -32,7 +36,9 @@ FORWARDED = (
     signal.SIGALRM, signal.SIGWINCH,
 )  # fmt: skip
 CAUGHT = (*FORWARDED, signal.SIGCHLD)
-_MERGE_S = 0.03  # `timeout` and systemd signal the wrapper, and then every process
+# Equal signals within this time are forwarded once, because `timeout` and systemd signal first the
+# wrapper and then every process.
+_MERGE_S = 0.03
 _WITNESS_S_MAX = 1.0
 _SLEEP_S_MAX = 3600.0
 _READ_BYTES = 4096
@@ -59,6 +65,7 @@ class _Witness:
         os.close(responses)
 
     def has_received(self, number: int) -> bool:
+        """Ask the witness whether a signal is pending there. It echoes the number, or sends 0."""
         if not self.pid:
             return False
         send_signal(self.pid, signal.SIGCONT)
@@ -93,6 +100,7 @@ class Keeper:
         process_tree.prctl(process_tree.SET_CHILD_SUBREAPER, adopts_orphans)
         if self._group >= 0:
             os.setpgid(0, self._group)
+        # The child waits for a byte on this pipe before it becomes the command.
         gate, opener = os.pipe()
         self._pid = os.fork()
         if self._pid == 0:
@@ -185,6 +193,7 @@ class Keeper:
                 self._forward_at = min(self._forward_at, now + _MERGE_S)
 
     def _obey(self, word: bytes, numbers: list[float], now: float) -> None:
+        """Carry out a `signal`, `lease` or `stop` line from the wrapper."""
         if word == b"signal":
             self._received.add(int(numbers[0]))
         elif word == b"lease":

@@ -1,7 +1,8 @@
 """Find and signal all processes that descend from a command, in any process group or session.
 
-Every keeper imports this module at its start, so it uses only a few standard modules.
-The watchdog of a `Command` runs it as a script.
+Each keeper (the small parent process of a command; see `keeper_main`) imports this module at its
+start, so it uses only a few standard modules. The watchdog of a `Command` runs it as a script, to
+kill the commands of a parent that has died.
 """
 
 import ctypes
@@ -23,7 +24,7 @@ ID_VARIABLE = "TREMULA_COMMAND_ID"  # identifies descendants that have left a co
 _STAT_BYTES_MAX = 4096
 _HAS_PROC = os.path.exists("/proc/self/stat")
 
-# The start time distinguishes a process from a later one with its pid.
+# `process[:2]`, the pid and the start time, identifies a process even if its pid is reused.
 Process = namedtuple("Process", "pid start_time parent group session is_dead")
 
 
@@ -134,7 +135,9 @@ def read_process(pid: int) -> Process | None:
             os.close(descriptor)
     except OSError:
         return None
-    is_dead = fields[0] == b"Z" and int(fields[17]) <= 1  # other threads can outlive the first
+    # The fields after the name: 0 state, 1 parent, 2 group, 3 session, 17 threads, 19 start time. A
+    # zombie is dead only if no other thread has outlived its first one.
+    is_dead = fields[0] == b"Z" and int(fields[17]) <= 1
     return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), int(fields[3]), is_dead)
 
 

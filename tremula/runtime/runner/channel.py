@@ -1,4 +1,8 @@
-"""The socket from a template or a runner to its supervisor."""
+"""The socket from a child process for user code to its supervisor (a worker or a node).
+
+`protocol` lists the messages. If the user's code forks, the fork's messages are dropped, because
+they would interleave with those of this process.
+"""
 
 import os
 import threading
@@ -43,9 +47,9 @@ class Channel:
                     frame = frame[os.write(self.descriptor, frame) :]
 
     def write_soon(self, frame: bytes) -> None:
-        """Write a frame together with those that follow before this thread waits. Hot path.
+        """Queue a frame for a writer thread, which sends all queued frames at once. Hot path.
 
-        Each read costs the supervisor as much as a message.
+        That saves the supervisor a read for each message.
         """
         self._pending.put(frame)
         if self._has_writer.acquire(blocking=False):

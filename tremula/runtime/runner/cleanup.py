@@ -1,7 +1,8 @@
 """What a runner cleans up after each job, and before it exits.
 
-It cannot leave this to Python: it may be killed for a later job, and a fork must not return into
-the template's frames.
+A runner is a process for user code, and usually a fork. It cannot rely on Python's own shutdown: it
+may be killed because of a later job, and it leaves with `os._exit` so that it never returns into
+the code of the process that forked it.
 """
 
 import gc
@@ -31,7 +32,7 @@ class Cleanup:
         self._job_timers: list[int] = []
 
     def after_startup(self) -> None:
-        """A timer that is already running, as for a profiler, belongs to the process."""
+        """Note the interval timers that are free. One that runs now, as for a profiler, stays."""
         self._job_timers = [each for each in _TIMERS if not signal.getitimer(each)[0]]
         self._preloading.after_startup()
 

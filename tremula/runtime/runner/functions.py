@@ -1,4 +1,13 @@
-"""The functions of a runner, which may run once the start-up callbacks allow it."""
+"""The functions of a runner, which may run once the start-up callbacks allow it.
+
+A runner is a process for user code. It looks up each function by its route: a queue and job names,
+or None and a hook's id.
+
+What a failed `@on_startup` callback does depends on `site.callback_s_max`. In a worker that is
+None, and the process fails. On a node, callbacks have this time limit, and a thread retries the
+failed ones. Meanwhile the functions that depend on them are *held*: `find` returns an outcome in
+their place.
+"""
 
 import inspect
 import sys
@@ -45,14 +54,14 @@ class Functions:
         self._held: dict[RouteKey, Failed | Postponed] = {}  # by a start-up callback
 
     def loop_of(self, route: RouteKey) -> Loop:
-        """Hot path."""
+        """Return the event loop on which a function is awaited. Hot path."""
         if route not in self._loops:  # a sync function has returned an awaitable
             self._loops[route] = choose_loop(self._by_route[route])
         loop: Loop = self._loops[route]
         return loop
 
     def find(self, request: Request, route: RouteKey) -> Function | Failed | Postponed:
-        """Hot path."""
+        """Return the function to call, or the attempt's outcome if it cannot run. Hot path."""
         if "django.db" in sys.modules:  # even a function may be the first to import it
             _check_django_connections()
         function = self._by_route.get(route)
@@ -80,7 +89,8 @@ class Functions:
             if (reason := self._callbacks.error_for(function))
         }
         for queue, name in self.async_routes - self._held.keys():
-            if queue is None:  # its timeout may be too short for this
+            # Import a hook's event loop now, because that could exceed its first attempt's timeout.
+            if queue is None:
                 import_module(self.loop_of((queue, name)))
 
     def report_ready(self) -> None:

@@ -1,4 +1,9 @@
-"""Detect code that may run on after an async job was cancelled."""
+"""Detect code that may run on after an async job was cancelled.
+
+The job may have started tasks, threads or processes that its cancellation did not reach, and that
+would overlap with its next attempt. The runner (the process that ran it) reports such leftovers,
+and the supervisor then ends the attempt only after that process has exited.
+"""
 
 import os
 import sys
@@ -49,6 +54,7 @@ def has_leftovers(job: HookContext, modules: Collection[str]) -> bool:
     """
     if any(owner is job and not task.done() for task, owner in _jobs_of_tasks.copy().items()):
         return True
+    # The parent adopts this process's orphans, so the search starts there.
     keeper = os.getppid()
     tree = ProcessTree(lambda process: process.parent == keeper)
     return _has_busy_thread(modules) or any(each.pid != os.getpid() for each in tree.members())

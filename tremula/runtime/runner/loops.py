@@ -1,4 +1,9 @@
-"""The event loops of a runner. Each has a thread, which starts on first use."""
+"""The event loops of a runner. Each has a thread, which starts on first use.
+
+A runner is a process for user code, and may need both trio and asyncio. Other threads hand tasks to
+a loop with `start`. Waking a loop is slow, so tasks wait in a queue, and `_is_scheduled` says that
+a wake-up is already on its way. If a loop fails, the process exits.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,10 @@ class _TrioLoop:
             self.call_soon(self.nursery.start_soon, self._run_waiting)
 
     async def _run_waiting(self) -> None:
-        """If a task suspends, the next trio task takes over. Those that never do share one."""
+        """Run the queued tasks one after another, which saves a trio task for each.
+
+        A second call is always scheduled first, and takes over the queue if a task suspends.
+        """
         self._is_scheduled = False
         while self._waiting:
             task = self._waiting.popleft()

@@ -1,4 +1,14 @@
-"""Warn of separate hooks that share stored keys, and so probably expect to share an order."""
+"""Warn of separate hooks that share stored keys, and so probably expect to share an order.
+
+Each hook gets the events of a key in order, but separate hooks do not wait for each other. Suppose
+that one hook writes "orders/7" when the order is placed, and another reads it when the order is
+paid. The second may run first, and find nothing.
+
+Two kinds of key are involved: the *event's key* orders events, and a *stored key* is one that a
+hook reads or writes. For each pair of them, `OrderWatch` remembers the last event of each hook. It
+warns if another hook has already handled a later event, and one of the two has read what the other
+writes.
+"""
 
 import threading
 from collections import OrderedDict
@@ -62,7 +72,7 @@ class OrderWatch:
         uses[context.handler, is_write] = revision
 
     def _warn(self, context: HookContext, other: str, later: int) -> None:
-        """The message has no keys, which may have to be erased."""
+        """Warn once. The message names no key, because keys may be personal data."""
         pair = frozenset((context.handler, other))
         if pair not in self._warned:
             self._warned.add(pair)
@@ -74,8 +84,11 @@ class OrderWatch:
 
 
 def _reads(context: HookContext, effects: Sequence[Effect]) -> Any:
+    """Return what the attempt has read through its store, as [key, fingerprint] pairs."""
     if context.usage.store is None:
         return ()
-    if effects and effects[0].name == read_sets.CHECK:  # this saves hashing the values again
+    # A transaction's first effect has these pairs as its first argument. Using them saves hashing
+    # the values again.
+    if effects and effects[0].name == read_sets.CHECK:
         return effects[0].arguments[0]
     return store.reads_of(context.usage.store)

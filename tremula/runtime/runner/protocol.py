@@ -1,5 +1,9 @@
 """The messages between a supervisor and its processes.
 
+The supervisor is a worker or a node. Its *template* process imports the user's code, and forks
+*runners*, which execute it. Each runner has a small parent, its *keeper*, which can kill it. A
+*series* is several attempts of one hook that are sent in one request, and run one after another.
+
 If the supervisor has settings for them, each gets [SETTINGS, value] first. From a template:
 
     [LOADING, name]         it is about to import this

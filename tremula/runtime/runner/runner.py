@@ -1,5 +1,18 @@
 """The process that runs hooks and jobs.
 
+It takes requests from its supervisor (a worker or a node) over `Channel`; see `protocol`. `Board`
+is memory that the two share, and `Site` has what differs between workers and nodes. A request
+passes through these methods:
+
+    _begin       creates its `Running`, and finds the function by its route
+    _dispatch    chooses the thread
+    _call        calls a sync function, or hands an async one to `_await` on its loop
+    _end         continues a series, or lets `_report` send the outcome
+
+A *series* is several attempts of one hook in one request. After a success, `_end` returns the next
+of them, the *follower*. In a `HookGroup`, that may need another function. Once sync code was
+interrupted here, the process is *tainted*, and begins no more attempts.
+
 A sync attempt that is alone runs in the main thread, where a signal interrupts even a blocking
 call, and where it may fork and set signal handlers. Others run in `Threads`, and async ones in the
 threads of `loops`.
@@ -79,7 +92,9 @@ class _Runner:
         self._cleanup.after_startup()
         self._functions.report_ready()
         self._threads.is_used = threading.current_thread() is not threading.main_thread()
-        while not (self._exit or self._threads.is_used):  # a job may need to be the only thread
+        # Start no reader thread until attempts run concurrently, because a job that runs alone may
+        # need to be the only thread.
+        while not (self._exit or self._threads.is_used):
             self._receive()
         if not self._exit:
             threading.Thread(
@@ -142,7 +157,7 @@ class _Runner:
             self._begin(call_id, fields, is_alone, start_by)
 
     def _begin(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
-        """Hot path."""
+        """Start a request, or end it at once if it cannot run or is too late. Hot path."""
         self._board.begun = call_id  # before `start_by` is checked; see `QueueingChild`
         request = Request(*fields)
         series = None
@@ -150,7 +165,8 @@ class _Runner:
             series = Series(call_id, request, start_by, self._channel, self._site.outcome_bytes_max)
             self._watch.add(series)
         running = self._add(call_id, request, series)
-        if running.route != request.route:  # its series may pass from a loop to a thread
+        # The hook is a group, whose series may pass from an async function to a sync one.
+        if running.route != request.route:
             self._threads.is_used = True
         function = self._functions.find(request, running.route)
         if not callable(function):
@@ -176,6 +192,7 @@ class _Runner:
             self._threads.submit(partial(self._call_all, running, function))
 
     def _call_all(self, running: Running, function: Function | None) -> None:
+        """Call an attempt, and then its followers for as long as they run in this thread."""
         while function is not None:
             follower = self._variables.copy().run(self._call, running, function)
             if follower is None:
@@ -265,6 +282,8 @@ class _Runner:
         if self._order is not None:
             self._order.note(running.context, outcome)
         took_us = None
+        # Only the user's hooks run in series: jobs have a queue, and built-in handlers have
+        # settings.
         if isinstance(outcome, Succeeded) and request.queue is None and request.settings is None:
             assert running.began is not None, "it has run"
             took_us = int(1e6 * (time.monotonic() - running.began))
@@ -310,7 +329,8 @@ class _Runner:
             frame = pack(protocol.DONE, running.id, outcome_to_wire(failed), *details)
         if running.series is not None:
             frame = running.series.close() + frame
-        if is_job:  # a crash of its neighbour must not repeat it
+        # Send a job's outcome at once, or a crash in another attempt could repeat the job.
+        if is_job:
             self._channel.write(frame)
         else:
             self._channel.write_soon(frame)

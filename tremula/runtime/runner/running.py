@@ -1,4 +1,12 @@
-"""One attempt inside a runner: call its function, interrupt it, and report for it."""
+"""One attempt inside a runner: call its function, interrupt it, and report for it.
+
+A runner is a process for user code. Its supervisor can end an attempt in two ways. *Cancel* sets
+`job.cancelled`, and may cancel an async function. *Stop* also raises `Stopped` in a sync function,
+which *taints* the process: its state may be broken, so it begins no more attempts.
+
+Both requests come as messages, and also through the `Board` in shared memory, because a runner that
+is busy with a sync function may not read its socket. The properties here check both.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +67,7 @@ class Running:
         board: Board,
         series: Series | None,
     ) -> None:
-        """Hot path."""
+        """Build the context, for the request or the current attempt of its series. Hot path."""
         self.id = call_id
         self.request = request
         self.route = request.route  # for a group, the runner replaces it with that of a function
@@ -90,7 +98,7 @@ class Running:
     # --- calling ---
 
     def call_in_thread(self, function: Function) -> Outcome | Awaitable[Outcome]:
-        """Hot path."""
+        """Call a sync function in this thread, so that `stop` can interrupt it. Hot path."""
         self._note_begin()
         self._interruption = Interruption(Stopped, STOP_SIGNAL)
         self.obey_signal()  # it may have come too early
@@ -105,7 +113,11 @@ class Running:
     def await_on(
         self, loop: Loop, attempt: Awaitable[Outcome], variables: Context
     ) -> Generator[Any, Any, Outcome]:
-        """Show the attempt's id whenever it runs, so that a blocked loop has a known cause."""
+        """Await an attempt, and keep its id on the board whenever its code is executing.
+
+        If the event loop is blocked, the supervisor can then tell which attempt is at fault. This
+        drives the coroutine by hand, as `await` would, to get control around each step.
+        """
         steps = self._cancellable(loop, attempt).__await__()
         step: Callable[[Any], Any] = steps.send
         value: Any = None

@@ -1,4 +1,10 @@
-"""Decide whether a series of attempts goes on, and report its successes in groups."""
+"""Decide whether a series of attempts goes on, and report its successes in groups.
+
+A series is several events of one quick hook, which the supervisor sends to this process in one
+request to save round trips. They run one after another while each succeeds. A series has a budget
+of time and of bytes, so that a slow attempt does not hold up the others. When that is used up, the
+series is *cut*: the events that have not started go back to the supervisor.
+"""
 
 import threading
 import time
@@ -65,7 +71,9 @@ class Series:
         delivery, self.token, repeats_key, follows = self._following.popleft()
         self.state.advance(revision, success.effects, follows)
         self.deliveries = (delivery,)
-        if repeats_key:  # a crash must not take a key back to an earlier event
+        # An earlier event of this series had the same key. Report its success first, or after a
+        # crash it would run again behind the newer event.
+        if repeats_key:
             self.flush()
         return True
 
@@ -95,6 +103,7 @@ class Series:
             return self._take_unsent()
 
     def _take_unsent(self) -> bytes:
+        """Return the frame [NEXT, id, [outcome, ...]], built from the already packed outcomes."""
         unsent, self._unsent = self._unsent, []
         if not unsent:
             return b""

@@ -1,4 +1,9 @@
-"""What differs between the processes of a worker and those of a node."""
+"""What differs between the processes of a worker and those of a node.
+
+Workers and nodes are both supervisors: they run user code in the same kind of child process, a
+runner. Each gives its runners a subclass of `Site`, which says how to load the code, and where
+clients, logs and spans come from.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,13 @@
 """The template process: import the code once, and fork a keeper and a runner on each request.
 
-Without preloading, the template then replaces itself with a bare one, and each runner imports the
-code for itself.
+The supervisor (a worker or a node) starts one template for each version of the user's code. A
+*runner* executes that code. Its parent, the *keeper*, ends it and its descendants, even if the
+supervisor has died. A request brings three descriptors: the keeper's socket, the runner's socket,
+and the runner's shared memory (its board).
+
+If the import cannot be shared by forks, the template reports the functions that it has found, and
+then executes this module as a script, without the user's code. Each runner then executes the
+supervisor's command again, learns its `Role` from the environment, and imports the code itself.
 """
 
 from __future__ import annotations
@@ -58,6 +64,7 @@ class Role:
         self._channel.send(protocol.LOADING, name)
 
     def take(self, site: Site) -> NoReturn:
+        """Become a runner or a template."""
         if self._name == RUNNER:
             use_saved_code()
             run_attempts(site, _load(site, is_template=False), (), *self._descriptors)
@@ -158,6 +165,7 @@ def _serve(descriptor: int, run: Run, adopts_orphans: bool, *, only_once: bool =
 
 
 def _keep(run: Run, adopts_orphans: bool, control: int, channel: int, board: int) -> NoReturn:
+    """Become a keeper, whose child calls `run`."""
     handlers = {number: signal.getsignal(number) or signal.SIG_DFL for number in CAUGHT}
     handlers[signal.SIGCHLD] = signal.SIG_DFL
 
@@ -187,4 +195,5 @@ def _execute_runner(command: list[str], channel: int, board: int) -> None:
 
 
 if __name__ == "__main__":
+    # The arguments come from the end of `_load_and_serve`.
     _serve(int(sys.argv[1]), partial(_execute_runner, sys.argv[3:]), sys.argv[2] == "True")

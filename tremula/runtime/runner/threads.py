@@ -1,7 +1,8 @@
-"""The threads for the sync attempts of a shared runner.
+"""A thread pool for a process that runs several sync hooks or jobs at a time.
 
-No attempt waits for another that blocks. Each thread first wakes the next one, which gets the GIL
-only if this one waits or takes long, so that quick attempts share a thread.
+No attempt may wait for another that blocks, but a thread switch for each would be slow. So before a
+thread starts an attempt, it wakes one more thread for the rest of the queue. That thread gets the
+GIL only if the attempt blocks or takes long. Otherwise the first thread empties the queue itself.
 """
 
 import threading
@@ -23,10 +24,10 @@ class Threads:
         self._lock = threading.Lock()
         self._is_main_idle = True
         self._others_idle = 0
-        self._is_waking = False
+        self._is_waking = False  # a thread was woken, and has not reached the queue yet
 
     def submit(self, work: Work) -> None:
-        """Hot path."""
+        """Queue work for any thread. Hot path."""
         self.is_used = True
         self._waiting.append(work)
         self._wake_one()

@@ -1,4 +1,13 @@
-"""An attempt, as a pool of processes sees it."""
+"""An attempt, as a pool of processes sees it.
+
+A worker or a node creates one for each hook or job to run, and passes it to `Pool.start`. The pool
+keeps its bookkeeping in the attributes, and reports back through `on_end` and the other `on_`
+methods.
+
+A request may hold a *series*: further events of the same hook, which run one after another. The
+call then stands for whichever is current. A process is *tainted* once sync code was interrupted in
+it, and a call is a *suspect* if a process has died while it ran there with others.
+"""
 
 from collections.abc import Callable, Hashable, Sequence
 from math import inf
@@ -54,7 +63,7 @@ class Call:
         return has_partition and self.is_stopped and not self.is_overdue
 
     def safe_until(self) -> float:
-        """Return when the keeper kills its process, even if the supervisor is paused."""
+        """Return when its lease ends. Its process is killed then, even if this one is paused."""
         return inf
 
     def on_begin(self) -> None:
@@ -81,7 +90,7 @@ class Call:
             self.on_cut()
 
     def on_advance(self, successes: Sequence[Any]) -> None:
-        """They have their wire form, and `output` belongs to the first."""
+        """Take the outcomes of a series in their wire form. `output` belongs to the first."""
         raise NotImplementedError("a source of series must pass these on")
 
     def on_cut(self) -> None:

@@ -1,9 +1,20 @@
 """The supervisor's side of one runner and its keeper.
 
-An attempt that was stopped or has crashed ends only when the keeper reports that no process is
-left. The exception is one in a shared process that obeys, and leaves nothing running.
+A *runner* is a process for user code, and its parent, the *keeper*, kills it and its descendants on
+request or when a lease ends. A pool gives calls (attempts of hooks or jobs) to a `Child`, which
+sends them over a socket, enforces their timeouts in `check`, and reports the `Fate` of each. The
+*board* is memory that it shares with the runner. A runner can be:
 
-A process that must be killed is *doomed*. It lives on while a job with one attempt runs there.
+    shared       it runs several calls at a time
+    tainted      sync code was interrupted there, so it begins no more calls
+    retired      it takes no more calls, and is dismissed after the last one
+    dismissed    it was asked to exit
+    doomed       it must be killed, but lives on while a job with only one attempt runs there
+
+A retry must not overlap with code of the previous attempt. So a call that was stopped or has
+crashed ends only when the keeper reports that no process is left; until then its outcome is *held*.
+The exception is a call in a shared process that obeys the stop, and leaves nothing running. A call
+is *stuck* if all that remains of it is a thread that cannot be stopped.
 """
 
 from __future__ import annotations
@@ -59,9 +70,9 @@ class Fate(Enum):
     RETURNED = auto()
     AT_FAULT = auto()  # the process has ended because of it
     SUSPECTED = auto()  # because of it, or of another
-    INNOCENT = auto()
+    INNOCENT = auto()  # because of another call
     EXPIRED = auto()  # because a lease has ended
-    NOT_STARTED = auto()  # the process has not
+    NOT_STARTED = auto()  # the process did not start
     TAKEN_BACK = auto()  # before it began
 
 
@@ -320,7 +331,7 @@ class Child:
         return route in self.template.async_routes
 
     def _begin(self, call: Call) -> None:
-        """Hot path."""
+        """Send a call to the runner, and start its timeout. Hot path."""
         until = call.safe_until()
         if until < self.keeper.lease_until:
             self.keeper.set_lease(until)
@@ -347,7 +358,7 @@ class Child:
                 call.deadline += SERIES_AGE_MS_MAX / 1000
 
     def _on_next(self, call_id: int, successes: Sequence[Any]) -> None:
-        """Hot path."""
+        """Move on to a later attempt of a series (several events in one request). Hot path."""
         call = self.calls[call_id]
         call.advance(successes)
         call.is_overdue = False  # if it was stopped, that was for an earlier attempt
@@ -395,7 +406,7 @@ class Child:
         is_dirty: bool,
         was_interrupted: bool,
     ) -> None:
-        """Hot path."""
+        """End a call, or hold its outcome. `is_dirty` says that it left code running. Hot path."""
         call = self.calls[call_id]
         call.traceparent = traceparent
         call.was_interrupted = was_interrupted
@@ -423,6 +434,7 @@ class Child:
         self._on_end(self, call, outcome, fate)
 
     def _is_at_fault(self, call: Call) -> bool:
+        """Return whether a call has certainly caused the end of the process."""
         if call.request.following and call.id not in self._held:
             return False  # a later attempt of its series may have been running
         if self._stuck.issuperset(self.calls) or self._is_starved(call, trio.current_time()):
@@ -433,6 +445,8 @@ class Child:
             return is_alone and not was_our_doing
         if is_alone or call.must_finish or call.id in self._held or self._board.on_loop == call.id:
             return True
+        # It has ignored its stop. That is its fault, unless another call kept the stop from
+        # arriving.
         was_loop_blocked = self._board.on_loop and self.is_async(call)
         was_gil_held = self._board.stops_read < call.stop_number
         return not (was_loop_blocked or was_gil_held)

@@ -1,8 +1,15 @@
 """Hooks share one process and its globals. It is restarted whenever it ends.
 
-A successor starts only afterwards, because the code may hold a port or a lock. But hooks must not
-wait for the long calls of a tainted process, so there a successor tries to start beside it, unless
-the code has shut-down callbacks.
+A successor normally starts only after that end, because the code may hold a port or a lock. The
+exception is a *tainted* process: one in which sync code was interrupted, and which only finishes
+its running calls. Hooks must not wait for those, so a successor tries to start beside it. If that
+fails, or the code has shut-down callbacks, the old process is an *obstacle*, and is evicted once
+hooks have waited too long.
+
+If the process crashes, each of its calls is a *suspect*. Suspects run again in a separate process,
+in smaller groups after each crash, until the culprit is alone and can be failed.
+
+`Pool` has the lists of processes: `_general` for ordinary calls, and `_isolated` for suspects.
 """
 
 from typing import Final
@@ -15,7 +22,9 @@ from tremula.runtime.supervisor.child import Child, Fate
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 
-SUSPECT_GROUPS: Final = 4  # more would take longer, and fewer would repeat the innocent more often
+# The number of groups into which a crash splits its calls. More would take longer, and fewer would
+# repeat innocent calls more often.
+SUSPECT_GROUPS: Final = 4
 CALLS_WAIT_S: Final = 0.1  # for the calls of a tainted process, before its successor starts
 
 
@@ -134,7 +143,11 @@ class HookPool(Pool):
             child.doom()
 
     def _check_memory(self) -> None:
-        """Only after a call, or a process that starts above the limit would restart forever."""
+        """Retire the process if it exceeds `max_memory`.
+
+        This waits for its first call, which sets `is_shared`. A process that starts above the limit
+        would otherwise restart forever.
+        """
         limit = self._limits.max_memory
         child = self.main
         if limit and child and child.is_shared and child.is_ready and not child.is_ending:

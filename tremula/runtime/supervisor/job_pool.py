@@ -3,6 +3,11 @@
 With PROCESS, a sync job has a process to itself, and async jobs share a few. Any other placement
 names one process, which its jobs keep even while it is idle, and with it their globals. Jobs for
 which the limits allow no other process run in that of SHARED, or wait if they may not move.
+
+`Pool` starts and watches the processes, and this subclass chooses among them. It inherits
+`template` (the process that has imported the code, and forks the others), `_general` (the processes
+for ordinary jobs), `_isolated` (those for jobs that were present at a crash), and `_tainted` (those
+that are being replaced because sync code was interrupted there).
 """
 
 from __future__ import annotations
@@ -52,7 +57,12 @@ class JobPool(Pool):
         self._general = self._isolated = [*dict.fromkeys(self._general + self._isolated)]
 
     def _choose(self, call: Call) -> Child | None:
-        """Hot path."""
+        """Return a process for a job, or None if the job must wait. Hot path.
+
+        An async job prefers an idle process, then a new one up to `shared_max`, then the least
+        busy. A sync job prefers to queue behind quick jobs of its function, then an idle process,
+        then a new one.
+        """
         if self.template is None:
             return None
         is_async = call.request.route in self.template.async_routes
@@ -70,6 +80,11 @@ class JobPool(Pool):
         return child
 
     def _placement_within_limits(self, call: Call, is_async: bool) -> str | None:
+        """Return the job's own placement, another if the limits require it, or None to wait.
+
+        `alone_max` limits the processes with one sync job each, and `shared_max` those for async
+        jobs.
+        """
         limits = self._limits
         if limits.alone_max <= 0:  # there is only one process
             if call.may_move or is_async or call.placement != PROCESS:
@@ -127,8 +142,10 @@ class JobPool(Pool):
             self._place_waiting()
 
     def _repeat(self, call: Call, fate: Fate) -> None:
+        """Hand a job without an outcome to the fallback pool, or back to its queue."""
         if fate is Fate.NOT_STARTED and self.fallback is not None and call.may_move:
             return self.fallback.start(call)
+        # Its process has died, whichever job was the cause. It runs alone next time.
         if fate in (Fate.SUSPECTED, Fate.INNOCENT):
             self._add_suspect(call)
         call.on_end(Postponed(RESTART_DELAY_MS if fate is Fate.NOT_STARTED else 0))

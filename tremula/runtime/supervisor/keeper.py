@@ -1,4 +1,9 @@
-"""The supervisor's side of a keeper; `keeper_main` describes their messages."""
+"""The supervisor's side of a keeper; `keeper_main` describes their messages.
+
+A keeper is the small parent of a runner, which is a process for user code. It kills the runner and
+its descendants on request, or when a job's lease ends without a renewal. It sends lines like
+"started PID" and "exited STATUS", which `_reports` keeps by their first word.
+"""
 
 from __future__ import annotations
 

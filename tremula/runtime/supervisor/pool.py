@@ -1,7 +1,13 @@
 """Start and replace runners, and give each call to one. Subclasses choose which.
 
-A call that may have brought down a shared process runs alone next time, in an isolated one, where
-its fault is certain. An interrupted attempt never counts as a failure.
+A *runner* is a process for user code, which a `Child` represents here. It is forked from a
+*template*, a process that has imported one version of that code. A *call* is one attempt of a hook
+or a job. Calls that find no process wait, and a periodic check places them.
+
+When a process with several calls dies, the culprit is often unknown, so no attempt counts as
+failed. The calls become *suspects*, and run in *isolated* processes next time, where a fault is
+certain. A process in which sync code was interrupted is *tainted*: it finishes its calls, and is
+replaced.
 """
 
 from __future__ import annotations
@@ -149,6 +155,7 @@ class Pool(ABC):
     # --- calls ---
 
     def _place(self, call: Call) -> bool:
+        """Give a call to a process. Return False if it has to wait."""
         if self._tainted.children and self._tainted.delays(call):
             return False
         if call.is_suspect or (self._suspects and call.subject in self._suspects):
@@ -167,11 +174,12 @@ class Pool(ABC):
         self._waiting = {call: None for call in self._waiting if not self._place(call)}
 
     def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
-        """Hot path."""
+        """Update the suspects, and then report a call's outcome or repeat it. Hot path."""
         if call.was_interrupted and fate is Fate.RETURNED and child.is_tainted:
             self._retire_if_tainted(child)
             self._tainted.blame(child, call)
-            if len(self._tainted.blamed_on(call)) > 1:  # or it could fill the pool with them
+            # Isolate code that keeps tainting processes, before those fill the pool.
+            if len(self._tainted.blamed_on(call)) > 1:
                 self._add_suspect(call)
         elif fate is Fate.AT_FAULT and child.is_shared:
             self._add_suspect(call)

@@ -2,6 +2,10 @@
 
 A process and a round trip for each would cost more than the jobs do. None waits long behind one
 that hangs: the runner refuses to begin it after QUEUE_S, so the supervisor can then take it back.
+
+This subclass of `Child` is the supervisor's side of such a process (the runner). The runner writes
+the id of each job that it begins to shared memory, the board. Ids only grow, so a job with a higher
+id has not begun.
 """
 
 from math import inf
@@ -27,7 +31,7 @@ class QueueingChild(Child):
         self._deferred_stops: dict[Call, float] = {}  # when each is killed
 
     def can_queue(self, call: Call) -> bool:
-        """Hot path."""
+        """Return whether this process is running the same function, and quickly. Hot path."""
         if self.is_shared or self._deferred_stops or not (self.calls and self.takes_calls):
             return False
         is_same = call.request.route == self._route == next(iter(self.calls.values())).request.route
@@ -54,6 +58,8 @@ class QueueingChild(Child):
         super().end_calls()
 
     def _start_by(self, call: Call) -> float:
+        """Return the latest time at which a call may begin, and note it if the call has to queue.
+        """
         if self.is_shared or len(self.calls) == 1:
             self._progressed_at = trio.current_time()
             return inf
@@ -68,12 +74,14 @@ class QueueingChild(Child):
         self._progressed_at = trio.current_time()
         self._route = call.request.route
         self._queued.pop(call_id, None)
+        # The runner has refused to begin it.
         if wire is None and not call.is_stopped:
             self._return(call)
         else:
             super()._on_done(call_id, wire, *details)
 
     def _take_back(self, due: float) -> None:
+        """Return the calls to the pool that had to begin by `due`, and have not."""
         for call_id in [each for each, start_by in self._queued.items() if start_by <= due]:
             del self._queued[call_id]
             if call_id > self._board.begun:

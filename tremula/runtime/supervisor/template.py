@@ -1,4 +1,9 @@
-"""The supervisor's side of a template process, which stands for one version of the code."""
+"""The supervisor's side of a template process, which stands for one version of the code.
+
+The supervisor (a worker or a node) never imports user code. It starts a template, which imports the
+code and describes its functions; `load` waits for that. Afterwards each `fork` asks the template
+for a runner, a process that executes those functions. `template_main` is the other side.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +136,7 @@ class Template(trio.abc.AsyncResource):
         raise NotLoaded(f"did not load in {self.start_s_max * 1000:.0f} ms", source)
 
     def _accept(self, described: Sequence[Any], plans: Sequence[Any], *others: Any) -> None:
+        """Store the fields of a LOADED message. Each of `described` is a `Handler.describe()`."""
         self._described = described
         self.dispatch = Dispatch((names, in_group) for _, names, *_, in_group in described)
         self.set_plans(plans)

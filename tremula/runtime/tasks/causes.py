@@ -2,6 +2,10 @@
 
 Without its cause and hop count, a write starts a new chain, and a hook that triggers itself never
 stops. Clients find the cause in the running task or thread, or else in the environment.
+
+The hop count is the number of hooks that have triggered each other so far. The source names the
+hook or job that writes. A request carries them in its trace, which is the list [correlation_id,
+causation_id, hops, traceparent, namespace, source].
 """
 
 from __future__ import annotations

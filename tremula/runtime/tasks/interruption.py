@@ -1,4 +1,10 @@
-"""Raise an exception in a sync function that another thread is running."""
+"""Raise an exception in a sync function that another thread is running.
+
+This is how a timeout stops a sync hook or job. The main thread gets a signal, whose handler raises
+the exception, even inside a blocking call. Any other thread gets it from
+`PyThreadState_SetAsyncExc`, when it next executes Python code. While the thread is taking or
+releasing a lock of the standard library, both wait and try again.
+"""
 
 import _thread
 import signal
@@ -44,7 +50,7 @@ class Interruption:
         self._lock = threading.Lock()
 
     def run(self, function: Callable[[], T]) -> T:
-        """Hot path."""
+        """Call the function in this thread, where `request` can interrupt it. Hot path."""
         try:
             self._thread = threading.get_ident()
             if self._is_requested:

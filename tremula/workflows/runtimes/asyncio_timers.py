@@ -1,5 +1,8 @@
 """Observe the timers that a workflow function sets on an asyncio loop.
 
+A run that is suspended inside `asyncio.timeout` must wake when that expires, and its replay must
+not wait for it again. So the scheduler needs to know each timer, and to fire it early.
+
 No loop lists its timers publicly, and uvloop does not list them at all. So this wraps the two
 methods that set one, and the clock from which a function may compute a deadline.
 Calls from other code pass through.

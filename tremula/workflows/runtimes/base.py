@@ -1,4 +1,12 @@
-"""The interface of a runtime."""
+"""What a workflow needs from the thread or the event loop that it runs on.
+
+The workflow engine is written once, as coroutines, against `Runtime`: a clock, requests, and a way
+to run a step. `BlockingRuntime` implements that for sync workflows.
+
+Async workflows need `LoopRuntime`, which exists for asyncio and for trio. Their functions may start
+tasks and set timeouts, and a replay has to repeat what those did. So it also lets the scheduler
+inspect the function's tasks, and list and fire its timers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Run an async workflow under asyncio."""
+"""Run an async workflow under asyncio.
+
+The function runs in a task of its own (the root), while the worker's task (the supervisor) runs the
+scheduler. This module supplies three things that asyncio lacks:
+
+- Shielding. A write to the run's journal must finish even if the function cancels its task. The
+  write runs in another task, and the cancellation is repeated afterwards.
+- A task tree. `ancestors` finds the tasks that wait for a task. That reveals *orphans*: tasks that
+  run on after their `gather` has raised, and which the scheduler must cancel.
+- A list of timers. `asyncio_timers` reports those of the function's own code, so that they can be
+  recorded and replayed. Timers inside steps and other calls of the run are ignored.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +124,7 @@ class AsyncioRuntime(LoopRuntime):
             _FUNCTION_OF.reset(token)
 
     async def _run_shielded(self, work: Coroutine[Any, Any, T], cancellations: int) -> T:
+        """Await work in another task, and hold back this task's cancellation until it ends."""
         task = self.current_task()
         inner = self._loop.create_task(work, context=_context_for(None))
         self._shielded[inner] = None

@@ -1,4 +1,17 @@
-"""Run an async workflow under trio."""
+"""Run an async workflow under trio.
+
+The function runs in a task of its own (the root), while the worker's task (the supervisor) runs the
+scheduler. A later attempt replays the function from its journal, and must take the same path. That
+needs three things here:
+
+- Task order. trio runs ready tasks in random order, so `TaskOrder` makes them take turns. In one
+  *round*, each ready task runs once.
+- Deadlines. A `move_on_after` in the function must wake a suspended run, and fire early in a
+  replay. Whenever a task blocks or calls the run, the deadlines of its cancel scopes are noted as
+  timers.
+- Shields. A write to the journal must finish even if the function cancels its task. The shields are
+  lifted when the supervisor ends, so that the worker can always stop.
+"""
 
 from __future__ import annotations
 

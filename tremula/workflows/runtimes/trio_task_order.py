@@ -3,6 +3,10 @@
 trio shuffles the tasks that are ready. In a replay, another one could then get a lock or an item
 of a channel, and pass it to a recorded step. So tasks that resume in the function's own code wait
 for a round, and take their turns in the order of their creation.
+
+A trio instrument sees each task that the function starts, and wraps its coroutine in `_drive`. Each
+time the task resumes, `_drive` waits for its turn, runs it up to its next await, and passes the
+turn on. A round ends when all tasks that were ready at its start have had a turn.
 """
 
 from __future__ import annotations
@@ -128,7 +132,10 @@ class TaskOrder:
 
 @cache
 def _watch_clock() -> None:
-    """Replace the function, because a running loop's clock cannot be replaced."""
+    """Wrap `trio.current_time` to warn workflows that read it, because a replay gets other times.
+
+    The clock of a running loop cannot be replaced, so this replaces the function.
+    """
     original = trio.current_time
 
     @wraps(original)
