@@ -1,9 +1,16 @@
 """Decide when the events that keep conflicting run again (docs/adr/0101). This does no I/O.
 
-A quick event that *starves* runs alone, which wastes the least work on a hot key. The handler waits
-for such events only while they commit. Otherwise an event is *isolated*: it runs beside the others,
-on committed values, and relies on its reservation (pubsub/group_state/reservations.py). If that
-does not help either, it is *stuck*. Stuck events take turns in half of the handler's slots.
+A hook runs as a transaction. If a key that it read has changed by the time it commits, its event is
+a *loser* and must run again. A loser goes through these stages as its conflicts add up:
+
+1. At first it simply runs again, beside the other events.
+2. After `STARVING_FROM` conflicts it *starves*, and the handler starts nothing else until it has
+   run alone. That wastes the least work on a hot key.
+3. If no starving event commits for `_WAIT_MS_MAX`, the handler stops waiting. The event is then
+   *isolated*: it runs beside the others, reads only committed values, and relies on the cluster
+   to reserve its keys (pubsub/group_state/reservations.py).
+4. If it still loses, or is slow, it is *stuck*. Stuck events take turns in half of the handler's
+   concurrency slots, so that the other half stays free.
 """
 
 from collections.abc import Collection
@@ -24,14 +31,18 @@ _IN_TURN: Final = (State.READY, State.RUNNING, State.FINISHED)
 
 def is_stuck(item: Item) -> bool:
     """Return whether an event may be unable to commit."""
-    if is_slow(item):
-        return item.conflicts + item.waits >= _TURN_RUNS or item.run_ms > WRITE_DELAY_MS_MAX
-    return item.conflicts >= STUCK_FROM
+    return is_slow(item) or item.conflicts >= STUCK_FROM
 
 
 def is_slow(item: Item) -> bool:
-    """Return whether an event's last run took too long for the others to wait for the next."""
-    return item.run_ms >= _SLOW_FROM_MS
+    """Return whether an event's last run took too long for the others to wait for the next.
+
+    Under contention even a quick function takes long, because it shares its process with many
+    other runs. So the lower limit applies only after the event had its chance to run alone.
+    """
+    if item.conflicts > STARVING_FROM:
+        return item.run_ms >= _SLOW_FROM_MS
+    return item.run_ms > WRITE_DELAY_MS_MAX
 
 
 class Reruns:
@@ -49,8 +60,7 @@ class Reruns:
         """Return whether an attempt may start. If an event starves, the oldest loser goes first."""
         if self._starts.has_snoozed:
             self._take_turns(losers, now_ms)
-        ready = [each for each in losers if each.state is State.READY]
-        ready = [each for each in ready if not (is_slow(each) or is_stuck(each))]
+        ready = [each for each in losers if each.state is State.READY and not is_stuck(each)]
         is_alone = self._alone is not None and self._alone.state is State.RUNNING
         if not is_alone and all(each.conflicts < STARVING_FROM for each in ready):
             return True

@@ -246,9 +246,9 @@ class Transactions:
                 self._resume(first)
 
     def _set_aside(self, item: Item) -> None:
-        """Keep an event that is slow or stuck from holding other keys."""
-        item.is_isolated = is_slow(item) or is_stuck(item)
-        if is_stuck(item):
+        """Keep an event that is stuck from holding other keys."""
+        item.is_isolated = is_stuck(item)
+        if item.is_isolated:
             item.alone |= item.conflicts >= STARVING_FROM  # the rest of its batch may commit
             self._starts.snooze(item)
             self._reruns.end_turn(item)

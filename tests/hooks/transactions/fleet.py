@@ -122,6 +122,7 @@ class Member:
         self.work = HandlerWork(self._definition(policy), limits, 1 << 20, keys=cluster)
         self.progress = Progress(self.work, limits, cluster.elapsed_ms)
         self.calls: list[Call] = []
+        self.took_ms = 0  # what each attempt reports as its duration
         self._limits = limits
         self._result: Any = None  # of the pending checkpoint
         cluster.do("group.join", GROUP, name, 60_000)
@@ -213,7 +214,7 @@ class Member:
         if outcome is None:
             self.work.cancel(items)
         else:
-            self.work.end(items, outcome, self.cluster.elapsed_ms, 0.5)
+            self.work.end(items, outcome, self.cluster.elapsed_ms, 0.5, self.took_ms)
 
     def run_attempts(self) -> None:
         """Read, start what may start, and wait for those attempts."""

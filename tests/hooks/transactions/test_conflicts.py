@@ -202,3 +202,18 @@ def test_a_starving_event_bounds_the_completions_after_it() -> None:
     assert len(committed(cluster)) <= 8
     finish(cluster, [member])
     assert len(committed(cluster)) == 31
+
+
+def test_a_starving_event_runs_alone_although_contention_made_it_slow() -> None:
+    """Otherwise the events of a hot key would keep slowing each other down."""
+    cluster = Cluster()
+    member = Member(cluster)
+    member.took_ms = 400
+    oldest, _ = (cluster.publish(key, READ_A) for key in "kl")
+    for _ in range(3):
+        member.run_attempts()
+        change(cluster, A)
+        member.commit()
+        cluster.elapsed_ms += 1_000
+    member.start()
+    assert [oldest] == [call.revision for call in member.calls]
