@@ -60,21 +60,21 @@ class Reruns:
         """Return whether an attempt may start. If an event starves, the oldest loser goes first."""
         if self._starts.has_snoozed:
             self._take_turns(losers, now_ms)
-        ready = [each for each in losers if each.state is State.READY and not is_stuck(each)]
         is_alone = self._alone is not None and self._alone.state is State.RUNNING
-        if not is_alone and all(each.conflicts < STARVING_FROM for each in ready):
+        starving = [each for each in losers if each.conflicts >= STARVING_FROM]
+        if not is_alone and not any(map(_may_run_alone, starving)):
             return True
         if self._wait_until_ms is None:
             self._wait_until_ms = self._starts.recheck_ms = now_ms + _WAIT_MS_MAX
         is_overdue = now_ms >= self._wait_until_ms
-        for each in ready:
-            each.is_isolated = is_overdue and each.conflicts >= STARVING_FROM
+        for each in filter(_may_run_alone, starving):
+            each.is_isolated = is_overdue
         if is_overdue:
             return True
         isolated = sum(each.is_isolated and each.state is State.RUNNING for each in losers)
         if is_alone or running > isolated or has_uncommitted:
             return False
-        ready.sort(key=attrgetter("revision"))
+        ready = sorted(filter(_may_run_alone, losers), key=attrgetter("revision"))
         self._alone = ready[0]
         if not self._starts.ready or self._starts.ready[0] is not self._alone:
             self._starts.ready.extendleft(reversed(ready))
@@ -113,6 +113,10 @@ class Reruns:
         if item in self._in_turn:
             self._in_turn.remove(item)
             item.stuck_runs += 1
+
+
+def _may_run_alone(item: Item) -> bool:
+    return item.state is State.READY and not is_stuck(item)
 
 
 def _wants_turn(item: Item) -> bool:
