@@ -48,7 +48,7 @@ def test_deleting_a_line_removes_its_schedule_and_its_waiting_job(tmp_path: Path
 
 def test_an_old_job_name_is_kept_only_if_its_handler_runs_the_line(tmp_path: Path) -> None:
     """Earlier releases named jobs by position, and the node still has those handlers."""
-    crontab = f"0 3 1 1 * touch {tmp_path}/a\nWHO=ann\n0 4 1 1 * touch {tmp_path}/$WHO\n"
+    crontab = f"HOME={tmp_path}\n0 3 1 1 * touch a\nWHO=ann\n0 4 1 1 * touch $WHO\n"
     entries = read_crontab(crontab).entries
     handlers = handlers_text(entries, 30_000)
     for entry in entries:
@@ -59,7 +59,7 @@ def test_an_old_job_name_is_kept_only_if_its_handler_runs_the_line(tmp_path: Pat
             client.schedules.add(entry.name, str(entry.timing.cron), effect)
         changed = crontab.replace("WHO=ann", "WHO=bob")
         results = [line["result"] for line in _import(address, changed, "--json").json["lines"]]
-        assert results[::2] == ["as it was", "changed"]
+        assert results[1::2] == ["as it was", "changed"]
         assert _jobs(client) == {"cron.touch": "touch", "cron.touch-2": _job_of(changed, 1)}
         client.job("cron", _run(client, "cron.touch")).wait(timeout="60s")
         assert (tmp_path / "a").exists()

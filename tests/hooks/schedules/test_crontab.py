@@ -169,12 +169,16 @@ def test_a_command_keeps_its_last_backslash() -> None:
         ("@daily -n wc -c%", "0"),
     ],
 )
-def test_a_command_gets_the_environment_of_cron(crontab: str, printed: str) -> None:
-    """It does so even if the node passes on no HOME."""
+def test_a_command_gets_the_environment_of_cron(crontab: str, printed: str, tmp_path: Path) -> None:
+    """If the node passes on no HOME, the script asks the user database."""
+    user = pwd.getpwuid(os.getuid()).pw_name
+    getent = tmp_path / "getent"  # the user who runs this test may have no home directory
+    getent.write_text(f'#!/bin/sh\n[ "$*" = "passwd {user}" ] && echo "{user}:x:1:1::{tmp_path}:"')
+    getent.chmod(0o755)
+    environment = {**BASE_ENVIRONMENT, "PATH": f"{tmp_path}:{BASE_ENVIRONMENT['PATH']}"}
     (entry,) = read(crontab).entries
-    output = subprocess.check_output(["/bin/sh", "-c", script(entry)], env=BASE_ENVIRONMENT)
-    user = pwd.getpwuid(os.getuid())
-    assert output.decode().split() == printed.format(user.pw_name, user.pw_dir).split()
+    output = subprocess.check_output(["/bin/sh", "-c", script(entry)], env=environment)
+    assert output.decode().split() == printed.format(user, tmp_path).split()
 
 
 @pytest.mark.parametrize(
