@@ -24,4 +24,7 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install --yes pgbouncer # .ci/run needs root for it
+      # Chromium's sandbox needs user namespaces, which Ubuntu 24.04 allows only to programs with an
+      # AppArmor profile. The runner's Chromium has none (actions/runner-images#12096).
+      - run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
