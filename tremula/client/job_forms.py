@@ -1,4 +1,8 @@
-"""The job and `job.client` in the form that a worker's function needs. Implements `JobForms`."""
+"""The job and `job.client` in the form that a worker's function needs. Implements `JobForms`.
+
+A worker runs on trio, but its functions may be sync or use asyncio. `WorkerClients` gives each the
+matching kind of client, and `JobInThread` gives a sync function a job with blocking methods.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Call the function of a job or a hook in a `FakeCluster`, and commit its effects."""
+"""Call the function of a job or a hook in a `FakeCluster`, and commit its effects.
+
+`FakeCluster` calls `call` for a sync function or `finish` for an async one, and passes the outcome
+to `settle`. Subclasses for jobs and hooks record it. The attempt also supplies `context.client`,
+through the three `of_` methods.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The calls of a `FakeCluster`, and their idempotency keys."""
+"""The calls of a `FakeCluster`, and their idempotency keys.
+
+A call is a `client.call`: an event for one hook, whose sender waits for the result. Its outcome is
+(call id, status, body, content type). A repeated idempotency key gets the first call, unless that
+has failed or expired.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""The object behind the `fake_cluster` fixture, which needs only `tremula-client`."""
+"""The object behind the `fake_cluster` fixture, which needs only `tremula-client`.
+
+`FakeState` keeps keys, events and jobs in memory. `FakeServer` serves it on a loopback port, and
+all clients of this process are redirected there. Time passes only on request.
+
+Hooks and jobs run in the test's thread, when it asks for that. The exception is a client that waits
+for a call or a reply: a thread of the server then runs the hooks, and advances the clock, until
+there is a result.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +58,8 @@ class FakeCluster:
         self._asyncio_in_use = threading.Lock()
         self._is_closing = threading.Event()
         self._errors: list[BaseException] = []  # of other threads, which must fail the test
-        # One thread at a time runs hooks. A hook that waits lends its turn, under its own trace.
+        # Only the thread that holds the lock for NO_TRACE runs hooks. If a hook itself waits for a
+        # call, that lock is taken, so the nested hooks run under a lock for that call's trace.
         self._turns: defaultdict[Trace, threading.RLock] = defaultdict(threading.RLock)
         with ExitStack() as stack:
             server = FakeServer(self._state.cluster_id, self._execute)

@@ -1,4 +1,13 @@
-"""The events that one handler of a `FakeCluster` has yet to finish, in order per key."""
+"""The events that one handler of a `FakeCluster` has yet to finish, in order per key.
+
+This is a small model of a node's hook service. `read` turns new events into items, applying the
+filter, debounce and throttle. `claim` picks the next item or batch that may start, and `settle`
+completes it, schedules its retry or gives up.
+
+A hook on keys (`@hook(keys=PREFIX)`) gets its items from `FakeFeed`. It begins with a *pass*, which
+delivers every existing key, after its `on_reset` function if it has one. A *resync* starts another
+pass. Its failures are retried without end.
+"""
 
 from __future__ import annotations
 
@@ -221,7 +230,8 @@ class FakeHandler:
         item.is_alone = True
         if failed.never_blocks and self.policy.keys is None:  # its effects were rejected
             return self._give_up(item, failed.error, "dead")
-        if is_in_batch:  # it splits now
+        # The events of a failed batch run again one by one, and this failure does not count.
+        if is_in_batch:
             return "scheduled"
         item.failures += 1
         item.error = failed.error

@@ -1,4 +1,10 @@
-"""Deliver the events of a `FakeCluster` to hooks, one attempt at a time and in order per key."""
+"""Deliver the events of a `FakeCluster` to hooks, one attempt at a time and in order per key.
+
+Each hook has a `FakeHandler` with its unfinished events. `FakeHooks` goes round the handlers and
+yields an attempt for whatever can start, until a round finds nothing. `FakeCluster` runs each
+attempt, whose writes may add events for the next round. A *hop* is one link in such a chain of
+hooks that trigger each other, and their limit bounds the rounds.
+"""
 
 from __future__ import annotations
 

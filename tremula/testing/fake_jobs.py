@@ -1,4 +1,14 @@
-"""The jobs of a `FakeCluster`."""
+"""The jobs of a `FakeCluster`.
+
+This models a job's states, delays, priority, retries, unique key and debounce, on the fake's clock.
+It runs nothing: fake_worker.py calls `start` and `settle`. Time limits such as `expires` are not
+modelled, so advancing the clock past one raises "not_supported".
+
+A submission is a duplicate if an unfinished or recent job of its queue has the same unique key. Its
+option `if_exists` then decides whether to return that job, reschedule it, cancel it in favour of
+the new one, or refuse. A debounced job replaces the waiting one, up to `debounce_max` after the
+first.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The changes that a hook on keys gets in a `FakeCluster`."""
+"""The changes that a hook on keys gets in a `FakeCluster`.
+
+Such a hook (`@hook(keys=PREFIX)`) first gets every existing key with its prefix, which is called a
+*pass*, and then each write, delete and expiry. Each change carries the value that was delivered
+before it, as `old`. A *resync* is a new pass.
+"""
 
 from typing import Final
 

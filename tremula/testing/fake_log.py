@@ -1,4 +1,10 @@
-"""What all parts of a `FakeCluster` share: its clock, its events, and their chains of causes."""
+"""What all parts of a `FakeCluster` share: its clock, its events, and their chains of causes.
+
+The clock is `elapsed_ms`, which moves only when the test advances it. Each write has a `Trace`,
+which names the event that caused it, its *source* (the hook or job that wrote), and its *hops* (how
+many hooks have triggered each other up to it). As on a node, too many hops are refused, unless a
+hook has raised its `max_hops`.
+"""
 
 from __future__ import annotations
 
@@ -122,6 +128,10 @@ class FakeLog:
             raise Rejected(HOPS_EXCEEDED, f"a chain of more than {limit} effects")
 
     def _follows_raised_limit(self, trace: Trace) -> bool:
+        """Return whether a hook with a raised limit is among the last causes of a write.
+
+        The hooks that react to its long chain get the default number of hops from there.
+        """
         hops_min = (trace.hops or 0) - EFFECT_HOPS_MAX
         revision = self.revision + 1
         while isinstance(trace.causation_id, int) and trace.causation_id < revision:

@@ -1,4 +1,13 @@
-"""End a branching loop of hooks in a `FakeCluster`, by the rule of docs/adr/0083-loops.md."""
+"""End a branching loop of hooks in a `FakeCluster`, by the rule of docs/adr/0083-loops.md.
+
+The limit on hops ends a plain chain of hooks that trigger each other. But if each write causes two
+more, their number explodes long before that limit.
+
+A write's *lineage* is those of its causes that changed the same key, or, for a hook with a raised
+`max_hops`, that the same hook wrote. Writes whose lineage has the same start form one loop. A write
+counts as a *branch* once it has two children or grandchildren, unless it is deeper than all before
+it, as in a plain chain. Too many branches fail the test.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""The published events of a `FakeCluster`: plain and delayed ones, timers, and requests."""
+"""The published events of a `FakeCluster`: plain and delayed ones, timers, and requests.
+
+A timer is a named delayed event that a hook sets for itself. A request is an event from `emit`,
+which accepts one reply until it expires. When the test advances the clock, `due_times` says where
+to stop, and `apply_due` fires or expires what is due.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Run the jobs that a worker has claimed in its pool of processes."""
+"""Run the jobs that a worker has claimed in its pool of processes.
+
+This is an adapter. `Work`, the loop that claims jobs, deals in attempts, and the pool deals in
+calls. `ProcessExecutor` wraps each attempt in a call, and passes stops and outcomes between them.
+The pool's *template* is the process that has imported the user's code, and its *routes* map job
+names to functions.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,10 @@ class _JobCall(Call):
         self._attempt = attempt
 
     def safe_until(self) -> float:
-        """A supervisor that is running acts earlier."""
+        """Return when the job's process is killed, shortly before its lease ends.
+
+        This matters only if the worker is paused. Otherwise it stops the job a little earlier.
+        """
         return self._attempt.job.until - self._attempt.margin_s * 0.75
 
     def on_begin(self) -> None:
@@ -63,11 +72,11 @@ class _JobCall(Call):
 
 
 class WorkerPool(JobPool):
-    """Also keeps a process for the workflows' `on=`, because their `id` functions are user code."""
+    """Also keeps a process that starts runs for `@workflow(on=...)`, which calls user code."""
 
     async def switch_to(self, template: Template) -> None:
         await super().switch_to(template)
-        if template.details:
+        if template.details:  # a workflow has `on`
             self._nursery.start_soon(self._run_starters, template)
 
     def kill_jobs_of(self, queue: str) -> None:

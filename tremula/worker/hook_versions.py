@@ -1,4 +1,10 @@
-"""Hand a worker's hooks from one version of the code to the next, without repeating an event."""
+"""Hand a worker's hooks from one version of the code to the next, without repeating an event.
+
+Each version has a *template*, the process that has imported it, and a `HookWorker` with its own
+session at a node. On a reload the new version attaches first. Once it gets events, the old one
+*drains*: it finishes its running attempts, and takes no more. If the cluster refuses a hook of the
+new version, the old one stays.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +63,8 @@ class HookVersions:
         old = self._current
         new = HookWorker(template, HookPool(self._limits, self._nursery, _DeathLog()))
         self.workers.append(new)
-        # Otherwise its hooks may all be meant for the nodes, and must cost the jobs nothing.
+        # Wait for the cluster's decision only if the code has no jobs, or the old version ran
+        # hooks. Otherwise the hooks may all be meant for the nodes, and must not delay the jobs.
         depends_on_hooks = not template.routes or bool(old and old.accepted)
         is_running = False
         try:

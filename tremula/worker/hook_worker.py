@@ -1,5 +1,9 @@
 """Run the hooks of one version of the code, through whichever node is available.
 
+`HookAttachment` declares the hooks to a node, which accepts or refuses each, and keeps that session
+open. This subclass adds the connection, the process that runs the hooks (`pool`), and the health
+check. `template` describes the imported code, and its `routes` are the code's jobs.
+
 Nothing that happens to the hooks stops a worker's jobs, because their module may also have hooks
 that are meant for the nodes.
 """

@@ -1,4 +1,9 @@
-"""Notice changes of the user's Python files, for `--reload`."""
+"""Notice changes of the user's Python files, for `--reload`.
+
+It polls modification times, and compares them with those at the start of the last load. A file that
+the import itself rewrites would cause endless reloads. So one that changes during several loads in
+a row counts as generated, and its changes during a load are ignored.
+"""
 
 import os
 import time

@@ -1,4 +1,13 @@
-"""The supervisor: load the code, work on its queues and hooks, reload, report health and drain."""
+"""The supervisor: load the code, work on its queues and hooks, reload, report health and drain.
+
+This is the main process of `tremula-worker`. Each load starts a *template*, a process that imports
+the user's code and forks the processes that run it. Its `routes` list the job functions by queue.
+Each queue gets a `Work` loop, which claims jobs for the pool of processes, and `HookVersions` runs
+the hooks.
+
+SIGHUP loads the code again. The first SIGTERM or Ctrl-C *drains*: running work finishes, and no
+more is taken. A second one returns the running jobs to their queues.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The processes of a worker program, which have its credentials and write to its log."""
+"""The processes of a worker program, which have its credentials and write to its log.
+
+Workers and nodes run user code in the same kind of child process, and a `Site` supplies what
+differs. A worker starts its children with its own command line, so that command calls `take_role`
+first. A *starter* is the hook that `@workflow(on=...)` adds, to start a run for each event.
+"""
 
 from collections.abc import Sequence
 from functools import cache, partial
@@ -50,7 +55,7 @@ def _with_isolation(handlers: Sequence[Handler]) -> list[Handler]:
 
 
 class _WorkerSite(Site):
-    """Its `details` say whether it has starters."""
+    """Its `details` tell the supervisor whether the code has any starters."""
 
     fails_late_jobs = True
 

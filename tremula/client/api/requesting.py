@@ -1,4 +1,8 @@
-"""The interface that the parts of a client share, and helpers for their requests."""
+"""The interface that the parts of a client share, and helpers for their requests.
+
+`Client` is assembled from mixins for jobs, locks, publishing and so on. Each derives from
+`Requesting`, which declares `request` and the state that they have in common.
+"""
 
 from __future__ import annotations
 

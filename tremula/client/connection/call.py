@@ -112,9 +112,11 @@ class Call:
         return self.name if self.name != IDEMPOTENT or len(self.args) < 2 else str(self.args[-2])
 
     def extend(self) -> None:
-        """Give a hook's call that may have been applied more time, once.
+        """Extend the deadline of a `client.call` request that may have been applied, once.
 
-        Its outcome must be unknown only after lost contact, and not because it was sent late.
+        The hook's timeout starts only when the request is applied. If the request was sent late,
+        the client would give up first, and report an unknown outcome although the cluster is about
+        to respond.
         """
         if self._operation == CALL and not self.is_extended:
             self.is_extended = True

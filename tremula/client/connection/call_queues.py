@@ -1,4 +1,14 @@
-"""The calls of a client that are not in flight, in the order in which they are sent. No I/O."""
+"""The calls of a client that are not in flight, in the order in which they are sent. No I/O.
+
+A call is one request, and a link is a connection to a node. A mutation (a write) needs a session
+and a sequence number, with which the cluster recognizes a retry; the *window* limits how many
+numbers are in use. The queues are sent in this order:
+
+    urgent       writes that must not wait behind a backlog, such as lease renewals
+    sequenced    writes that have their number already, and are sent again
+    others       reads, and other requests without a session
+    mutations    new writes
+"""
 
 from __future__ import annotations
 

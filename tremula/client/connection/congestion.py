@@ -2,6 +2,10 @@
 
 A backlog is cheapest in the client: there a write is encoded once, keeps its order, and can still
 fail definitely.
+
+Two mechanisms work together. As in TCP, a limit on the writes in flight drops when the node refuses
+one, and grows with each result until it is lifted. And *shedding* fails a queued write, without
+sending it, once too little of its timeout is left to get a response.
 """
 
 from __future__ import annotations
@@ -12,14 +16,18 @@ from typing import Final
 
 from tremula.client.connection.call import Call
 
-GROWTH: Final = 0.125  # of the limit, for each result; so one write in nine is refused
+# Added to the limit for each slow result. Under steady overload, one write in nine is refused.
+GROWTH: Final = 0.125
 FAST_S: Final = 0.25  # a result within this time has hardly waited, and raises the limit by one
-RESPONSE_TIMES_MIN: Final = 3  # a write is not sent with less time left
+# A write is shed if less than this many response times are left of its timeout.
+RESPONSE_TIMES_MIN: Final = 3
 SHED_SHARE: Final = 1 / 4
 """Once writes expire in the queue, the others wait for only this share of their timeout. Otherwise
 each would take its whole timeout, and the backlog would outlast its cause for as long."""
-OUTAGE_S: Final = 2.0  # without a result; the backlog of an outage may clear quickly
-SHED_S: Final = 1.0  # that lasts for this long after the last expiry
+# This long without a result is an outage. Its backlog may clear quickly, and so is not shed.
+OUTAGE_S: Final = 2.0
+# SHED_SHARE applies for this long after the last write was shed.
+SHED_S: Final = 1.0
 
 
 class Congestion:

@@ -5,6 +5,10 @@ driver (drivers/) opens the links, feeds them what it receives, and calls `on_ti
 
 A mutation keeps its (client_id, seq) across attempts, so it is applied once however often it is
 sent. Its error is definite if no attempt can have been applied, and OutcomeUnknown otherwise.
+
+A *link* is a connection to a node. The client_id names a *session*, which outlasts links, and the
+*window* limits how many seqs are in use. *New work* is any mutation that is not urgent; only that
+is slowed down by `Congestion` when the node is overloaded. `after_error` has the retry rules.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ A single request is sent at once. Requests made in one scheduler pass share one 
 while a received chunk is processed go out after it, and others when the driver calls `flush`.
 
 This module does no I/O, does not retry, and knows nothing about endpoints.
+
+A request is [id, name, args, meta], where meta is [client_id, seq, timeout_ms, *trace]. A response
+is [id, status, value]. The id leads to a call in `pending`, which gets one response, or to a
+*sink*, which gets those of a stream. Consecutive writes of one kind share an envelope, as a
+*series*.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The cluster counts a TTL from when it applies a request. The client counts from when it sent that
 request, so it always gives up a lease before the cluster does.
+
+A renewal must not be late because of its connection. While it is unanswered, the node is pinged
+(*probed*), and replaced if it is silent. If the connection is busy with other data, the renewal is
+also sent on a *spare* one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The administrative methods that the blocking and the asyncio client share."""
+"""The administrative methods that the blocking and the asyncio client share.
+
+Each `SharedMethod` names a coroutine of the trio client. A subclass in each of the two clients
+turns it into a blocking method or an asyncio coroutine; see proxy.py.
+"""
 
 from tremula.client.api.admin.erasure import Erasures
 from tremula.client.api.admin.hooks import Hooks

@@ -1,4 +1,9 @@
-"""Leases, locks and elections of the asyncio client."""
+"""Leases, locks and elections of the asyncio client.
+
+The real objects live in the client's background trio thread (the portal), which renews their
+leases. `_begin` starts one of their methods there, and returns a future. The classes here await
+those futures, and make sure that a cancelled task still releases what it has acquired.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Offer the methods of the client's classes to asyncio, as proxy.py does to blocking code."""
+"""Offer the methods of the client's classes to asyncio, as proxy.py does to blocking code.
+
+A method that only makes requests is awaited directly, on the caller's loop. If `_direct` returns
+None, it runs in the client's background trio thread, the portal.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,13 @@
 """Base classes shared by the blocking client (blocking.py) and the asyncio client (asyncio.py).
 
 The two differ only in whether a method returns a value or a coroutine.
+
+The API is written once, as the coroutines of the trio client. A *facade* is a proxy for one of its
+objects, and lists the members to offer as `SharedMethod` and `SharedAttribute`; proxy.py turns
+those into methods of either style.
+
+Plain requests run in the caller's thread or loop. Objects with background work, such as consumers
+and leases, live in a trio thread, the *portal*. `Lifetime` owns both kinds of connection.
 """
 
 from __future__ import annotations

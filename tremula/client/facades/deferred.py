@@ -1,6 +1,9 @@
 """The facades of collections and of job iterators, which are slow to import.
 
 The blocking client loads them on first use.
+
+A facade is a proxy that offers an object of the trio client to blocking code or to asyncio; see
+base.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A leased job as seen from another thread. The job worker uses it too, without a portal."""
+"""A proxy for a leased `Job`, for code outside the trio thread that holds the job.
+
+`SharedMethod` and `SharedAttribute` forward to that object; see proxy.py. `portal` is anything that
+can run a coroutine in that thread.
+"""
 
 from __future__ import annotations
 

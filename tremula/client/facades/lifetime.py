@@ -1,7 +1,11 @@
 """The connections of a blocking or asyncio client, each of which is opened on first use.
 
-Requests use a driver in the caller's thread or event loop, and all else uses the portal. A forked
-child opens its own, so a client opened before gunicorn starts its workers works in each of them.
+Plain requests use a *driver*, which does the I/O in the caller's thread or event loop.
+Subscriptions, leases and workers use the *portal*, a trio client in a background thread. A *link*
+is the current connection of either.
+
+A forked child opens its own connections, so a client opened before gunicorn starts its workers
+works in each of them. Processes are told apart by their *depth*, a count that grows with each fork.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A portal accepts calls from any thread and returns a `concurrent.futures.Future` for each. Every
 call is a trio task, and cancelling its future cancels the task.
+
+The blocking and the asyncio client send their plain requests on another connection. So after a new
+subscription, a *barrier* routes those through the portal until the node has seen the subscription.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Offer the async methods of the client's classes as blocking methods.
 
-A method that only makes requests runs in the caller's thread. Any other runs in the portal's.
+A method that only makes requests runs in the caller's thread, on a driver that blocks, so that its
+coroutine never suspends. Any other runs in the *portal*, a trio client in a background thread.
+
+A proxy class declares each method once, as in `put = SharedMethod(Client.put)`. When a subclass
+also inherits a `Form`, those declarations are replaced: by blocking functions for `BlockingForm`,
+and by coroutines for `AsyncioForm`.
 """
 
 from __future__ import annotations

@@ -109,9 +109,10 @@ class Hooks:
         await self._requesting.request("hook.forget", [name], **wait)
 
     async def release(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
-        """Let another token, or the nodes, continue a worker's handler at its position.
+        """End a worker's ownership of a handler, which keeps its position in the log.
 
-        Return False if it was released already.
+        A worker with another token, or the nodes, can then run it. Return False if it was released
+        already.
         """
         return bool(await self._requesting.request("hook.release", [name], **wait))
 

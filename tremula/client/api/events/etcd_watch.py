@@ -2,6 +2,11 @@
 
 Each watch resumes after the last revision that it delivered, so nothing is lost or repeated. All
 methods and callbacks are synchronous, and run in the client's thread.
+
+The stream is one request to the node, and each watch is another that refers to it. Changes arrive
+on the stream. They are limited by credits, counted in bytes: the node uses them up as it sends, and
+`release` grants new ones. A *link* is the client's current connection, and a *sink* is the object
+that gets the responses to one streaming request.
 """
 
 from __future__ import annotations
@@ -180,6 +185,7 @@ class WatchStream:
         self._credits -= size
         self._partial += changes
         self._partial_size += size
+        # A large operation comes in parts, and only the last part has a revision.
         if revision is None:
             return
         changes, size = self._partial, self._partial_size

@@ -72,6 +72,8 @@ class Publishing(Requesting):
         """Publish events atomically, and return the revision of each, including duplicates."""
         rows = _rows(events)
         first, _, *more = await self.request("publish_batch", [rows], **wait)
+        # The optional third item has [position, original revision] for each duplicate. The other
+        # events have consecutive revisions.
         before = dict(more[0]) if more else {}
         revisions: list[int] = []
         for position in range(len(rows)):

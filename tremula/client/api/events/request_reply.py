@@ -10,6 +10,9 @@
 
 Only the first reply is accepted. It reaches the requester from any node, even across a leader
 change or a node failure.
+
+A call (`client.call`) differs from a request: it goes to one hook, and its result commits with that
+hook's writes. The two classes named `*CallTypes` exist only for type checkers.
 """
 
 from __future__ import annotations
@@ -305,6 +308,7 @@ class Calling(Requesting):
 
 
 def _has_ended(outcome: list[Any]) -> bool:
+    """A pending call is [id], and one that has ended is [id, status, body, content type]."""
     return len(outcome) > 1
 
 

@@ -3,6 +3,10 @@
 After a reconnect it resumes after the last event received, so this object loses and repeats
 nothing. A new subscription can continue from `position`. It never buffers more events than the
 credits that it has granted.
+
+A credit lets the node send one event. A *bookmark* is a revision up to which the node has sent all
+matching events. The dispatcher calls `link_up` for each new connection (a link), and the link calls
+the `take_` methods with what arrives.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """Fetch, settle and extend the leases of events for a member of a competing group.
 
+In a competing group, any member may lease the next event. To *settle* an event is to report its
+outcome, as the item [revision, fencing token, action, argument]. The action is "ack", "nack",
+"dead", "later" or "extend". A queued settlement is (item, `Verdict` with its effects, `Waiter`), of
+which the last two may be None.
+
 tremula/groups/lease.py tracks the leased events and decides when to send what. One fetch is
 in flight at a time, sized to the free capacity; the node parks it while there are no events. One
 `group.settle` is in flight at a time, and later settlements go with the next. If all are plain
@@ -8,6 +13,13 @@ acks, the cheaper `group.ack` takes its place.
 A fetch has its own (client_id, seq), so that a parked fetch does not block the window of the
 client's other mutations. After an unknown outcome it is resent at once with the same seq and
 without parking, to collect whatever the first attempt leased.
+
+Each item of a fetch's result has one of these forms:
+
+    [attempt, event]                               an event, whose first field is its revision
+    [attempt, event, original event, redrives]     a replay or a redrive
+    [attempt, bytes, ordinals, first revision...]  several events, as `PackedEvents`
+    [attempt, revision]                            an event that retention has removed
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ The consumer joins the group and keeps its session alive. If it loses the sessio
 process pause or a network partition, it rejoins with new fencing tokens. Deliveries in flight are
 then invalid: `Delivery.is_valid` is false, an ack raises Fenced, and the events are delivered
 again.
+
+This class handles the membership. Its *intake* fetches the events and sends the acks, in one way
+for partitioned groups and in another for competing ones.
 """
 
 from __future__ import annotations
@@ -345,6 +348,7 @@ class Consumer:
         arguments = [self.group, self.member, self._ttl_ms]
         if self._checks_name and self._warnings is not None:
             self._checks_name = False
+            # The last argument is `if_absent`, which refuses a name that is in use.
             response, is_certain = await self.submit("group.join", [*arguments, None, True])
             if not isinstance(response, TremulaError):
                 return response
@@ -379,6 +383,7 @@ class Consumer:
     def _schedule_keepalive(self, now: float) -> None:
         """Choose the next multiple of the interval on the cluster's clock, so that the keepalives
         of all clients share a few log entries. One that is imminent is skipped."""
+        # At most a third of the TTL from now, in seconds.
         latest = now + self._ttl_ms / 3000
         interval_s = self._ttl_ms * KEEPALIVE_INTERVAL / 1000
         self._set_keepalive(latest - (latest + self._clock_offset_s) % interval_s)

@@ -44,7 +44,11 @@ class ConsumerWarnings:
             await self.check_losses()
 
     def _check_stall(self, delivery: Delivery | None) -> None:
-        """Warn only of the first, because a program may use `prefetch` to limit its concurrency."""
+        """Warn if the consumer has waited after the same delivery for two checks in a row.
+
+        Only the first stall is logged, because a program may use `prefetch` to limit its
+        concurrency.
+        """
         previous, self._stalled_after = self._stalled_after, delivery
         if delivery is not None and delivery is previous and not self._has_reported_stall:
             self._has_reported_stall = True

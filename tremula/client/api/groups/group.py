@@ -61,6 +61,8 @@ class Group:
     ) -> int:
         """Create the group, or confirm its definition. Return the lowest floor.
 
+        A floor is the revision up to which a partition's events are finished.
+
         In "partitioned" mode, members share the partitions, and each key is delivered in order to
         one member. In "competing" mode, any member leases the next event. The mode and partition
         count cannot change; changing the pattern or other options needs a higher `version`.

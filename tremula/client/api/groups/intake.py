@@ -1,4 +1,8 @@
-"""The interfaces between a consumer and its intake, which is partitioned or competing."""
+"""The interfaces between a consumer and its intake, which is partitioned or competing.
+
+A consumer keeps its membership in a group alive. Its intake is the part that fetches the group's
+events, and sends their settlements (acks, nacks and dead letters).
+"""
 
 from __future__ import annotations
 

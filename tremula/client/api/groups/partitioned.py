@@ -1,13 +1,16 @@
 """The deliveries, cursors and checkpoints of a member of a partitioned group.
 
-The node streams the events of the partitions that the member owns. Cursors
-(tremula/groups/cursor.py) turn acks into floors and completions. One checkpoint is in
-flight at a time, and later settlements go with the next. A new link resumes at the confirmed
-floors; events still in flight arrive again and are dropped here, so one consumer never yields an
-event twice.
+The node streams the events of the partitions that the member owns, as far as the member has granted
+credits. Each partition has a `Cursor`, which tracks its open events and its *floor*: the revision
+up to which all are settled (acked or dead-lettered). A *checkpoint* is the request that commits the
+floors, the events that were settled ahead of them, and their effects.
 
-A partition that must be released yields no more events. The checkpoint that settles its last
-delivery releases it.
+One checkpoint is in flight at a time, and later settlements go with the next. A new connection (a
+link) resumes at the confirmed floors. Events that are still open then arrive again and are dropped
+here, so one consumer never yields an event twice.
+
+A partition that must move to another member yields no more events. The checkpoint that settles its
+last delivery releases it.
 """
 
 from __future__ import annotations
@@ -89,6 +92,7 @@ class PartitionedIntake:
         self._settled_max = UNCONFIRMED_MAX  # their limit, less the checkpoint in flight
         self._settled_at = inf
         self._floors_at = trio.current_time() + FLOORS_EVERY_S
+        # Whether checkpoints include events above the floor. The cluster limits their number.
         self._ahead = True
         self._effects_max = CHECKPOINT_EFFECTS_MAX  # lower after a checkpoint that was too costly
         self._released: dict[Cursor, None] = {}  # released, as far as this member knows
@@ -298,10 +302,11 @@ class PartitionedIntake:
                 continue
             event = fields if is_packed else event_from_wire(fields)
             delivery = Delivery(event, 1, number, token, self, cursor)
+            # A replay or a redrive adds the original event, and the number of redrives.
             if len(item) > 3:
                 delivery.stand_for(event_from_wire(item[3]), item[4])
             ready(delivery)
-        self._position = events[-1][2][0]
+        self._position = events[-1][2][0]  # the revision of the last event
         if unwanted:
             self._return_credits(unwanted)
         self._host.tell_news()

@@ -41,7 +41,10 @@ class Jobs:
         concurrency: int = 1,
         isolates_suspects: bool = False,
     ) -> None:
-        """With `isolates_suspects`, no job is fetched while one with `is_suspect` is unsettled."""
+        """With `isolates_suspects`, fetch nothing while holding a job that has lost a worker.
+
+        Such a job may crash this process too, which would count against all of its jobs.
+        """
         self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
         if not (isinstance(concurrency, int) and 1 <= concurrency <= CONCURRENCY_MAX):
             raise Malformed(f"concurrency: from 1 to {CONCURRENCY_MAX}, got {concurrency!r}")

@@ -1,8 +1,12 @@
 """Prefetch jobs for functions that have a `concurrency`, without giving them further slots.
 
-The cluster leases a worker only a limited number of jobs of such a function. The limit starts at
-its `concurrency`, and grows by the jobs that the function finishes between two calls of `adapt`.
-Those wait here, so that the jobs behind them start. This module does no I/O.
+Suppose that a worker has 10 slots, and one function has `concurrency=2`. Jobs of that function must
+not fill the slots while they wait, so the cluster leases the worker only a limited number of them.
+A limit of 2 would leave a quick function idle during each round trip. So `adapt` raises it by the
+number of jobs that the function has finished since the last call.
+
+The extra jobs wait here, without a slot. If one waits too long, they are all released, and the
+limit falls back. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -91,8 +95,11 @@ class FunctionLimits:
         return [each for function in list(self._backlogged) for each in self._empty(function)]
 
     def finish(self, delivery: Delivery) -> bool:
-        """Record the end of a job. Return whether the cluster may hold the next one of its
-        function until the outcome is committed. Hot path."""
+        """Record the end of a job, and return whether to send its outcome at once. Hot path.
+
+        That is needed when few prefetched jobs are left, because the cluster leases the next one
+        only after the outcome has committed.
+        """
         function = self._running.pop(delivery, None)
         if function is None:
             return False

@@ -6,6 +6,9 @@
 
 Settle each job once, with `complete`, `fail`, `snooze` or `give_up`. They return once the cluster
 has committed the outcome.
+
+On the wire these are "ack", "nack", "later" and "dead", and a `Verdict` carries the effects.
+Workers use `settle_nowait` instead, with the outcome of a function.
 """
 
 from __future__ import annotations
@@ -251,6 +254,7 @@ class Job(metaclass=LeasedJobType):
 
     def settle_nowait(self, outcome: Outcome) -> None:
         """Settle the job without waiting. Raises only for effects that cannot be sent."""
+        # If the function has failed only because `complete` refused its result, the work is done.
         if self._unstored and isinstance(outcome, Failed) and outcome.cause is self._unstored[0]:
             outcome = self._without_result(*self._unstored)
         try:

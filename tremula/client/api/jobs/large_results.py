@@ -1,6 +1,9 @@
-"""Results that only some clusters take: an older entry version or a node may have a lower limit.
+"""Check that the cluster accepts a large job result, before the worker sends it.
 
-A node refuses a whole batch of outcomes for one such result, and all of its jobs would run again.
+A cluster whose upgrade is not confirmed has a lower limit for results, and a node may limit the
+size of requests. It would refuse a whole batch of outcomes for one such result, and all of those
+jobs would run again. So `fit` takes the result out of its item, which is [job id, fencing token,
+"ack", result].
 """
 
 from __future__ import annotations
@@ -61,7 +64,10 @@ class LargeResults:
         return [job_id, token, "ack", None], verdict, waiter
 
     async def _accepts_large_results(self) -> bool:
-        """Offer one for a job that cannot exist. A worker has no grant to read the version."""
+        """Find out by sending a large result for job 0, which cannot exist.
+
+        The cluster's version would tell, but a worker may lack the grant to read it.
+        """
         if self._are_accepted:
             return True
         item = [0, 0, "ack", bytes(OLDER_RESULT_BYTES_MAX + 1)]

@@ -2,6 +2,9 @@
 
 The thread has its own connection, which it opens only while the loop is blocked. It cannot run
 while a function holds the GIL or the process is suspended. It then logs why jobs were lost.
+
+At each check the thread schedules a callback on the loop. If that has not run by the next check,
+the loop is blocked.
 """
 
 from __future__ import annotations

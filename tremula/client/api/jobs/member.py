@@ -2,6 +2,16 @@
 
 A worker is a member of the queue's group, and rejoins if it loses its session. It prefetches few
 jobs, and releases those that it does not start soon.
+
+A queue is a competing consumer group whose events are jobs, so a job's id is a revision.
+`QueueMember` extends `Consumer` with the running jobs, and `_JobIntake` extends the part that
+fetches and settles. Jobs add these concerns:
+
+- Cancellations arrive on a subscription, and set a signal for the running job.
+- If a function blocks the event loop, a thread renews the leases through another client.
+- A *suspect* is a job that has lost a worker. It may have caused that crash, so it can be held
+  alone.
+- A *rerun* is a job whose transaction has conflicted. Its next outcome is sent ahead of the others.
 """
 
 from __future__ import annotations
@@ -117,6 +127,7 @@ class _JobIntake(CompetingIntake):
     async def renew_through(self, client: Requesting, blocked_s: float) -> None:
         """See `Leaseholder`."""
         worker, sent_at = self._worker, self.now()
+        # The fencing token of each job by its id, also of those whose outcome is being sent.
         tokens = {item[0]: item[1] for item, _, _ in (*self._in_flight, *self.reruns.outcomes)}
         tokens |= self._jobs.tokens()
         for delivery, cancelling in list(worker.in_flight.items()):
@@ -397,12 +408,14 @@ class QueueMember(Consumer):
                 cancelling.set()
 
     async def learn_grace(self, job_id: int) -> None:
-        """Find out when the cluster frees the key of a cancelled job, as its caller chose."""
+        """Find out when the lease of a cancelled job ends, which the cancelling client has chosen.
+        """
         delivery = next((each for each in self.in_flight if each.revision == job_id), None)
         if delivery is None:
             return
         try:
             group = await self._requesting.request("group.describe", [self.group])
+            # An empty report, which raises Fenced if the lease has ended already.
             await self.report_progress(Job(delivery, self, CancelSignal()), None, "")
         except Fenced:
             deadline = 0.0

@@ -1,5 +1,9 @@
 """Keep a worker's functions registered with its queue.
 
+The request `job.define` gives the cluster each function's default options, concurrency and
+schedules, so that they also apply to jobs that are submitted by name. It is sent again after the
+worker rejoins, when a function or a limit changes, and some time after a refusal.
+
 A worker also runs without that, as on a cluster of an earlier release: it then applies the
 `Policy` of each function itself.
 """
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
     from tremula.jobs.definition import Policy
 
 RETRY_S: Final = 10.0
-"""After a refusal, because an upgrade may be confirmed, or an owner may release its names."""
+"""The delay after a refusal. Meanwhile an upgrade may be confirmed, or a name may be released."""
 _CHECK_POLL_S: Final = 0.05
 _CHECK_TIMEOUT_S: Final = 2.0
 _REFUSES_SCHEDULES: Final = ("forbidden", "vetoed", "limit_exceeded", "malformed")
@@ -128,7 +132,10 @@ class Registration:
         return RETRY_S
 
     async def _define_all(self, functions: list[dict[str, Any]]) -> dict[str, str]:
-        """Return the names that belong to others. A refused schedule does not cost the options."""
+        """Register the functions, without their schedules if those are refused.
+
+        Return the names that belong to another identity, each with its owner.
+        """
         if not any("schedules" in each for each in functions):
             self._schedule_problem = None
             return await self._define(functions)

@@ -1,8 +1,12 @@
 """One acquisition of a lock, from joining its queue to the release.
 
-A task of the client sends its requests in order. So a caller that is cancelled never overtakes its
-own `lock.acquire`, and leaves nothing behind. Only a holder sends its release itself, because the
-next holder waits for that.
+Each contender writes the key `NAME/LEASE` under a lease of its own, and the cluster grants the lock
+in the order of arrival. The contender then watches both: a long poll reports when its key holds the
+lock or is gone, and the lease reports when it was not renewed in time.
+
+A background task (`_run`) sends the requests, so that a caller that is cancelled cannot release
+before its `lock.acquire` has arrived, and leave a key behind. Only a holder starts its release
+directly, because the next holder is waiting. The states are:
 
     joining   `lock.acquire` is in flight                        -> waiting, holding
     waiting   its key is in the queue                            -> holding; joining, if it expires
@@ -348,7 +352,7 @@ class HeldLock:
         return bool(was_holder)
 
     async def _release_after(self, unknown: RetryRefused) -> None:
-        """Settle a request with an unknown outcome, which it keeps if the release is refused."""
+        """Release the lock after a request with an unknown outcome. If refused, raise `unknown`."""
         try:
             await self._send_release()
         except DefiniteError as error:

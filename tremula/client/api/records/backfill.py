@@ -1,5 +1,9 @@
 """Build and drop an index while other clients write to its collection.
 
+The schema is a key that lists the collection's indexes, each as building, ready or dropping. An
+index entry is a key that points to its record, the owner. A backfill adds the index as building,
+writes the entries page by page behind a stored cursor, and then marks it as ready.
+
 Every write depends on the revision of the schema. Once an index is in the schema, each write
 therefore maintains it or is rejected, and a backfill only has to cover the older records. Each step
 is one transaction that depends on the schema too, so any number of clients may run the steps.

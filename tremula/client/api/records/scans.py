@@ -1,7 +1,9 @@
 """Read a range page by page, and report if the pages do not fit together.
 
 The cluster keeps no old versions to read a snapshot from. A key that exists throughout is still
-read exactly once. Data that moves to another key can be missed or read twice, and that key is new.
+read exactly once. But data that moves to another key can be missed or read twice. So a scan logs a
+warning if it meets a key that was written after its first page, or finds at the end that a key
+was created behind it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Drive an engine with callbacks of the caller's asyncio loop. There are no tasks to clean up.
 
+An `Engine` is the client's connection on non-blocking sockets. It never waits, but says which
+sockets and which time it needs next. `_Connection` registers those with the loop, whose callbacks
+step the engine. An *exchange* is the requests of one caller, with a future for their results.
+
 A client may outlive a loop, and loops in several threads may share it. Each running loop has its
 own connection. A new loop takes over that of a finished one, with its session.
 """

@@ -1,5 +1,9 @@
 """Drive an engine in the threads that call the client.
 
+An `Engine` is the client's connection on non-blocking sockets. It never waits, but says what it
+needs next, and there is no background thread to do that waiting. An *exchange* is the requests of
+one calling thread, with their results.
+
 One of the waiting threads is the *reader*: it waits for the socket, and wakes each of the others
 when its results have arrived. Once it has its own, another one takes over. No thread waits while it
 holds the lock, so a slow call delays no other. Greenlets work as threads do, because all waiting is

@@ -2,6 +2,11 @@
 
 An engine never waits. `wait` says what it needs, and the driver calls `step` once that has
 happened. Extra steps are harmless, and so is a pause of any length while there are no calls.
+
+The `Dispatcher` has the requests and their retries, and this module supplies its *link*: a
+connection that a node has greeted. Connecting takes several waits (DNS, TCP, TLS, the greeting), so
+it is written as generators that yield a `Wait` where async code would await. If an endpoint is
+slow, `_race` dials the others (the fallbacks) too, and the first to greet wins.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Block a thread until the next step of an engine is due."""
+"""Block a thread until the next step of an engine is due.
+
+An engine is the client's non-blocking connection, and its `Wait` names the sockets and the deadline
+to wait for. Another thread ends the wait by writing to a socket pair that is polled too.
+"""
 
 from __future__ import annotations
 

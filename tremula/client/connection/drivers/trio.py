@@ -1,6 +1,9 @@
 """Drive a dispatcher under trio, on the real network or on the simulator's.
 
 There is no task per call: one task maintains the link, and one sleeps until the next deadline.
+
+The `Dispatcher` has the requests and their retries, and does no I/O. A *link* is a connection that
+a node has greeted. If an endpoint is slow, `_race` dials the others (the fallbacks) too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""An attempt, between the loop that claims and settles jobs and the executor that runs them."""
+"""An attempt, between the loop that claims and settles jobs and the executor that runs them.
+
+The loop (`Work`) creates an `Attempt` for each job, and passes it to an `Executor`. The executor
+calls `begin` when the function starts, and `end` when its code no longer runs. To stop it early,
+the loop sets `stop_reason`, which then decides the outcome. The function itself sees the attempt as
+its channel for progress and cancellation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Keep a session for a worker's hooks, through whichever node is available."""
+"""Keep a session for a worker's hooks, through whichever node is available.
+
+A worker does not read events itself. It *attaches* to a node and declares its hooks; the node
+accepts or refuses each one, and then sends the attempts to run. `HookSession` is one such
+attachment. This module opens the next one whenever a node is lost, with backoff, and keeps track of
+the refusals. To *drain* is to finish the running attempts, and take no more.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +60,7 @@ class HookAttachment:
         self.started = trio.Event()  # the accepted hooks get events, or it has ended
         self._declarations = [each for each in hooks.values() if isinstance(each, dict)]
         self._session: HookSession | None = None
-        self._has_deployed = False
+        self._has_deployed = False  # the cluster has accepted a hook at some time
         self._is_cluster_too_old = False
         self._is_draining = False
         self._stop_at = inf

@@ -1,4 +1,14 @@
-"""Run the attempts of hooks in the threads and event loops of this process (docs/adr/0103)."""
+"""Run the attempts of hooks in the threads and event loops of this process (docs/adr/0103).
+
+This serves `client.hook_worker`, where hooks run inside the user's own program, perhaps under a
+debugger. Nothing can be killed there, so:
+
+- A sync function is never interrupted. After its timeout, its key waits for it.
+- An async function's timeout is counted in short ticks, and each tick waits for its loop to
+  respond. A pause at a breakpoint thus uses only one tick.
+- An attempt that outlasts the session's lease is *abandoned*: it is reported as stopped, and later
+  attempts for its key wait until its code has ended.
+"""
 
 from __future__ import annotations
 

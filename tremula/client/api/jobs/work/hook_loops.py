@@ -1,4 +1,9 @@
-"""The event loops of a program's async hooks, as seen from the thread of their session."""
+"""The event loops of a program's async hooks, as seen from the thread of their session.
+
+`client.hook_worker` talks to the node from a thread of its own. Async hooks must run on the
+program's loop instead, where its connections are. This module chooses that loop for each function,
+and starts tasks on it from the other thread.
+"""
 
 from __future__ import annotations
 

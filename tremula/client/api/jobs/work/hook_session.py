@@ -1,4 +1,13 @@
-"""One session with a node's hook service: run the attempts that it sends, within its lease."""
+"""One session with a node's hook service: run the attempts that it sends, within its lease.
+
+The session is a streaming request, `hooks.attach`, on one connection (a link). The node reads the
+events, and sends RUN and STOP. The worker passes those to its executor, and reports each outcome
+with DONE. The node responds to heartbeats by extending the *lease*: the time until which no other
+worker gets these events.
+
+A RUN may hold a *series*, which is several events to run one after another. NEXT reports the
+successes of a series, and CUT gives back the events that have not started.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +66,7 @@ class _HookCall(Call):
         self._session.report_begin()
 
     def on_advance(self, successes: Sequence[Any]) -> None:
-        """Collect them for one message, because the series soon ends or is cut."""
+        """Collect successes for one NEXT, which has room for the output of only its first."""
         if self.output:
             self.send_successes()
             self._first_output = self.output
@@ -186,7 +195,7 @@ class HookSession:
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
 
     def _refusal_of(self, fields: Sequence[Any]) -> Refusal:
-        """A node of release 0.6 takes the functions of a group for a misspelled option."""
+        """Decode a refusal. Replace the text of a 0.6 node, which takes a group for a typo."""
         refusal = Refusal(*fields[: len(Refusal._fields)])
         groups = [each["name"] for each in self._hooks if each.keys() & {"functions", "on_reset"}]
         is_old = self.link is not None and not self.link.node_info.get("accepts_runs_on")

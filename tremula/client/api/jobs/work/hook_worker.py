@@ -1,4 +1,10 @@
-"""`client.hook_worker`: keep a worker's session in a thread that runs none of the user's code."""
+"""`client.hook_worker`: keep a worker's session in a thread that runs none of the user's code.
+
+That thread has its own connection, on which it gets attempts from a node and renews its lease. So a
+hook that blocks, or stops at a breakpoint, does not lose the session. The program and the thread
+meet at three futures: `_started` (the hooks get events, or were refused), `_stop` (the block has
+ended), and `_ended` (the running attempts have finished).
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """The executor of `client.work`: sync functions run in threads, async ones on an event loop.
 
+The worker's loop claims jobs, and calls `start` and `stop` here. Each attempt gets a trio task,
+`_run`, which finds the function by the job's name (its route), and waits for it in a thread, on
+trio or on asyncio. If a sync function returns an awaitable, the attempt continues on a loop.
+
 Stopping cancels an async function, and raises `Stopped` in a thread. Neither interrupts a call
 outside Python, so such an attempt is stuck until the call returns.
 """

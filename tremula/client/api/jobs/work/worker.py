@@ -4,6 +4,10 @@ An executor runs the functions: in this process (threads.py), in others (`tremul
 a node's runners (`hooks.jobs`). An attempt is stopped when it times out, when the worker may have
 lost the lease, or when the grace period of a cancellation or a shutdown ends. Its job stays leased,
 and so keeps its key, until the executor reports that its code has ended.
+
+A *slot* is one unit of the worker's concurrency. An attempt whose code does not stop is *stuck*,
+and the worker adds a slot in its place. A *suspect* is a job that has lost a worker before; it runs
+alone, so that another crash cannot count against other jobs.
 """
 
 from __future__ import annotations
@@ -137,7 +141,8 @@ class Work:
             job.settle_nowait(Postponed(UNKNOWN_NAME_DELAY_MS))
             return False
         earlier = self._by_key.get(job.key or job.id)
-        if earlier is not None and not earlier.job.is_settled:  # the cluster has abandoned it
+        # The cluster has given up on an earlier attempt with this key, whose code still runs here.
+        if earlier is not None and not earlier.job.is_settled:
             job.settle_nowait(Postponed(BUSY_KEY_DELAY_MS))
             return False
         attempt = Attempt(job, policy, self._on_end)
