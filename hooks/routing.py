@@ -109,7 +109,7 @@ def topic_filter(publish_topics: Sequence[str]) -> Callable[[str], bool] | None:
         return None
     known: dict[str, bool] = {}
 
-    def ask(topic: str) -> bool:
+    def is_published_cached(topic: str) -> bool:
         if not is_reserved(topic):
             return True
         result = known.get(topic)
@@ -117,4 +117,4 @@ def topic_filter(publish_topics: Sequence[str]) -> Callable[[str], bool] | None:
             result = known[topic] = is_published(topic, publish_topics)
         return result
 
-    return ask
+    return is_published_cached

@@ -76,7 +76,9 @@ class _Disjunction:
     def decide(self, variables: Variables) -> bool | None:
         """Like `Comparison.decide`. One true part decides, even if others are undecided."""
         found = [part.decide(variables) for part in self._parts]
-        return True if True in found else None if None in found else False
+        if True in found:
+            return True
+        return None if None in found else False
 
 
 def comparison(clause: Clause, literal: Callable[[str], str]) -> Comparison | _Disjunction | None:

@@ -90,7 +90,7 @@ def correct(expression: Expression) -> list[str]:
         elif name in TIME_METHODS:
             words[index], words[close] = "InZone", f").{name}()"
         elif method := _BEFORE_CONVERSION.get(name):
-            (kind,) = FUNCTIONS[method][1]
+            _, (kind,), _ = FUNCTIONS[method]
             words[index + 1] = "(cel.bind(V,"
             words[close] = f", type(V) == {kind} ? V.{method}() : V))"
     return words

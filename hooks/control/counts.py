@@ -54,7 +54,12 @@ def stored_counts(connection: apsw.Connection, groups: Iterable[str]) -> Counts:
     """Add up the counters of groups that have no lag. This is cheap."""
     query = "SELECT completed, dead, dead_held FROM consumer_groups WHERE name = ?"
     rows: list[Any] = connection.executemany(query, [(group,) for group in groups]).fetchall()
-    return Counts(0, *(sum(row[column] for row in rows) for column in range(3)))
+    return Counts(
+        lag=0,
+        completed=sum(completed for completed, _, _ in rows),
+        dead_letters_ever=sum(dead for _, dead, _ in rows),
+        dead_letters_held=sum(held for _, _, held in rows),
+    )
 
 
 def job_counts(connection: apsw.Connection, handler: str) -> JobCounts:

@@ -90,11 +90,15 @@ class KnownHandlers(Mapping[str, KnownHandler]):
         local, own_groups = self._local.get(name), handler_groups.of_handler(connection, name)
         if registration is None and local is None and not own_groups:
             raise KeyError(name)
-        is_stored = local is None and registration is not None and registration.is_on_demand
-        if is_stored and self._with_code and (webhook := webhook_state.find(connection, name)):
+        is_stored_webhook = local is None and registration is not None and registration.is_on_demand
+        if (
+            is_stored_webhook
+            and self._with_code
+            and (webhook := webhook_state.find(connection, name))
+        ):
             local = service.webhooks.handler_of(webhook)
         definition = _active_definition(service, name, registration, local, own_groups)
-        if is_stored and not self._with_code and service.webhooks.may_run(name):
+        if is_stored_webhook and not self._with_code and service.webhooks.may_run(name):
             local = definition
         return KnownHandler(
             name=name,

@@ -17,6 +17,7 @@ _SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 _VALUE: Final = f"${{{FILE_VARIABLE}}}"
 _REFERENCES: Final = {"'": f"'\"{_VALUE}\"'", '"': _VALUE}  # by the open quote
 _PLACEHOLDER: Final = FILE_PLACEHOLDER.pattern
+_COMMENT: Final = r"(?<![^\s;&|(])#[^\n]*"  # from a # that starts a word to the end of the line
 _HERE_DOCUMENT: Final = (
     r"<<-?[ \t]*(?P<literal>['\"\\]?)(?P<end>\w+)['\"]?(?P<rest>[^\n]*\n)"
     r"(?P<body>.*?^\t*(?P=end)$)"
@@ -26,7 +27,7 @@ _TOKENS: Final = {
     '"': re.compile(rf'{_PLACEHOLDER}|\\.|\$\(|["`]', re.DOTALL),
 }
 _UNQUOTED_TOKENS: Final = re.compile(
-    rf"{_PLACEHOLDER}|\\.|['\"`()]|(?<![^\s;&|(])#[^\n]*|{_HERE_DOCUMENT}", re.DOTALL | re.MULTILINE
+    rf"{_PLACEHOLDER}|\\.|['\"`()]|{_COMMENT}|{_HERE_DOCUMENT}", re.DOTALL | re.MULTILINE
 )
 
 

@@ -62,7 +62,9 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
         found += own
         slots += sum(1 + skipped for _, _, _, skipped, *_ in own)
         if timing.cron is not None:
-            searched_ms += (own[-1][4] or wall_ms + PLANNED_MS_MAX) - own[0][1]
+            first_slot_ms = own[0][1]
+            next_slot_ms = own[-1][4]
+            searched_ms += (next_slot_ms or wall_ms + PLANNED_MS_MAX) - first_slot_ms
         if len(found) >= FIRINGS_MAX or slots >= PLANNED_SLOTS_MAX or searched_ms >= PLANNED_MS_MAX:
             break
     return found[:FIRINGS_MAX]
@@ -118,7 +120,8 @@ def _firings(schedule: Schedule, timing: Timing, wall_ms: int, limit: int) -> li
         start = _times(name, timing, slot_ms)
     *due, following = _due_times(name, timing, start, wall_ms, MISSED_MAX)
     slots = [each[0] for each in due]
-    is_late = missed == NONE and wall_ms - (due[-1][1] or 0) > LATE_MS
+    _, last_due_ms, _ = due[-1]
+    is_late = missed == NONE and wall_ms - (last_due_ms or 0) > LATE_MS
     is_skipped = is_late or _is_due(following, wall_ms)
     fires_ms = None if is_skipped else slots[-1]
     skipped += len(slots) - (not is_skipped)
@@ -138,9 +141,11 @@ def _due_times(
     """Return the times of up to `limit` due slots from `start` on, and of the slot after them."""
     times = [start]
     while len(times) <= limit and _is_due(times[-1], wall_ms):
-        times.append(next_times(name, timing, times[-1][0] or 0, times[-1][2]))
+        slot_ms, _, local_ms = times[-1]
+        times.append(next_times(name, timing, slot_ms or 0, local_ms))
     return times
 
 
 def _is_due(times: list[int | None], wall_ms: int) -> bool:
-    return times[1] is not None and times[1] <= wall_ms
+    _, slot_due_ms, _ = times
+    return slot_due_ms is not None and slot_due_ms <= wall_ms

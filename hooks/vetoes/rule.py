@@ -134,7 +134,8 @@ def rule_of(table: Any) -> Rule | str:
     if "name" not in table or "operations" not in table:
         return "a veto rule needs a name and operations"
     needed = DEFINING_FIELDS.get(table.get("type", CONDITION))
-    if [key for key in DEFINING_FIELDS.values() if key in table] != [needed] * (needed is not None):
+    given = [key for key in DEFINING_FIELDS.values() if key in table]
+    if given != ([] if needed is None else [needed]):
         return "a veto rule needs exactly one of a condition, a schema, subscribers and code"
     built = {key: build(table[key]) for key, build in _BUILDERS.items() if key in table}
     return Rule(**(table | built))
