@@ -37,9 +37,9 @@ PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go in
 RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
 RETRY_FOR_MS_MAX: Final = 30 * 86_400_000  # `retry_for`; an event that waits holds back retention
 SNOOZED_EVENTS_MAX: Final = 32_768  # of one handler on one node, with the later ones of their keys
-SNOOZED_EVENT_BYTES: Final = 512  # of its share of the buffer, for each of those
+SNOOZED_EVENT_BYTES: Final = 512  # the buffer space that a handler needs for each of those
 
-# Hooks on keys.
+# Hooks that follow a key prefix. A pass delivers all existing keys to such a hook, in rounds.
 KEY_PASS_BUSY_RATE: Final = 2_000  # keys per second of a pass beside many other writes
 KEY_ROUND_KEYS_MAX: Final = 1_000  # existing keys that a hook gets at a time
 KEY_ROUND_BYTES_MAX: Final = 2 * MIB  # their values, unless one alone is larger

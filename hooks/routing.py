@@ -2,6 +2,13 @@
 
 The decision is a pure function of the handler's replicated policy, the replicated settings and the
 event. Every node therefore gets the same result at any time, even for old events.
+
+There are two steps. `decide_topic` checks the handler's pattern, and the cluster's setting
+`publish_topics`, which lists the system topics that handlers may get. `decide_filter` then
+evaluates the handler's CEL condition.
+
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. It gets only
+the change events that the cluster creates for it, beginning with a *pass* over the existing keys.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,7 +43,7 @@ class Decision(NamedTuple):
         return self.kind is Verdict.MATCH
 
 
-_VALUE_READS = (("data", "value"), ("data", None))
+_VALUE_READS = (("data", "value"), ("data", None))  # a filter reads `data.value`, or all of `data`
 _MATCH = Decision(Verdict.MATCH)
 OTHER_KEY = Decision(Verdict.FILTER, "the key is outside the prefixes that its worker may read")
 NO_CHANGE = Decision(
@@ -49,11 +56,12 @@ def decide_topic(
 ) -> Decision:
     """Decide by topic and key; `publish_topics` are the active patterns. The filter follows."""
     topic = delivery.topic
-    if definition.keys is not None:
+    if definition.keys is not None:  # a hook on keys
         return _MATCH if delivery.is_change else NO_CHANGE
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.input_description)
-    # A manual trigger bypasses `publish_topics`.
+    # `publish_topics` does not apply to a manual trigger, nor to a handler that keeps a file or a
+    # mirror up to date (`copies_state`), which must see every change.
     if not (delivery.triggered or is_published(topic, publish_topics) or definition.copies_state):
         return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
     return _MATCH if definition.covers_key(delivery.event.key) else OTHER_KEY
@@ -62,7 +70,10 @@ def decide_topic(
 def decide_filter(
     definition: HandlerDefinition, delivery: Delivery, inline: bool = False
 ) -> Decision:
-    """Decide by the filter. With `inline` it may raise Costly. Hot path."""
+    """Decide by the filter. Hot path.
+
+    With `inline`, a filter that is too slow for the event loop raises TooCostly.
+    """
     if definition.filter is None:
         return _MATCH
     parsed = condition(definition.filter)

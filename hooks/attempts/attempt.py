@@ -1,4 +1,9 @@
-"""The input of one attempt to handle an event."""
+"""The input of one attempt to handle an event.
+
+The hook service builds an `Attempt` and passes it to the *runner* of the handler's type, which
+calls a function or starts a command. For a quick handler, an attempt may carry a *series* of
+further events. The runner handles them one after another, which saves a round trip for each.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -19,8 +24,9 @@ class JobOutput(Protocol):
 
 
 Follower = tuple[Delivery, int, bool, int]
-"""An event in a series, its fencing token, whether it repeats a key, and the event that it follows
-(`Earlier.follows`). The earlier attempts must be reported before a key repeats."""
+"""One later event of a series: its delivery, its fencing token, whether its key has occurred
+earlier in the series, and the revision of the event that it follows (`Earlier.follows`). The runner
+must report the earlier attempts before it starts an event whose key has occurred before."""
 
 
 class Series(Protocol):
@@ -38,8 +44,11 @@ class Series(Protocol):
         """Report attempts from the current one on. The one after them has started."""
 
     def cut(self) -> "Attempt":
-        """Give up the following events, at the latest after SERIES_MS_MAX, and return the current
-        attempt."""
+        """End the series, and return the current attempt.
+
+        The following events go back to the service. A runner calls this after SERIES_MS_MAX at the
+        latest.
+        """
 
 
 @dataclass(slots=True, kw_only=True)  # a frozen one takes three times as long to build
@@ -53,10 +62,10 @@ class Attempt:
     cluster_id: str
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
     traceparent: str | None = None  # the trace context for the work that the attempt causes
-    earlier: Earlier = NOTHING_EARLIER
+    earlier: Earlier = NOTHING_EARLIER  # what it needs to see the effects of earlier attempts
     series: Series | None = None
     is_leased: bool = True  # after a stop, another node may run it
-    is_suspect: bool = False  # a worker must run no other attempt beside it
+    is_suspect: bool = False  # its event may have crashed a worker, so it must run alone
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only
     safe_until: Callable[[], float] | None = None  # jobs only: when its code must have ended

@@ -4,6 +4,8 @@ The history is a debugging aid, so it is kept in memory. It outlives the node's 
 therefore survives a reload. The replicated state of an event is in its consumer group. Rejected
 effects and coalesced events are recorded here once their checkpoint is confirmed. This module does
 no I/O.
+
+A handler has a *lane* on this node while the hook service runs it here. An idle webhook has none.
 """
 
 from collections import defaultdict, deque
@@ -35,11 +37,11 @@ class PastAttempt:
     attempt: int  # starts at 1
     started_ms: int  # wall-clock time
     duration_ms: int
-    outcome: str  # DONE, CANCELLED, NOT_YET, EFFECTS_REFUSED, CONFLICT, or a FailureKind
+    outcome: str  # DONE, CANCELLED, POSTPONED, EFFECTS_REFUSED, CONFLICT, or a FailureKind
     error: str | None
     output: str  # the tail of a command's output
-    function: str | None = None  # which one of a group
-    key: str | None = None  # if all of its events have the same
+    function: str | None = None  # the function that ran, if the handler is a `HookGroup`
+    key: str | None = None  # set if all of its events have the same key
 
     @property
     def revision(self) -> int:
@@ -65,7 +67,8 @@ class History:
         self._activity: defaultdict[str, Activity] = defaultdict(Activity)
         self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
         self.failed_attempts = 0  # of all handlers together, without jobs
-        self._failures: deque[list[int]] = deque(maxlen=RECENT_S + 1)  # [second, count] of those
+        # Recent failures, as [second, count].
+        self._failures: deque[list[int]] = deque(maxlen=RECENT_S + 1)
         self.erased_to = 0  # events up to this revision may have been erased since they were read
 
     def metrics_of(self, handler: str) -> HandlerMetrics:

@@ -52,6 +52,7 @@ def delivery_of(job: Event) -> tuple[Delivery, int]:
 
 
 def _unpacked(payload: bytes) -> tuple[Delivery, int]:
+    """Decode `[[event, other fields of the delivery...], coalesced]`, ignoring further items."""
     (event, *fields), coalesced, *_ = msgpack.unpackb(payload, use_list=False, strict_map_key=False)
     known = Event(*event[: len(Event._fields)])
     kinds = (known.revision, int), (known.topic, str), (known.key or "", str), (known.data, tuple)

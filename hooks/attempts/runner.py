@@ -54,7 +54,8 @@ class Runner(Protocol):
     """
 
     reads_traceparents: bool = True
-    """Whether an attempt without a span takes its event's traceparent, as a series requires."""
+    """Whether the runner takes the trace context from the event if the attempt has none. The later
+    events of a series (see `attempt`) depend on this."""
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt. Cancelling the call stops it."""

@@ -4,6 +4,9 @@ Nodes evaluate conditions in their single event loop, so only a subset of CEL is
 cost can be bounded from the expression and the sizes of the values that it reads (`Clause.cost`).
 No cost grows faster than the length of a clause times those sizes. Macros cannot be nested, lists
 cannot be built, and regular expressions must stay small. Pure code, no I/O.
+
+A *clause* is one operand of the outermost `&&`. A *macro* is one of CEL's loops, as in
+`json.items.all(x, x > 0)`. A *scan* is an operation whose time grows with the size of its operand.
 """
 
 from collections.abc import Callable
@@ -285,6 +288,7 @@ class _ClauseAnalyzer:
     def _begin_macro(self, index: int, name: str) -> None:
         if self._macro:
             raise ExpressionError(f'"{name}" inside "{self._macro.name}" is not supported')
+        # The tokens from `index` on are: the name, "(", the element, "," and the predicate.
         element, comma = self._at(index + 2), self._at(index + 3)
         end = self._pairs[index + 1]
         if element.kind != "name" or comma.text != ",":

@@ -10,6 +10,10 @@ again to explain a delivery. Applying a log entry never evaluates one, because r
 A condition that cannot be evaluated is neither true nor false, and returns `ConditionFailed`.
 Clauses are evaluated one by one. A false clause decides the result even if others fail, and JSON is
 not parsed for events that an earlier clause has ruled out. Pure code, no I/O.
+
+A *clause* is one operand of the outermost `&&`. Its cost is estimated before it runs. With
+`inline`, the caller is on the node's event loop: an expensive clause then raises `TooCostly`, and
+the caller repeats the evaluation in a worker process (`evaluator`).
 """
 
 from functools import cached_property, lru_cache
@@ -68,7 +72,8 @@ class Condition:
         """Evaluate the condition for an event. Raises only TooCostly, and only with `inline`."""
         found = self._decide(Variables(delivery, inline))
         if isinstance(found, ConditionFailed) and (previous := _before_removal(delivery)):
-            # No write could repair a removal, so it matches unless the previous value does not.
+            # A deleted key has no value, so a retry would fail in the same way. The removal
+            # therefore matches, unless the condition is false for the previous value.
             return self._decide(Variables(previous, inline)) is not False
         return found
 
@@ -145,7 +150,7 @@ class _Invalid(NamedTuple):
     """Why a condition cannot be compiled."""
 
     text: str
-    loads: bool
+    loads: bool  # an earlier release accepted it, so a file that has it must still load
 
 
 def _compiled(text: str) -> Condition | _Invalid:
@@ -213,7 +218,7 @@ class _CompiledClause:
                 f" of {CONDITION_COST_MAX:,}"
             )
         variables.cost_left -= cost
-        cost -= self.clause.regex_weight * REGEX_COST  # they are compiled only once
+        cost -= self.clause.regex_weight * REGEX_COST  # regexes are already compiled
         variables.inline_cost_left -= cost * self.clause.inline_factor
         if variables.inline_cost_left < INLINE_COST_MAX // 2 or self.clause.needs_worker:
             self._check_inline(variables, cost)

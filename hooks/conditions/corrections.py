@@ -1,4 +1,4 @@
-"""Rewrite a clause so that it calls our own functions where the library's are unsuitable.
+"""Rewrite a CEL expression to call our own functions where the library's are unsuitable.
 
     matches      the library's compiles its pattern for each call, and its `\\w` is only ASCII
     contains     the library's takes quadratic time
@@ -77,7 +77,16 @@ _BEFORE_CONVERSION: Final = {
 
 
 def correct(expression: Expression) -> list[str]:
-    """Return the source of each token of a well-formed expression, with calls to `FUNCTIONS`."""
+    """Return the source of each token of a well-formed expression, with calls to `FUNCTIONS`.
+
+    For example:
+
+        s.matches(p)      s.Matches(p)
+        t.getHours(zone)  t.InZone(zone).getHours()
+        int(x)            int(cel.bind(V, x, type(V) == string ? V.CheckNumber() : V))
+
+    `cel.bind` names the argument, so that it is evaluated only once.
+    """
     words = expression.words()
     for index, name, close in expression.calls():
         if close == index + 2:

@@ -1,7 +1,8 @@
 """Keep conditions and schemas from blocking the event loop (docs/adr/0030).
 
-Cheap evaluations run in the loop, in time slices. Costly ones run in a worker process, because both
-libraries hold the GIL. The worker starts with the first costly evaluation and stops when idle.
+Cheap evaluations run in the loop, in time slices. Costly ones run in a worker process, because the
+CEL and JSON Schema libraries hold the GIL. The worker starts with the first costly evaluation and
+stops when idle.
 """
 
 import signal

@@ -23,6 +23,8 @@ _TOKEN: Final = re.compile(
     |(?P<sign>==|!=|<=|>=|&&|\|\||[-+*/%<>!?:.,()\[\]{}])""",
     re.VERBOSE,
 )
+# The first three would be misread as valid tokens, so they are checked before each token. The
+# others only improve the error when no token matches.
 _FORBIDDEN_SYNTAX: Final = (
     (re.compile(r"""[rR]?(?:\"{3}|'{3})"""), "triple-quoted strings are not supported"),
     (

@@ -1,6 +1,9 @@
 """The interface to the CEL library, cel-expr-python (docs/adr/0016).
 
 The library is imported when the first condition is compiled. Pure code, no I/O.
+
+It reports errors only as text. The regular expressions below recognize its messages, so that they
+can be reworded for the author of a condition. It writes operators as `_==_`, `_[_]` and so on.
 """
 
 import re

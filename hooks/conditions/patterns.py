@@ -2,6 +2,9 @@
 
 Both use Rust's `regex` crate. It matches in time proportional to the length of the string
 times the size of the pattern, with counted repetitions unrolled. Pure code, no I/O.
+
+Each estimate splits the pattern into *atoms* (characters, escapes and sets), gives each a weight,
+and multiplies by the repetitions. So `a{100}` weighs a hundred times as much as `a`.
 """
 
 import re
@@ -28,9 +31,11 @@ _REGEX_PART: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _IGNORE_CASE: Final = re.compile(r"\(\?[A-Za-z-]*i[A-Za-z-]*[:)]")
+# A class that may cover much of Unicode: a negated one, a property, or a range to a high character.
 _WIDE_CLASS: Final = re.compile(r"\\[DSWpPuUx]|\[:\^|-[^\x00-\u1fff]")
 _SWAP_CASE_FLAG: Final = str.maketrans("iU", "Ui")
 _PERL_CLASS: Final = re.compile(r"\\[dDsSwW]")
+# An atom that may match characters outside ASCII.
 _MULTIBYTE: Final = re.compile(r"^\.|^\[\^|\\[DsSWuUx]|[^\x00-\x7f]")
 
 
@@ -110,7 +115,7 @@ def _unrolled_weight(pattern: str, weigh: Callable[[str], int], operator: int) -
     or `?` weighs `operator`."""
     if _VERBOSE_FLAG.search(pattern):
         raise ExpressionError('the mode "(?x)" of regular expressions is not supported')
-    groups = [0]
+    groups = [0]  # the weight so far of the whole pattern and of each open group
     atom = operator  # the weight of what a repetition would repeat
     for found in _REGEX_PART.finditer(pattern):
         kind, text = found.lastgroup, found.group()

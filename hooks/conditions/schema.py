@@ -2,6 +2,9 @@
 
 A schema is accepted only if its cost is bounded (`hooks.conditions.schema_cost`): it is not
 recursive, and its patterns run on a linear-time engine. Nothing is ever fetched. Pure code, no I/O.
+
+With `inline`, the caller is on the node's event loop. Work that may be too slow there raises
+`TooCostly`, and the caller repeats it in a worker process (`evaluator`).
 """
 
 import json
@@ -28,6 +31,8 @@ ERROR_NS_MAX: Final = 5 * 10**9  # estimate for building one error; within the w
 PATTERN_BYTES_MAX: Final = 32 << 20  # of one compiled pattern; `^\p{L}{1,255}$` needs 12 MiB
 _POINTER_BYTES_MAX: Final = 128
 _MESSAGE_BYTES_MAX: Final = 256
+# These find a back-reference or look-around, and a repetition such as {2,5}. The first alternative
+# of each skips other escapes.
 _BACKTRACKING: Final = re.compile(r"\\[^1-9k]|(?P<found>\\[1-9k]|\(\?<?[=!])", re.DOTALL)
 _COUNT: Final = re.compile(r"\\.(?:\{[^{}]*\})?|\{(?P<least>[0-9]+)(?:,(?P<most>[0-9]*))?\}")
 
@@ -62,7 +67,7 @@ class Schema:
         self._validator: jsonschema_rs.Validator | SchemaError | None = None
 
     def compile(self, inline: bool = False) -> "jsonschema_rs.Validator | SchemaError":
-        """Return the validator, or why there is none. With `inline` it may raise Costly."""
+        """Return the validator, or why there is none. With `inline` it may raise TooCostly."""
         if inline and self._cost.compile_us * 1_000 > INLINE_NS_MAX:
             raise TooCostly
         if self._validator is None:
@@ -71,7 +76,7 @@ class Schema:
 
     def decide(self, delivery: Delivery, inline: bool = False) -> bool | str | ConditionFailed:
         """Return True, or what is invalid and where, or why the payload cannot be validated. With
-        `inline` it may raise Costly. Hot path."""
+        `inline` it may raise TooCostly. Hot path."""
         validator = self.compile(inline)
         if isinstance(validator, SchemaError):
             return _unsupported_schema(validator)
@@ -93,6 +98,7 @@ class Schema:
         except ValueUnavailable as unknown:
             return ConditionFailed(truncate_error(str(unknown)))
         try:
+            # With anyOf or oneOf, building the error can cost much more than the validation.
             if self._cost.has_branches:
                 if validator.is_valid(found):
                     return True
@@ -114,7 +120,7 @@ class Schema:
 
 
 def schema_problem(text: str, inline: bool = False) -> str | None:
-    """Return what is wrong with a schema, or None. With `inline` it may raise Costly."""
+    """Return what is wrong with a schema, or None. With `inline` it may raise TooCostly."""
     try:
         found = _parsed(text).compile(inline)
     except SchemaError as error:

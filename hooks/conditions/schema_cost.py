@@ -3,6 +3,8 @@
 The size decides whether a schema is accepted. The estimate only decides whether it is evaluated in
 the event loop or in the worker process, so it is generous. The constants are the worst cases that
 were measured with jsonschema-rs 0.60. Pure code, no I/O.
+
+The size is counted in *parts*: subschemas, each as often as it is referred to.
 """
 
 from collections.abc import Iterable, Iterator
@@ -45,6 +47,7 @@ _FORMAT_BYTE_NS: Final = 150
 _STATE_BYTE_NS: Final = 15
 _FAILURE_NS: Final = 20_000  # and about 1 KiB
 _QUOTED_BYTE_NS: Final = 600  # each failure keeps a copy of its value
+# Turns digits and signs into 0, so that a substring search finds long numbers and exponents.
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789+-E", b"00000000000e")
 
 
@@ -76,6 +79,7 @@ class Cost:
 
     def bytes_within(self, limit_ns: int) -> int:
         """Return a size up to which no payload's `validation_ns` exceeds a limit."""
+        # The costliest payload has a value for each byte, and one extreme number.
         worst = b"," * (size := 4_096) + b"0e000"
         while size and self.validation_ns(worst[-size - 5 :]) > limit_ns:
             size //= 2

@@ -1,5 +1,10 @@
 """Combine the handlers of the configuration file, the hooks directory and Python code, and leave
-out those that cannot load. Pure code: the caller reads the files."""
+out those that cannot load. Pure code: the caller reads the files.
+
+Each definition becomes a `Candidate`, and passes a series of `_drop_*` checks. A check appends a
+`LoadProblem` to the list `found` for each candidate that it drops. The node runs the remaining
+handlers, unless a problem is `required`, which prevents its start.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -260,7 +265,7 @@ def _function_of(handler: HandlerDefinition) -> str | None:
 
 
 def _with_origin(candidate: Candidate, functions: Mapping[str, RegisteredFunction]) -> Candidate:
-    """Record where a handler's code is, so that a namesake from elsewhere cannot get its events."""
+    """Record where a handler is defined, so that another of its name cannot get its events."""
     function = functions.get(_function_of(candidate.handler) or "")
     location = candidate.location if function is None else function.where
     handler = replace(

@@ -246,11 +246,13 @@ class HandlerDefinition:
     settings: TypeSettings | None = None  # None if this node may lack the handler's code
     key_prefixes: tuple[str, ...] = ()  # if any, its worker may read only these keys
     after_workers: tuple[str, ...] = ()  # the names in `after` that are marked as workers' hooks
-    job_defaults: str = "{}"  # `Policy.defaults` of its function
-    job_schedules: str = "[]"  # and its `Policy.schedules`
+    job_defaults: str = "{}"  # JSON: the default job options that its function declares
+    job_schedules: str = "[]"  # JSON: the schedules that its function declares
     defined_in: str | None = field(default=None, compare=False)  # its module or file
-    has_namesake: bool = field(default=False, compare=False)  # another one was not loaded
-    functions: Routes[str] | None = field(default=None, compare=False)  # the names in a group
+    # Another handler with this name was found, and not loaded.
+    has_namesake: bool = field(default=False, compare=False)
+    # For a `HookGroup`: the name of the function for each pattern.
+    functions: Routes[str] | None = field(default=None, compare=False)
     # Only for display: the event loop of a worker's hook, and the reason for it.
     runs_on: tuple[str | None, str] | None = field(default=None, compare=False)
 
@@ -286,7 +288,7 @@ class HandlerDefinition:
 
     @property
     def needs_version_14(self) -> bool:
-        """Whether it must not run until the cluster has that entry version."""
+        """Whether it uses features that need all nodes to support Raft entries of version 14."""
         return bool(self.functions) or self.on_reset
 
     def matches(self, topic: str) -> bool:

@@ -29,7 +29,11 @@ def parse_handler(
     *,
     is_group: bool = False,
 ) -> tuple[HandlerDefinition | None, list[Problem]]:
-    """Return the handler that a table defines, or None and all of its problems."""
+    """Return the handler that a table defines, or None and all of its problems.
+
+    With `is_group`, the table describes a `HookGroup`: one handler with several functions, each for
+    its own pattern.
+    """
     # Types may declare the same key differently, as `template` is.
     own = [kind.settings.declared_keys() for kind in HandlerType if kind == table.get("type")]
     keys = {**_KEYS, **own[0]} if own else _KEYS
@@ -44,6 +48,7 @@ def parse_handler(
     if reader.problems:
         return None, reader.problems
     kind: HandlerType = values["type"]
+    # The keys of the handler's type go into `settings`, and the rest into the definition.
     settings = {key: values.pop(key) for key in kind.settings.declared_keys() if key in values}
     if is_group:
         values["pattern"] = join_patterns(pattern for pattern, _ in values["functions"])
@@ -51,6 +56,7 @@ def parse_handler(
     values |= {"pattern": compiled(values["pattern"]), "settings": kind.settings(**settings)}
     if "job" in values:
         values["job"] = Pattern(values["job"])
+    # A name with the prefix IN_WORKER is the hook of a worker. Store it without the prefix.
     if after := values.get("after"):
         values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
         values["after_workers"] = tuple(name for name in values["after"] if name not in after)

@@ -1,4 +1,8 @@
-"""Checks for the handler of a `HookGroup`. Pure code, no I/O."""
+"""Checks for the handler of a `HookGroup`. Pure code, no I/O.
+
+A `HookGroup` combines several functions, each with its own topic pattern, into one handler. They
+share one position in the log, so the events of a key stay in order across the functions.
+"""
 
 from collections.abc import Mapping
 from itertools import combinations
@@ -15,6 +19,7 @@ SINCE: Final = 14  # entry version
 FUNCTIONS: Final = "functions"  # in its options and its policy: [[pattern, name], ...]
 
 _KEEPS_ONE: Final = "an event for one function would replace an event for another"
+# The options that a group cannot have, each with the reason for the error message.
 _EXCLUDED: Final = {
     "keys": "use @hook(keys=...) for a hook on keys",
     "batch_max": "a batch would have events for several functions",

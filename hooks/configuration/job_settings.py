@@ -70,7 +70,7 @@ def check(reader: TableReader, type_keys: Collection[str]) -> None:
         if "job" in table and "queue" not in table:
             reader.problem("job", "has no effect without queue")
         return
-    if "path" in type_keys:
+    if "path" in type_keys:  # only file handlers have this key
         reader.problem("type", "a file handler runs on every node, so it cannot run in a job")
     elif values.get("scope") in (Scope.NODE, Scope.LEADER):
         reader.problem("scope", 'must be "cluster" or "selector": a job runs on any one node')

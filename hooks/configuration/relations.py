@@ -68,7 +68,7 @@ def check_combinations(reader: TableReader) -> None:
 
 
 def _is_on_keys(table: Mapping[str, object]) -> bool:
-    """For `forward`, the same key makes a copy in another cluster."""
+    """Return whether a handler follows a key prefix. For `forward`, `keys` has another meaning."""
     return "keys" in table and table.get("type") != HandlerType.FORWARD
 
 
@@ -138,6 +138,8 @@ def cycles_of_after(handlers: Iterable[HandlerDefinition]) -> list[tuple[str, ..
     done: set[str] = set()
     cycles: list[tuple[str, ...]] = []
     for first in waits:
+        # A depth-first search. `trail` is the current path, and `branches` has the names that are
+        # left to visit at each depth.
         trail: list[str] = []
         branches = [iter((first,))]
         while branches:

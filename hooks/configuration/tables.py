@@ -3,6 +3,9 @@
 A `Key` has a parser, a default and a description. Most keys are dataclass fields made by `setting`
 or `required`. Validation collects every problem instead of stopping at the first one. The same
 declarations produce the configuration reference. Pure code, no I/O.
+
+A key may have a second *spelling*, such as `timeout = "5s"` for `timeout_ms = 5000`. It is
+converted before parsing, and errors use the spelling that the user wrote.
 """
 
 from __future__ import annotations

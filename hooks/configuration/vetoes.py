@@ -1,7 +1,8 @@
 """Parse `[[hooks.veto]]` into a rule and the code that this node runs to evaluate it.
 
-The code is a function, a command or a URL, configured with the same keys as a handler. A permanent
-failure of the code is a refusal; any other failure leaves the rule undecided. Pure code, no I/O.
+A veto rule checks writes before they are committed, and may refuse them. Its code is a function, a
+command or a URL, configured with the same keys as a handler. A permanent failure of the code is a
+refusal; any other failure leaves the rule undecided. Pure code, no I/O.
 """
 
 import json

@@ -1,6 +1,9 @@
 """The cluster-wide counts of a handler, from its groups and the jobs that they have submitted.
 
 Counting reads the log and the queues, so a node does it in a thread.
+
+The handler's consumer group counts an event as completed as soon as its job is submitted. So
+unfinished jobs are moved from `completed` to `lag` here, and dead jobs to the dead letters.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -70,7 +73,7 @@ def job_counts(connection: apsw.Connection, handler: str) -> JobCounts:
 def job_queue_of(connection: apsw.Connection, handler: str) -> str | None:
     """Return the queue that has the jobs of a handler's events, or None if it submits none."""
     if (former := deploys.former_jobs(connection, handler)) is not None and former.job == handler:
-        return former.queue  # it finishes those before it reads on
+        return former.queue  # a deploy changed its queue or mode, and these jobs come first
     policy = _policy_of(connection, handler)
     return policy["queue"] if policy.get("execution_mode") == ExecutionMode.JOB else None
 

@@ -1,4 +1,11 @@
-"""One node's response to `explain`: how each handler treats a logged or synthetic event."""
+"""One node's response to `explain`: how each handler treats a logged or synthetic event.
+
+The response has a row for each handler, with the *stage* that the event has reached and the reason.
+A row combines four sources: routing, the replicated state of the handler's consumer group, the work
+in progress on this node (the handler's *lane*), and this node's recent attempts. The caller merges
+the responses of all nodes (`stage.merge`). A synthetic event is one that the caller describes, so
+only routing applies to it.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -174,7 +181,7 @@ async def _rows(
 
 
 def _with_pass(service: HookService, handler: KnownHandler, row: Row) -> Row:
-    """Add the progress of a hook on keys to its row, while it is in a pass."""
+    """Add a note to the row of a hook on a key prefix that is still getting the existing keys."""
     if handler.definition.keys is None:
         return row
     group = row["group"] or handler.definition.group_of(service.port.node)

@@ -1,4 +1,12 @@
-"""Look up an event in the replicated state of a handler's groups, for `explain` and `wait`."""
+"""Look up an event in the replicated state of a handler's groups, for `explain` and `wait`.
+
+`deliveries` finds the form in which each of a handler's consumer groups gets an event.
+`group_states` then reads whether that is completed or dead-lettered, and which node owns it.
+
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. It gets a
+separate KEY_CHANGED event for each write. That event can be replaced by a retry of its key, or by a
+*pass*, which delivers all existing keys again.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -159,6 +167,7 @@ def failures_of(events: Sequence[Event], revision: int) -> Failures:
     """
     found: dict[tuple[str, str | None], Mapping[str, Any]] = {}
     for event in events:
+        # Pad the data, in case the event has fewer fields.
         handler, about, _, _, attempts, error, node, verdict = (*event.data, *[None] * 8)[:8]
         if event.topic == FAILED and about == revision and verdict == SKIPPED:
             failure = {"attempts": attempts, "error": error, "node": node}

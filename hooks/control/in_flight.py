@@ -1,6 +1,8 @@
 """Describe the state of an in-flight event on this node by inspecting the handler's work.
 
-This module does no I/O.
+`cluster hook explain` shows the result as the reason why an event is not finished yet.
+`HandlerWork` is a handler's scheduler on this node, and has an `Item` for each event that it has
+read and not yet committed. This module does no I/O.
 """
 
 from collections.abc import Iterable

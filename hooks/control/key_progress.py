@@ -1,4 +1,11 @@
-"""What queries say about a hook on keys: its pass, and its failing keys."""
+"""Describe the progress and the problems of a hook on keys, for `cluster hook info` and `list`.
+
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. It first gets
+all existing keys, which is called a *pass*, and then each change. A *resync* starts another pass,
+after the hook's `on_reset` function has cleared its results. A key that fails is retried until it
+succeeds. The *feed* is the replicated record of all this, one for each of the hook's consumer
+groups.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -54,7 +61,10 @@ def details(service: HookService, handler: KnownHandler) -> dict[str, Any]:
 
 
 def _retrying(service: HookService, handler: KnownHandler) -> Iterator[dict[str, Any]]:
-    """Yield the keys that wait on this node for the delay of a `Retry`, and so have no row."""
+    """Yield the keys whose hook has raised `Retry`.
+
+    They wait in this node's memory, so the table of failing keys does not have them.
+    """
     for lane in service.lanes_of(handler.name):
         for partition in lane.work.partitions.values():
             for item in islice(partition.open.values(), FAILING_KEYS_LISTED_MAX):
@@ -69,7 +79,7 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
     """Yield what keeps a hook on keys from being current or exact."""
     if handler.definition.keys is None:
         return
-    if not port.has_deploys:  # they came with the same entry version
+    if not port.has_deploys:  # hooks on keys need the same version of all nodes as deploys
         yield "a hook on keys starts when the upgrade of the cluster is finished"
     connection, name = port.connection, handler.name
     feeds = _feeds_of(connection, handler)

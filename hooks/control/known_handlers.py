@@ -3,6 +3,12 @@
 The registered policy applies on every node. A handler may be unregistered if its log entries come
 from an older release or its node has only just started. A node then uses its own definition, or,
 for another node's handler, only what the consumer group reveals.
+
+A *policy* is a handler's settings without its code. A `KnownHandler` combines up to three sources:
+the replicated registration, this node's own definition (`local`), and the consumer groups.
+
+An *on-demand* webhook was created through the API, and runs only while it has events. No file
+defines it, so its `local` is built from its stored definition. All other handlers are *resident*.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -79,7 +85,7 @@ class KnownHandlers(Mapping[str, KnownHandler]):
     """
 
     def __init__(self, service: HookService, *, with_code: bool = True) -> None:
-        """Without `with_code`, an on-demand webhook has only its policy, which is much faster."""
+        """Listings pass `with_code=False`, which skips the slow parsing of stored webhooks."""
         self._service = service
         self._with_code = with_code
         self._local = {handler.name: handler for handler in service.handlers}
@@ -99,7 +105,7 @@ class KnownHandlers(Mapping[str, KnownHandler]):
             local = service.webhooks.handler_of(webhook)
         definition = _active_definition(service, name, registration, local, own_groups)
         if is_stored_webhook and not self._with_code and service.webhooks.may_run(name):
-            local = definition
+            local = definition  # this only shows that the node can run it
         return KnownHandler(
             name=name,
             definition=definition,

@@ -3,6 +3,9 @@
 Any node can respond. Cluster-wide data (registrations, members, floors, completed events, dead
 letters) comes from the replicated state. Data that only this node has (its code and its attempts)
 is marked as local. Results are plain values.
+
+A *lane* is a handler as it runs on this node. An *on-demand* webhook has one only while it has
+events, and all other handlers are *resident*. A group member is named `NODE/BOOT_ID`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

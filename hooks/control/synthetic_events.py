@@ -1,5 +1,6 @@
 """Predict how handlers would treat a synthetic event, which may be only partly specified.
 
+A synthetic event is one that the caller of `cluster hook explain` describes, and is not in the log.
 A filter may read something that the caller left out, such as the payload, the key or the publisher.
 It is then unknown whether the handler would run, and the response says what that depends on.
 """
@@ -80,7 +81,8 @@ async def synthetic_row(
     is_unpublished = decision.kind is not Verdict.PATTERN and not routing.is_published(
         delivery.topic, topics
     )
-    # Its trigger form would otherwise bypass publish_topics.
+    # The event was built like a manual trigger, which bypasses `publish_topics`. A real event would
+    # not, so check that here.
     if is_unpublished and not handler.definition.copies_state:
         decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
@@ -88,6 +90,7 @@ async def synthetic_row(
     if decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED) or decision is routing.OTHER_KEY:
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _unspecified_fields(handler.definition.filter, delivery, given)
+    # A clause is an operand of the filter's `&&`. One that reads a missing field has no result.
     row["clauses"] = [
         [text, None if names else result]
         for (text, result), names in zip(row["clauses"], missing, strict=False)

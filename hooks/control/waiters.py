@@ -2,6 +2,9 @@
 
 Waiters are queued by partition. After entries are applied, one check per queue finds those to wake.
 The other waiters cost nothing, however many there are.
+
+An event is finished if it is at or below its partition's *floor*, or is listed as completed above
+it.
 """
 
 from collections.abc import Callable

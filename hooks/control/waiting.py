@@ -3,6 +3,10 @@
 A handler has finished an event when its group has, which the cluster learns from the next
 checkpoint. The wait makes the event's owner send that immediately. A lagging node waits longer but
 never reports too early.
+
+`wait` serves clients that want the outcome. It checks the state, sleeps in `Waiters`, and starts
+again whenever handlers or partition owners change. `flush` only waits for the commit. If the event
+is in flight on this node, it watches the event's `Item` in the handler's *lane*, its local state.
 """
 
 from collections.abc import Sequence
@@ -41,7 +45,7 @@ from tremula.values.rejection import Rejection
 
 PENDING: Final = "pending"
 _FLUSH_S: Final = 2.0  # less than the time after which a client sends a request again
-_RECHECK_S: Final = 0.1  # a conflict on this node is not announced, nor the retry of a key
+_RECHECK_S: Final = 0.1  # nothing signals a conflict or the retry of a key, so those are polled
 # The worst outcome among a handler's groups is reported.
 _WORST_FIRST: Final = (Stage.DEAD_LETTER, Stage.SKIPPED, Stage.BEFORE, Stage.DONE)
 

@@ -28,6 +28,7 @@ _ENVIRONMENT: Final = re.compile(r"""(["']?)([^\s"'=]+)\1\s*=\s*(.*)""")  # of a
 _DELAY_MINUTES_MAX: Final = 24 * 60  # cronie ignores a larger RANDOM_DELAY
 _MINUTES: Final = re.compile(r"[0-9]{1,9}")
 _PART: Final = re.compile(r"(?:\\.?|[^%\\])*", re.DOTALL)  # up to a % without a backslash
+# The following patterns guess the main program of a command, after which its schedule is named.
 _STEPS: Final = re.compile(r"[;|&(){}\n]+")
 _PRELUDES: Final = frozenset(
     ("cd", "test", "[", "[[", "command", "if", "then", "else", "fi", "!", "sleep", "export",

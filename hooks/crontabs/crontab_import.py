@@ -1,6 +1,9 @@
 """Match the lines of a crontab with the schedules of earlier imports. Pure code, no I/O.
 
 A line keeps its schedule, and with it its name and paused state, wherever it moves in the file.
+
+Each line becomes a schedule named `QUEUE.LABEL`, which submits jobs named `LABEL.DIGEST`. The
+*label* comes from the line's program, and the *digest* is a hash of its command and environment.
 """
 
 from __future__ import annotations

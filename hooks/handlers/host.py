@@ -2,6 +2,14 @@
 
 The node supervises them as a worker does (`tremula.runtime.supervisor`). Hooks, veto rules and
 built-in handlers share one process. Jobs have others, unless they share globals with hooks.
+
+A *template* process imports the user's code, and the children that run it are started from there.
+`run` keeps the template alive. One pool of children serves hooks and another serves jobs. Each
+function has a *plan*, whose `placement` is its isolation: "none" means the hooks' process. A
+placement that the user has not *declared* is a guess, and may be changed if it does not work.
+
+The main class has two roles. As a `Runner`, it takes attempts from the hook service. As an
+`Observer`, it is notified by the pools when a child starts, dies or has to be replaced.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,6 +53,8 @@ class HostNotStarted(Exception):
 
 
 class _HostCall(Call):
+    """An attempt that a pool runs, possibly followed by a series of further events."""
+
     cancels_task = True
 
     def __init__(
@@ -62,7 +72,10 @@ class _HostCall(Call):
         self._limits = limits
 
     def safe_until(self) -> float:
-        """A lease that is cut short only stops the job, which spares a process that it shares."""
+        """Return when the job's code must have ended. This never moves to an earlier time.
+
+        So a shortened lease only stops the job, and does not kill a process that other jobs share.
+        """
         if self._attempt.safe_until is None:
             return inf
         self._safe_until = max(self._safe_until, self._attempt.safe_until())
@@ -301,7 +314,11 @@ class Host(Runner, Observer):
     # --- Observer ---
 
     def accepts(self, child: Child, is_same_code: bool) -> bool:
-        """Code that holds a port or a lock works only in one process, which jobs must then use."""
+        """Decide whether a new child may be used.
+
+        Code that holds a port or a lock starts only once. If a further process for jobs fails where
+        the first one did not, it is refused, and the jobs share the first one.
+        """
         errors = child.startup_errors.keys()
         others = self._ready()
         is_worse = any(errors - each.startup_errors.keys() for each in others)

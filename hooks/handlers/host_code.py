@@ -1,4 +1,8 @@
-"""Import a node's Python code in a template process, and read what it declares."""
+"""Import a node's Python code in a template process, and read what it declares.
+
+The node never imports user code itself. The *template* is a child process that does (`host_main`),
+and from which the processes that run handlers are started. Together they are the *handler host*.
+"""
 
 import os
 import shutil

@@ -1,4 +1,12 @@
-"""The command of a node's handler host: the processes of `tremula.runtime`, with a node's rules."""
+"""The entry point of the processes in which a node runs Python handlers (its *handler host*).
+
+`HostCode` starts this module. The process logic is in `tremula.runtime`, which workers use too. Its
+`Role` says what this process has to do, and calls a `Site` for all that is specific to a node:
+which code to import, how to create clients, and which limits apply.
+
+A job's *isolation* says where it runs: "process" alone, "shared" with other jobs, or "none" in the
+process of the hooks. Built-in handlers, such as webhooks, are wrapped as ordinary functions.
+"""
 
 import sys
 import threading
@@ -36,7 +44,7 @@ _IN_MAIN_THREAD: Final = (
 
 
 class _Lazy:
-    """Stands for what a `ClientFactory` creates, which is imported on first use."""
+    """A proxy that imports and calls a factory function when its result is first used."""
 
     def __init__(self, name: str, arguments: Mapping[str, Any]) -> None:
         self._open = cache(lambda: resolve_name(name)(TRIO.nursery, arguments))
@@ -48,7 +56,7 @@ class _Lazy:
 
 
 class _NodeSite(Site):
-    """`HostCode` has its settings, and reads its `details`."""
+    """Loads a node's code. `HostCode` sends the settings, and receives `details` in return."""
 
     adopts_orphans = False
 
@@ -117,7 +125,8 @@ def _on_node(job: object, isolation: Decision, processes_max: int) -> Decision:
         return Decision(limited, reason)
     is_sync_workflow = hasattr(job, WORKFLOW) and not is_async(job)
     if is_sync_workflow and isolation.value == "process" and isolation.reason != BY_FUNCTION:
-        # They mostly wait for the cluster. One may have to be killed, which must not repeat a job.
+        # Workflows mostly wait for the cluster, so they share a process. It is separate from that
+        # of the jobs, because killing it for one workflow must not make a job run again.
         return isolation._replace(value="workflows")
     return isolation
 

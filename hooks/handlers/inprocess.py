@@ -83,6 +83,11 @@ class InlineRunner(Runner):
         return outcome
 
     async def _execute_series(self, first: Attempt, series: Series) -> Outcome:
+        """Run an attempt and the events that were queued behind it, and return the last outcome.
+
+        The series ends at the first failure, or after SERIES_MS_MAX. Each attempt gets the
+        uncommitted effects of those before it in `earlier`.
+        """
         cut_at = trio.current_time() + SERIES_MS_MAX / 1000
 
         async def cut() -> None:
@@ -171,6 +176,7 @@ def _in_own_context(attempt: Awaitable[Outcome]) -> Generator[Any, Any, Outcome]
 
     The next attempt may run in the same task and must not see this handler's variables.
     """
+    # This does what `await` does, but runs each step of the coroutine inside the copied context.
     handler = attempt.__await__()
     run = copy_context().run
     step: Callable[[Any], Any] = handler.send

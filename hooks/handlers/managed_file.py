@@ -250,7 +250,7 @@ def _keep_owner(descriptor: int, path: str, existing: _ExistingFile) -> None:
 
 
 def _check_unchanged(path: str, existing: _ExistingFile) -> None:
-    """Raise _Changed if the file changed since it was read, so that the change is not lost."""
+    """Raise _ConcurrentChange if the file changed since it was read, to keep that change."""
     try:
         now, before = os.lstat(path), existing.status
     except FileNotFoundError:

@@ -115,7 +115,9 @@ class JobAttempts:
             traceparent=None if span is None else span.traceparent,
             cancel_signal=job.cancelling,
             job_output=job.output.add,
-            safe_until=lambda: job.until - margin_s(job) / 4,  # `Work` stops it before
+            # The job's code must have ended shortly before its lease does. Normally the worker loop
+            # has stopped it earlier.
+            safe_until=lambda: job.until - margin_s(job) / 4,
         )
         metrics.attempts += 1
         metrics.retries += job.attempt > 1

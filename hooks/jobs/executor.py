@@ -1,4 +1,8 @@
-"""Work on one queue with the loop of all workers, and pass each job to its handler on this node.
+"""Run the jobs of one queue on this node.
+
+A node claims jobs and renews their leases with `Work`, the same loop that external workers use.
+`Work` calls an `Executor` to start and stop each attempt. This one finds the handler for the job's
+name, and passes both to `JobAttempts`.
 
 The queue gets as many slots as the total concurrency of its handlers, up to a limit. A job keeps
 its slot until its outcome is committed.
@@ -33,7 +37,8 @@ LEASE_MARGIN_S: Final = 0.1
 The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
 """
 PREFETCHED_FROM: Final = 64
-"""From this `concurrency`, Python's default, throughput matters more than keeping slots free."""
+"""A `concurrency` of this or more is not registered with the queue. The node may then claim jobs
+before it can start them, which is faster, but they occupy slots of the other handlers."""
 _UNLIMITED: Final = Policy()
 
 
@@ -61,7 +66,7 @@ class NodeExecutor:
         self._routes = _routes_of(handlers, port)
         self._work: Work | None = None
         self._retired = trio.Event()
-        self._pause = trio.CancelScope()  # of `_watch_state`
+        self._pause = trio.CancelScope()  # cancelling it wakes `_watch_state`
         self._cancellations = 0
 
     async def run(self) -> None:
@@ -96,7 +101,8 @@ class NodeExecutor:
     async def _run_work(self) -> str | None:
         """Return the error that ended the work, or None if retired.
 
-        The cluster ends the grace period of a cancellation, and the hook service that of a drain.
+        `Work` gets no time limits, because the cluster times a cancellation, and the hook service
+        times a shutdown.
         """
         jobs = self._port.jobs(self.queue, self._slots)
         jobs.define({name: _policy_of(each) for name, each in self._routes.by_name.items()})
@@ -125,7 +131,7 @@ class NodeExecutor:
     # --- Executor ---
 
     def policy_of(self, job: Job) -> Policy:
-        """A handler's `concurrency` spans reloads, so the limiters enforce it."""
+        """Set no limit in `Work`. The limiters enforce `concurrency`, also across reloads."""
         return _UNLIMITED
 
     def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:

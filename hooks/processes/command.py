@@ -22,6 +22,7 @@ from tremula.runtime.processes.process_tree import GRACE_S, ID_VARIABLE, Process
 _READ_BYTES: Final = 64 * 1024
 _PIPE_BYTES_MAX: Final = 1024 * 1024  # the most that Linux buffers in a pipe
 _POLL_S_MAX: Final = 0.25
+# Starts a background `cat` on stdin. The shell would give it /dev/null, hence descriptor 3.
 _DISCARD: Final = ("/bin/sh", "-c", "exec 3<&0; command -p cat <&3 &")
 
 OnOutput = Callable[[bytes], None]
@@ -174,6 +175,7 @@ class Command:
         return any(each and not each.is_dead for each in found)
 
     def _is_root(self, process: Process) -> bool:
+        """Return whether a process belongs to the command, by its session or its environment."""
         if process.session == self.process.pid:
             return True
         is_newer = self._first is None or process.start_time >= self._first.start_time

@@ -1,4 +1,9 @@
-"""Kill the commands that are running when this process dies (docs/adr/0054)."""
+"""Kill the commands that are running when this process dies (docs/adr/0054).
+
+The watchdog is a shell that reads lines from a pipe: `+ SESSION:ID` adds a command to its list, and
+`- SESSION:ID` removes it. If this process dies, even by SIGKILL, the pipe closes. The shell then
+runs `process_tree` as a program, which kills the commands that are still listed.
+"""
 
 import os
 import sys
@@ -12,7 +17,7 @@ import trio
 from hooks.system_ports import Spawn
 from tremula.runtime.processes import process_tree
 
-# A shell keeps the list, because it is much smaller than Python, which runs only if the input ends.
+# A shell needs much less memory than Python. The second case cuts an entry out of `$all`.
 _SCRIPT: Final = """
 while read -r change command; do
     case "$change$all" in

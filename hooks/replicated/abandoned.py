@@ -2,8 +2,11 @@
 
     webhook.abandon [steady_ms, names]   -> how many groups it has abandoned
 
-It concerns webhooks that have been disabled since that time or longer. Such a webhook keeps its
-position, and gets the events that remain when it is enabled. Retention then waits for it again.
+Retention normally waits until a webhook's consumer group has read an event: the group is
+*protected*. This operation *abandons* the webhooks that were disabled at `steady_ms` or earlier,
+which ends that protection. The *gap* is the range of revisions in which they then lose events. Such
+a webhook keeps its position, and gets the events that remain when it is enabled. Retention then
+waits for it again.
 
 The registration of a webhook from a file does not have its type. Such a webhook is recognized by
 its delivery attempts, or by `names`, the webhooks in the leader's files.
@@ -35,6 +38,7 @@ from tremula.values.rejection import Rejection
 SINCE: Final = 10  # entry version
 ABANDONED_MAX: Final = 256  # by one operation
 
+# SQL for the NAME in a group's name, which is `hook.NAME` or `hook.NAME@NODE`.
 _HANDLER: Final = (
     f"substr(g.name, {len(GROUP_PREFIX) + 1},"
     f" instr(g.name || '{NODE_SEPARATOR}', '{NODE_SEPARATOR}') - {len(GROUP_PREFIX) + 1})"
@@ -114,6 +118,7 @@ def with_gaps(connection: apsw.Connection) -> list[str]:
 
 
 def _state(connection: apsw.Connection, row: Group) -> tuple[bool, tuple[int, int] | None]:
+    """Return whether a group is abandoned, and its current or latest gap."""
     stored: Any = connection.execute(
         "SELECT is_abandoned, from_revision, to_revision FROM group_gaps WHERE group_id = ?",
         (row.id,),
@@ -133,4 +138,5 @@ def _open_gap(connection: apsw.Connection, row: Group) -> tuple[int, int] | None
 
 
 def _floor(connection: apsw.Connection, row: Group) -> int:
+    """Return the revision up to which a group has completed all events."""
     return group_tables.load_partitions(connection, row.id, slowest_only=True)[0].floor

@@ -177,6 +177,7 @@ def _is_list(value: Any) -> bool:
 
 
 def _is_record(value: Any) -> bool:
+    """Check that a list from a checkpoint has the fields of an `AttemptRecord`."""
     return (
         _is_list(value)
         and len(value) == 6

@@ -1,4 +1,9 @@
-"""Decide which handlers can be called, and which can have timers. Pure code, no I/O."""
+"""Decide which handlers can be called, and which can have timers. Pure code, no I/O.
+
+A *call* runs one handler for a client that waits for the result. A *timer* is a delayed event for
+one handler. Both name their handler, which may have been renamed or split since. The lookups here
+therefore follow renames. A consumer group's *heir* is the group that has taken over its position.
+"""
 
 from functools import lru_cache
 from typing import Final

@@ -2,8 +2,10 @@
 
     group.checkpoint [group, member, partitions, effects, chains, notes]   for every group
 
-An event is emitted for each event that a handler failed for good and, with `report_executions`, for
-each that it handled. A webhook's checkpoint also carries its request outcomes (`deliveries`).
+A checkpoint commits a consumer group's progress, like an offset commit in Kafka. `pubsub` applies
+it, and this module adds what only handlers need. An event is emitted for each event that a handler
+failed for good and, with `report_executions`, for each that it handled. A webhook's checkpoint also
+carries its request outcomes (`deliveries`).
 
 Nothing is emitted for an event that is itself about hooks. This prevents loops through a failing
 handler of `hooks.hook.failed` or through a handler of `hooks.hook.executed`. Nothing is emitted
@@ -55,9 +57,13 @@ def checkpoint(
     if notes is not None and (problem := validate_notes(notes)):
         return problem
     if handler is not None:
+        # A hook that follows a key prefix has a feed. Its failed keys are retried instead of
+        # becoming dead letters, and `notes` describes its attempts.
         if apply.version >= key_feeds.SINCE and (feed := key_feeds.find(apply.connection, group)):
             on_keys = KeyCheckpoint(apply, feed, notes or ())
             rules = on_keys if feed.is_exact else None
+        # Handlers append items to each partition's row, which `pubsub` does not know: progress past
+        # snoozed events, the key changes that were handled, and webhook attempts.
         partitions, folds = split_folds(apply.version, partitions)
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
@@ -74,7 +80,7 @@ def checkpoint(
         if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):
             dead = [dead_letter.revision for dead_letter in outcome.dead_letters]
             failed_changes.record(apply, group, dead, _completed(changes, outcome.refused))
-        node = member.rpartition("/")[0] or None
+        node = member.rpartition("/")[0] or None  # a member is named NODE/BOOT_ID
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
         if on_keys is not None:

@@ -2,6 +2,15 @@
 
 This is the first half of a *transition*: it records what the new policy must take over. The old
 code may still be running, so the second half waits for the first new member (`transitions`).
+
+A *policy* is a handler's registered settings. A handler's position in the log belongs to its
+consumer group, which is named after it, with one for each node if its scope is "node". So a new
+name or scope means new groups. Each new group, the *heir*, is linked to the old ones, its
+*sources*. A link is *pending* until the heir has taken over the position. A rollback is a rename in
+the opposite direction.
+
+"Group" has a second meaning where it is a `Policy`: a `HookGroup`, which is one handler with
+several functions. It can replace several hooks, and can be split into hooks again.
 """
 
 from collections.abc import Iterator, Mapping
@@ -121,7 +130,7 @@ def warn_without_transition(apply: Apply, old: Policy, new: Policy) -> None:
 
 
 def rename(apply: Apply, old: str, new: str) -> bool:
-    """Stop the handler `old` and give its position to `new`. Return False if that has it."""
+    """Stop the handler `old` and give its position to `new`. Return False if that was done."""
     execute = apply.connection.execute
     if execute("SELECT 1 FROM hook_renames WHERE old = ? AND new = ?", (old, new)).get:
         return False
@@ -269,6 +278,7 @@ def _pass_timers(apply: Apply, old: Policy, new: Policy) -> None:
 
 
 def _pass_jobs(apply: Apply, old: Policy, new: Policy) -> None:
+    """Make `new` wait for the jobs of `old`, if its own jobs or events could overtake them."""
     # A policy that still waits for the jobs of an earlier one has submitted none itself.
     route = former_jobs(apply.connection, old["name"]) or _route_of(old)
     end_former_jobs(apply, old["name"])
@@ -289,9 +299,10 @@ def _route_of(policy: Policy) -> JobRoute | None:
 
 
 def _pass_groups(apply: Apply, old: Policy, new: Policy) -> None:
+    """Link the consumer groups of `new` to those of `old`, which retention then ignores."""
     connection = apply.connection
     former = _groups_of(connection, old)
-    links: list[tuple[Group, Group, bool]] = []
+    links: list[tuple[Group, Group, bool]] = []  # (heir, source, is_pending)
     for name in _group_names(connection, new):
         sources = [group for group in former if _may_continue(name, group.name)]
         heir = _prepare_heir(apply, name, new, sources) if sources else None

@@ -1,15 +1,19 @@
 """The keys that a hook on keys has failed to handle.
 
-A key whose event has failed, or was removed unread, is *held*. Its row keeps the value that the
-hook handled last, so the group's position can move on, and the key's other events are obsolete.
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. It gets each
+change with the key's old value, and never gives up on a key. Its *feed* is its replicated state
+(`key_feeds`). A key whose event has failed, or was removed unread, is *held*. Its row keeps the
+value that the hook handled last, so the group's position can move on, and the key's other events
+are obsolete. These are the states of a row, with those that can follow:
 
     held      it waits for its backoff                                       -> offered, resumed
     offered   the owner of its partition retries it from the row             -> recovered, held
     resumed   it has changed, and one event leads to its current value       -> held
     recovered the retry has committed
 
-So only a write adds an event. A write cannot resume an offered key, whose retry may be running and
-may still commit. A row that is resumed or recovered is deleted once the group has passed it.
+A retry therefore adds no event to the log; only a write does. A write cannot resume an offered key,
+whose retry may be running and may still commit. A row that is resumed or recovered is deleted once
+the group has passed it.
 """
 
 from collections.abc import Collection
@@ -41,6 +45,8 @@ OFFERED: Final = INTEGER_MAX  # the `due_ms` of an offered key
 NOT_RUN: Final = ""  # the error of a change that was handed back without a failure
 PRIORITY_MAX: Final = 8  # keys with fewer failures go first, and from here on they take turns
 _UNREAD: Final = "retention removed its event before the hook had handled it"
+# The first bytes of a stored KEY_CHANGED event, to skip batches that have none without decoding
+# them.
 _EVENT_START: Final = msgpack.packb([GROUP_KEY_CHANGED, None, None, None])[:2]
 _OF_KEY: Final = "WHERE key = ? AND group_id = ?"
 
@@ -65,7 +71,7 @@ def hold(apply: Apply, feed: Feed, event: Event, error: str) -> None:
 def hold_at(apply: Apply, feed: Feed, event: Event, error: str) -> None:
     """Hold a key at the value that it had before an event."""
     key, change = str(event.key), KeyChange.of(event.data)
-    if event.revision <= feed.clean_revision:
+    if event.revision <= feed.clean_revision:  # the hook has started from scratch since
         change = change.without_old()
     is_current = change.is_current(key_feeds.current_revision(apply.connection, key))
     if is_current and change.is_removal and feed.is_exact:
@@ -76,6 +82,7 @@ def hold_at(apply: Apply, feed: Feed, event: Event, error: str) -> None:
         key=key,
         group_id=feed.group_id,
         resumed_at=NOT_RESUMED,
+        # There is no backoff if the key has changed since, or the hook has not really failed.
         due_ms=_due_ms(apply, failures if is_current and (error or not feed.is_exact) else 0),
         failures=failures,
         revision=change.revision,
@@ -260,7 +267,11 @@ def listing(connection: apsw.Connection, feed: Feed, limit: int) -> list[dict[st
 
 
 def _failing_sql(connection: apsw.Connection, feed: Feed) -> tuple[str, tuple[Any, ...]]:
-    """The lowest floor alone would count the keys that were handled behind one that waits."""
+    """Return the SQL condition for the keys that are still failing, and its bindings.
+
+    A resumed key stops failing once its event is completed. That event may be above the group's
+    lowest floor (the revision up to which all is completed), so those keys are checked one by one.
+    """
     floor = min(each.floor for each in load_partitions(connection, feed.group_id))
     condition = "h.group_id = ? AND resumed_at > ? AND failures > 0"
     resumed: list[Any] = connection.execute(

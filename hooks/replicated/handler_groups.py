@@ -80,7 +80,7 @@ def usage_by_handler(
     handlers: Iterable[str],
     node: str,
 ) -> dict[str, dict[str, bool]]:
-    """Return `used` for each of `handlers` and for each handler with a group on `node`."""
+    """Return `usage` for each of `handlers` and for each handler with a group on `node`."""
     with_group = (name for name, own in own_groups.items() if group_name(name, node) in own)
     return {
         name: usage(connection, name, own_groups.get(name, []))

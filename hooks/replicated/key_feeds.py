@@ -1,8 +1,16 @@
 """The tables of hooks on keys (docs/adr/0082-hooks-on-keys.md and 0102-exact-hooks-on-keys.md).
 
-Each group of such a hook has a *feed*: a prefix, and the position of a *pass* over its keys. Apply
-addresses one KEY_CHANGED event to the group for each existing key and each change (`key_events`).
-`key_passes` starts passes, and `failing_keys` explains the rows of *held* keys.
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. The state
+machine sends its consumer group one KEY_CHANGED event for each existing key, and then one for each
+change (`key_events`).
+
+- A *feed* is the state of one such group: its prefix and its progress.
+- A *pass* goes through the existing keys in order, and *lists* them: it emits their events. It
+  works in *rounds*, each of which waits until the hook has handled the previous one.
+- In a *clean start*, the hook begins a pass from scratch, and gets no earlier value as `change.old`
+  (`key_passes`). A *resync* is a pass that an operator requests.
+- A key whose event has failed is *held* in a table and retried from there, so that it does not
+  block the log (`failing_keys`).
 """
 
 from typing import Any, Final, NamedTuple
@@ -22,8 +30,8 @@ from tremula.limits.events import INTEGER_MAX
 from tremula.protocol import prefix_range
 
 SINCE: Final = 13  # entry version
-EXACT_SINCE: Final = 14  # clean starts, reports, and retries without events
-NOT_RESUMED: Final = INTEGER_MAX
+EXACT_SINCE: Final = 14  # the entry version that added clean starts and retries without events
+NOT_RESUMED: Final = INTEGER_MAX  # the `resumed_at` of a key that is still held
 RESET_KEY: Final = ""  # no key is empty, so a pending `on_reset` is held under this one
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS key_feeds(

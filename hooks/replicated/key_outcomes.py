@@ -1,7 +1,17 @@
-"""Apply what the members and the operators of a hook on keys do to its events.
+"""Apply the checkpoints of a hook on keys, and the operator commands that move its position.
 
-The rule is that `old` is the `new` of the key's last committed change. An owner runs a key's next
-event before it knows that the previous one has committed, so only apply can enforce that.
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. Each change
+has the key's `old` and `new` value, and `old` must be the `new` of the last change that the hook
+has committed. A node runs a key's next event before it knows that the previous one has committed,
+so only the state machine can enforce that.
+
+When an event fails, its key is *held*, and the key's later events become *obsolete*: their effects
+are discarded. The key is later *offered* to a node for a retry (`failing_keys`). The *feed* is the
+hook's replicated state (`key_feeds`).
+
+A checkpoint has *notes* of the form `[revision, retry, flags]`. `retry` is the number of the
+attempt if it ran an offer, and otherwise 0. The flags say whether the hook has read `old`, whether
+that value was unknown, and whether its `on_reset` function has to run again.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -60,7 +70,11 @@ class KeyCheckpoint:
         self._has_obsolete = is_fencing or key_feeds.has_held(apply.connection, feed.group_id)
 
     def admit(self, revisions: Sequence[int]) -> bool:
-        """See `CommitRules`. The other keys of a batch are held, and so run again. Hot path."""
+        """Return whether the effects of an event or a batch may be applied. Hot path.
+
+        If one event of a batch is obsolete, the keys of the others are held, so that they run
+        again.
+        """
         if self._has_obsolete and any(map(self._is_obsolete, revisions)):
             self.fail(revisions, NOT_RUN)
             return False
@@ -79,7 +93,7 @@ class KeyCheckpoint:
         return revision < key_feeds.resumed_at(apply.connection, feed.group_id, str(event.key))
 
     def fail(self, revisions: Collection[int], error: str) -> None:
-        """See `CommitRules`."""
+        """Hold the keys of these events for a retry."""
         self._has_obsolete = True
         for revision in sorted(revisions):
             self._flags.pop(revision, None)
@@ -124,7 +138,8 @@ class KeyCheckpoint:
             if not self._flags[offer.event] & CONTINUES:
                 return key_passes.end_reset(apply, feed)
             failing_keys.hold_reset(apply, feed)
-            # The floors wait for the reset, so its earlier runs would add up to COMPLETIONS_MAX.
+            # The group's position cannot advance during a reset. Delete the completion records of
+            # the earlier runs, which would otherwise reach COMPLETIONS_MAX.
             apply.connection.execute(
                 "DELETE FROM group_completions WHERE group_id = ? AND revision BETWEEN ? AND ?",
                 (feed.group_id, feed.clean_revision + 1, offer.event - 1),

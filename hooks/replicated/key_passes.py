@@ -1,11 +1,18 @@
 """Start the passes of hooks on keys, and know when a hook needs another one.
 
-Each pass is a *clean start*, which has three steps:
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. A *pass*
+delivers all existing keys to it: at first, when its prefix changes, and when an operator requests a
+*resync*. Its *feed* is its replicated state (`key_feeds`). Each pass is a *clean start*, which has
+three steps:
 
 1. Every partition is handed over, if only to its own owner. So no earlier attempt is still running,
    and the owners have forgotten the events that they had read.
 2. `on_reset` runs until it has committed, while new changes wait in the log.
 3. The keys are listed. The hook gets no `old` value from before the start.
+
+Step 1 is called *fencing*. `on_reset` is the hook's function that clears its results. A *held* key
+is one that waits for a retry. When a deploy gives the hook a new consumer group, the feed moves
+from the old groups (the *sources*) to the new one (the *heir*).
 """
 
 from collections.abc import Iterable, Mapping
@@ -160,6 +167,7 @@ def follow_policy(apply: Apply, group_names: Iterable[str]) -> None:
 
 
 def _follow(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
+    """Create or update a group's feed. A new prefix starts a pass, and a new filter is reported."""
     connection = apply.connection
     pending = inheritance.sources(connection, group, pending_only=True)
     if any(key_feeds.find(connection, each.name) for each in pending):

@@ -1,4 +1,8 @@
-"""Compare the policies that nodes and workers declare for one handler. Pure code, no I/O."""
+"""Compare the policies that nodes and workers declare for one handler. Pure code, no I/O.
+
+A *policy* is a handler's settings without its code. During a rolling deploy, nodes declare
+different policies under the same name, and one of them is *active* for the whole cluster.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -57,7 +61,7 @@ def has_other_source(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bo
 
 
 def is_namesake(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
-    """Return whether a node has two handlers of this name, and loaded the one that came later."""
+    """Return whether a node has two handlers of this name, and declares the wrong one."""
     is_other = has_other_source(policy, active) or policy["pattern"] != active["pattern"]
     return is_other and bool(policy.get("has_namesake"))
 
@@ -80,6 +84,7 @@ def fallback(
     active = msgpack.unpackb(packed_active)
     return max(
         (each for each in declared if not is_namesake(each.policy, active)),
+        # Prefer one that can run, then the highest version, then the newest declaration.
         key=lambda each: (each.problem is None, each.policy["version"], each.node == node),
         default=None,
     )

@@ -11,6 +11,10 @@ their positions and dead letters remain until the handler returns or is forgotte
 (`switches.forget`).
 
 Operations are deterministic and never raise on bad input.
+
+Webhooks that were created through the API are registered in the same table, but no node defines
+them. Most run *on demand*, only while they have events. All other handlers are *resident*. The
+checks of `apply.version` let the Raft entries of older releases apply as they did then.
 """
 
 from collections.abc import Iterable
@@ -255,6 +259,7 @@ def _has_transitions(apply: Apply, row: StoredHandler) -> bool:
 def _register_policy(
     apply: Apply, node: str, item: ReportedHandler, own_groups: list[str], is_rollback: bool
 ) -> list[Any]:
+    """Make a policy active if it may be, and return `[name, version, verdict, reason]`."""
     connection = apply.connection
     row = find(connection, item.name)
     if item.policy is None:

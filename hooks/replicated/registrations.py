@@ -1,4 +1,8 @@
-"""The tables of registered handlers and their policies. `registering` has the operations."""
+"""The tables of registered handlers and their policies. `registering` has the operations.
+
+A *policy* is a handler's settings without its code. `hook_nodes` has the policy that each node
+declares, and `hooks` has the one that is active for the whole cluster.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -57,7 +61,7 @@ WEBHOOK_TYPE: Final = HandlerType.WEBHOOK.value
 
 ON_DEMAND: Final = "on_demand"
 """The stored scope of a webhook that runs on some node while its group is awake. No node reports
-it. All other handlers are *resident*: each has a lane on every node that has its code."""
+it. All other handlers are *resident*: each is always loaded on every node that has its code."""
 RESIDENT_SQL: Final = (
     f"(SELECT * FROM hooks INDEXED BY hooks_resident WHERE scope != '{ON_DEMAND}')"
 )

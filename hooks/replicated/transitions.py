@@ -1,7 +1,13 @@
-"""Finish a transition (see `deploys`) when a member of the new policy defines its group.
+"""Move a handler's position to its new consumer group or partitions after a deploy.
 
-A group gets other partitions, or the position of other groups, only after the members of the old
-policy have checkpointed and left. So no event runs twice or out of order.
+A deploy may change a handler's name, scope, partitions or patterns. `deploys` then links the new
+group (the *heir*) to the old ones (its *sources*). This module finishes that *transition* when a
+node or worker with the new *policy* (the handler's settings) calls `group.define`.
+
+The call is rejected with `deploy_waiting` until the members of the old policy have checkpointed and
+left. So no event runs twice or out of order. The group is then rebuilt from the old positions: by
+`_inherit` for an ordinary handler, or by `_merge` for a `HookGroup`, which has a position for the
+pattern of each of its functions.
 """
 
 from collections.abc import Mapping
@@ -99,7 +105,9 @@ def _merge(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
     """Let a group continue each pattern after what it or one of its sources has completed of it."""
     connection = apply.connection
     sources = _counted_sources(connection, group)
-    if group.token or not sources:  # otherwise it was created for them, and has read nothing
+    # A group that has never issued a fencing token has read nothing, so its own position does not
+    # count.
+    if group.token or not sources:
         sources.append(group)
     patterns = set(split_patterns(policy["pattern"]))
     added = patterns - {pattern for each in sources for pattern in split_patterns(each.pattern)}

@@ -52,6 +52,7 @@ def trigger(
         return Rejection("malformed", detail)
     find = matching_handlers if apply.version > 1 else _of_groups
     handlers = find(apply.connection, topic)
+    # Add the webhooks that run only on demand. `find` covers the other, resident handlers.
     if sleepers := [name.removeprefix(GROUP_PREFIX) for name in sleeping.matching(apply, topic)]:
         handlers = sorted({*handlers, *sleepers})
     if not handlers:

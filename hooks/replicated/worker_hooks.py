@@ -1,7 +1,8 @@
-"""The handlers that workers have deployed, and their owners.
+"""The handlers that external workers have deployed, and the principals that own them.
 
-Their policies are in `registrations`, like those of the nodes. Unlike those, they stay registered
-while nothing runs them, so their events wait.
+Their settings (*policies*) are in `registrations`, like those of the nodes' handlers. But a
+worker's handler stays registered while nothing runs it, so its events wait. Workers and nodes share
+one namespace, and this module decides when a node may take over a worker's name.
 """
 
 from collections.abc import Iterable
@@ -16,7 +17,9 @@ from pubsub.group_state.group_tables import load_group
 from tremula.values.rejection import Rejection
 
 SINCE: Final = 13  # entry version
-RUNS_ON_SINCE: Final = 14  # older nodes would take that key of a policy for a shared one
+# The entry version from which a policy may have `runs_on`. Older nodes would require it to be the
+# same in all workers.
+RUNS_ON_SINCE: Final = 14
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS worker_hooks(
@@ -82,7 +85,10 @@ def has_workers(connection: apsw.Connection, name: str) -> bool:
 
 
 def is_withdrawn(connection: apsw.Connection, name: str) -> bool:
-    """Return whether a handler's last worker has stopped cleanly, and none has come since."""
+    """Return whether a handler's last worker has stopped cleanly, and none has come since.
+
+    A worker that joins increases the group's fencing token, so an unchanged token proves this.
+    """
     found = find(connection, name)
     group = load_group(connection, group_name(name))
     return found is not None and group is not None and found.withdrawn_token == group.token

@@ -1,8 +1,12 @@
 """Compute the leader's proposal for due schedules: which slot fires, and which is next.
 
-A slot is missed if it was due while the cluster had no leader or was suspended. The `missed` option
-decides whether a schedule catches up on the latest missed slot, all of them, or none. A long
-backlog takes several proposals, between which the schedule stays due.
+A *slot* is one scheduled time. It is missed if it was due while the cluster had no leader or was
+suspended. The `missed` option decides whether a schedule catches up on the latest missed slot, all
+of them, or none. A long backlog takes several proposals, between which the schedule stays due.
+
+The *times* of a slot are `[slot_ms, due_ms, local_ms]`: the slot, the slot plus its jitter, and its
+local time. A *firing* is `[name, stored slot, slot to fire or None, number of skipped slots, *times
+of the next slot]`. It applies only if the stored slot is still the schedule's next one.
 """
 
 from __future__ import annotations
@@ -115,6 +119,8 @@ def _firings(schedule: Schedule, timing: Timing, wall_ms: int, limit: int) -> li
     if missed == ALL:
         times = _due_times(name, timing, start, wall_ms, limit)
         return [[name, slot, slot, 0, *after] for (slot, *_), after in pairwise(times)]
+    # Only the latest due slot may fire. If this plan does not reach it, all of its slots are
+    # skipped.
     skipped, slot_ms = skip_intervals(timing, first_ms, wall_ms - timing.jitter_ms)
     if skipped:
         start = _times(name, timing, slot_ms)

@@ -1,7 +1,9 @@
 """Install the schedules that job functions declare.
 
-Apply decides which declaration is active, but has no time zone data. So the leader checks the
-timing and computes the first slot (`plan`), and apply stores the result (`install`).
+When a worker registers a function with a schedule, the declaration is stored as *pending*. The
+state machine cannot compute its first *slot* (scheduled time), because time zone data may differ
+between nodes. So the leader checks the timing and computes that slot (`plan`), and every node then
+stores the result as an ordinary schedule (`install`).
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ class Installation(NamedTuple):
     digest: bytes  # of the declaration, which may change before this is applied
     timing: dict[str, Any] | str  # or why it is invalid
     slot_ms: int | None = None
-    due_ms: int | None = None
-    shown_ms: int | None = None
+    due_ms: int | None = None  # the slot plus its jitter
+    shown_ms: int | None = None  # the slot's local time
 
 
 def next_due(connection: apsw.Connection) -> int | None:

@@ -1,11 +1,12 @@
-"""The replicated schedules: the effects of each, and its next slot.
+"""The replicated schedules: the effects of each, and its next *slot* (scheduled time).
 
 A slot fires exactly once. The leader proposes it, and apply compares it with the stored next slot,
 advances that, and applies the effects, all in one entry. A firing that is proposed twice, or by two
 leaders, does nothing the second time. The proposer computes the following slot, so this module
 needs no time zone data.
 
-All times are on the wall clock.
+All times are on the wall clock. `shown_ms` and `local_ms` both mean a slot's local time. A *mark*
+on a job submission exempts it from the defaults that workers register, as clients of 0.5 expect.
 """
 
 from __future__ import annotations

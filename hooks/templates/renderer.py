@@ -3,6 +3,9 @@
 A render starts with the data that the template read last time, all from one revision. If the
 template reads anything else, that is fetched on demand and the render is repeated, so the final
 output always comes from one revision.
+
+A *view* maps each query of the template (a key, a prefix or the members) to its rows. `worker_main`
+describes the messages.
 """
 
 from collections.abc import AsyncIterator, Mapping
@@ -47,7 +50,9 @@ class TemplateRenderer:
             async with self._worker() as worker:
                 kind, result, used = await self._run(worker, path, source, view, store, timeout_ms)
             self._last_used[store] = [Query(*query) for query in used]
-            if len(view) in (known, 1):  # a single read is consistent by itself
+            # The data is from one revision if nothing was read on demand, or there was only one
+            # read.
+            if len(view) in (known, 1):
                 store.follow_only(self._last_used[store])
                 if kind == "failed":
                     raise RenderError(result)

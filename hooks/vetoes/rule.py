@@ -1,8 +1,9 @@
 """A veto rule: its scope, how it is evaluated, and what follows from the result.
 
-A rule is stored in the replicated state as a plain map, so every node uses the same rule regardless
-of its own configuration file. The code of a rule (a function, command or URL) is configured on each
-node and is not replicated. Pure code, no I/O.
+A veto rule checks a write before it is committed, and may refuse it. It is stored in the replicated
+state as a plain map, so every node uses the same rule regardless of its own configuration file. The
+code of a rule (a function, command or URL) is configured on each node and is not replicated. Pure
+code, no I/O.
 """
 
 from __future__ import annotations

@@ -6,10 +6,11 @@
     veto.declare [node, rules]                    declare all rules in one node's file
     veto.refuse [rule, operation, about, reason]  end a request that a rule rejected
 
-A rule is the same on every node. The most recently submitted definition becomes active, unless its
-`version` is lower than the active one's. A node that restarts with unchanged rules changes nothing.
-When no source has the active definition any more, the remaining one with the highest version
-replaces it. If none remains, the rule is deleted.
+A veto rule checks writes, and may refuse them. Each node's file and the API are *sources* that may
+define it, but the active rule is the same on every node. The most recently submitted definition
+becomes active, unless its `version` is lower than the active one's. A node that restarts with
+unchanged rules changes nothing. When no source has the active definition any more, the remaining
+one with the highest version replaces it. If none remains, the rule is deleted.
 
 Pure code, no I/O. Operations (first argument `apply`) never raise for bad input. Reads (first
 argument `connection`) can be called from anywhere.

@@ -43,6 +43,8 @@ class FailureReporter:
         name, now_ms, limit_ms = handler.name, self._port.monotonic_ms(), settings.disable_after_ms
         backoff_ms = limit_ms // REPORTS_PER_PERIOD
         if not isinstance(outcome, Failed):
+            # After a success, clear the failure in the cluster. Another node may have reported it,
+            # so check now and then even if nothing has failed here.
             if self._since_ms.pop(name, None) is None and now_ms < self._due_ms.get(name, now_ms):
                 return
             self._due_ms[name] = now_ms + _CHECK_INTERVAL_MS
@@ -73,5 +75,6 @@ class FailureReporter:
                     self._since_ms.pop(name, None)
 
     def _report(self, name: str, *details: object) -> None:
+        """Queue a report. One without details means that the receiver works again."""
         self._pending[name] = [name, *details]
         self._has_pending.set()

@@ -1,6 +1,9 @@
 """Read a webhook's secrets, tokens and templates, which listings never show.
 
 They come from a file, or from the replicated state (`hooks.configuration.stored_webhook_settings`).
+
+`key` names a setting such as "token_file". For a webhook that was created through the API,
+`settings["contents"][key]` takes the place of the file, as `[[text, expiry time or None], ...]`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The webhook handler, run in the handler host: send an event and interpret the response."""
+"""The webhook handler, run in the handler host: send an event and interpret the response.
+
+The handler host is the node's child process for Python handlers. `run` builds and signs one
+request, records it for the history, and raises `TryAgain` for a retry or `Refused` for a permanent
+failure. A webhook with an *owner* belongs to a customer, and has its own list of allowed networks.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +105,7 @@ class Webhooks:
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the events of an attempt. Raises Refused or TryAgain unless they are accepted."""
-        if settings.get("is_asking"):
+        if settings.get("is_asking"):  # the attempt only verifies the receiver
             await self._verify(settings)
             return
         try:
@@ -209,7 +214,8 @@ def _error_for_response(
     response: Response, settings: Mapping[str, Any], now_s: float, *, is_aborted: bool
 ) -> Refused | TryAgain:
     excerpt = shorten(" ".join(response.body.decode(errors="replace").split()), _EXCERPT_CHARS)
-    if "contents" in settings:  # the webhook's author may not be allowed to read the body
+    # The webhook was created through the API, and its author may not be allowed to read the body.
+    if "contents" in settings:
         excerpt = ""
     what = f"{settings['url']} answered {response.status}" + (f": {excerpt}" if excerpt else "")
     waits = _disables_as_gone(response, settings)  # until the webhook is enabled again

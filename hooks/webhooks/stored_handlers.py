@@ -1,6 +1,10 @@
 """Turn the replicated webhooks into handler definitions for one node.
 
 A stored definition is parsed like a table in a configuration file.
+
+Most webhooks run *on demand*: the node calls `handler_of` when one has events. The others are
+*resident*, and always loaded. If a handler in the node's own files has a webhook's name, only one
+of the two runs (`_is_taken`). An *owner* is a customer that has its own namespace of webhooks.
 """
 
 from __future__ import annotations
@@ -73,7 +77,10 @@ class StoredWebhookHandlers:
         return sorted(filter(self._is_taken, self._others))
 
     def _is_taken(self, name: str) -> bool:
-        """A handler keeps a name that an earlier release has let it register."""
+        """Return whether a webhook or an owner has this name, so that a file's handler may not.
+
+        A handler keeps a name that an earlier release has let it register.
+        """
         if not name.startswith(WEBHOOK_PREFIX):
             return False
         connection = self._port.connection

@@ -1,4 +1,8 @@
-"""Parse the hooks that a worker declares. They are data, and can name nothing on the node."""
+"""Parse the hooks that an external worker declares to a node.
+
+A declaration has only the options of `@hook`. The code stays in the worker, so a declaration cannot
+make the node run a command or read a file.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

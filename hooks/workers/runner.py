@@ -1,4 +1,13 @@
-"""The runner that sends attempts to a worker."""
+"""The runner that sends attempts to a worker.
+
+A worker is an external process that runs hooks, while the node schedules them. `begin` removes from
+the events what the worker may not read, and sends a RUN message. The worker's connection calls
+`finish` with the outcome.
+
+An attempt may carry a *series* of further events, which the worker runs without waiting for the
+node, and reports through `advance` and `cut`. A *suspect* is an event that may have crashed earlier
+workers. It runs alone, so that another crash can be attributed to it.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -153,7 +162,10 @@ class WorkerRunner(Runner):
             call.attempt.series.cut()
 
     def report_given_up(self, handler: str, revision: int, error: str, fate: str) -> None:
-        """Let the worker log it. It sees neither refused effects nor the errors of a filter."""
+        """Notify the worker that an event has failed for good, so that it can log that.
+
+        It would otherwise not learn of refused effects or of the errors of a filter.
+        """
         self._send((GAVE_UP, handler, revision, error, fate), len(error))
 
     def _checked(self, wire: Any, output: str = "") -> Outcome | None:

@@ -1,7 +1,11 @@
-"""The hook service of one worker.
+"""The hook service that a node runs on behalf of one connected worker.
 
-It is a group member of its own, so it shares partitions with other workers as nodes do, and shares
-no slots or buffers with anyone.
+A worker is an external process that has the code of some hooks. The node reads the log, schedules
+the attempts and commits their outcomes with the same `HookService` as for its own handlers, but the
+runner sends each attempt to the worker. A *lane* is that service's state for one handler.
+
+Each such service is a separate member of the consumer groups. So workers share partitions as nodes
+do, and each has its own slots and buffers.
 """
 
 import re
@@ -63,7 +67,8 @@ class WorkerService(HookService):
             limits=replace(parent.limits, buffered_bytes_max=buffered_bytes),
             history=parent.history,
         )
-        self._workers.retire()  # jobs that a handler submitted on the nodes are not for a worker
+        # `_workers` runs job queues on the node, which this service must not do.
+        self._workers.retire()
         self._checkpoints.on_given_up = runner.report_given_up
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -116,6 +121,10 @@ class WorkerService(HookService):
         return Decision(Verdict.MATCH) if shown is None else self._filters.decide(handler, shown)
 
     def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
-        """Wait for a predecessor's progress instead if its filter could reveal hidden data."""
+        """Decide whether a handler in `after` gets an event, and so has to be waited for.
+
+        For a redacted event, assume that it does: the result of its filter could reveal hidden
+        data.
+        """
         is_whole = self._redact(delivery) is delivery
         return super()._decide_awaited(handler, delivery) if is_whole else Decision(Verdict.MATCH)
