@@ -172,6 +172,16 @@ def test_a_missing_system_event_is_refused(fake_cluster: FakeCluster) -> None:
         fake_cluster.run_hooks(alert)
 
 
+def test_a_missing_report_is_never_silent(fake_cluster: FakeCluster) -> None:
+    """A pattern that also matches key events gets a warning instead of the refusal."""
+    fake_cluster.client.publish("t", "")
+    fake_cluster.run_hooks(hook("t", name="work", report_executions=True)(lambda context: None))
+    with pytest.warns(UserWarning, match="which audit handles"):
+        fake_cluster.run_hooks(hook("hooks.>", name="audit")(lambda context: None))
+    with pytest.raises(Rejected, match="which count handles"):
+        fake_cluster.run_hooks(hook("hooks.hook.executed", name="count")(lambda context: None))
+
+
 def test_an_absolute_time_keeps_the_order(fake_cluster: FakeCluster) -> None:
     """The real time that passes between the requests makes no difference."""
     work = job("q", name="work")(lambda job: None)

@@ -58,7 +58,7 @@ class FakeHandler:
         self.policy = policy
         self.items: dict[int, Item] = {}  # by revision
         self.dead_letters: dict[int, str] = {}
-        self.has_failed_events = False
+        self.missing_topics: set[str] = set()  # of the events that a node would have emitted
         self.has_worker = True  # false after the block of its `hook_worker`
         self.program_loop: Any = None  # the asyncio loop of that block
         self._state = state
@@ -253,7 +253,7 @@ class FakeHandler:
 
     def _give_up(self, item: Item, error: str, state: State) -> State:
         revision = item.delivery.revision
-        self.has_failed_events = True
+        self.missing_topics.add("hooks.hook.failed")
         if item.delivery.is_call:
             self._state.calls.finish(revision, calls.FAILED, error.encode(errors="replace"))
             return "skipped"

@@ -8,6 +8,7 @@ hooks that trigger each other, and their limit bounds the rounds.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -129,6 +130,8 @@ class HookAttempt(FakeAttempt[HookRun]):
 
     def record(self, outcome: Outcome) -> HookRun:
         log_failure(self._context, outcome)
+        if isinstance(outcome, Succeeded) and self._handler.policy.options.get("report_executions"):
+            self._handler.missing_topics.add("hooks.hook.executed")
         return HookRun(
             handler=self._context.handler,
             events=self._context.events,
@@ -264,13 +267,16 @@ class FakeHooks:
     def _refuse_missing_events(self, handler: FakeHandler) -> None:
         """Raise if a hook on system events would have got one that the fake does not emit."""
         for pattern in handler.policy.functions:
-            if not is_reserved(pattern.text) or any(map(pattern.matches, KEY_CHANGES)):
+            if not is_reserved(pattern.text):
                 continue
             missing = self._state.jobs.event_topics()
-            if any(each.has_failed_events for each in self.handlers.values()):
-                missing.add("hooks.hook.failed")
+            missing.update(*(each.missing_topics for each in self.handlers.values()))
             for topic in filter(pattern.matches, sorted(missing)):
-                raise unsupported(f'the event "{topic}", which {handler.policy.name} handles')
+                error = unsupported(f'the event "{topic}", which {handler.policy.name} handles')
+                if not any(map(pattern.matches, KEY_CHANGES)):
+                    raise error
+                # Tests from 0.6 run such a hook for its key events, and must keep passing.
+                warnings.warn(str(error), stacklevel=1)
 
     def _find(self, name: str) -> FakeHandler:
         if name not in self.handlers:
