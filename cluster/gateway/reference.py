@@ -116,7 +116,7 @@ def _route(route: Route) -> str:
         needs += ", and grants for the state it refers to"
     if route.request.for_owner:
         needs += f"; or <code>{grant_text.owner_grant_of(route.request)}</code>"
-    if route.request.for_deployer:
+    if route.request.allows_deployer:
         needs += "; or <code>handlers.manage:NAME</code>"
     details = [("response", _result(route)), ("permission", needs)]
     if own:

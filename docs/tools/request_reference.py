@@ -58,7 +58,7 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
     ]
     if row.for_owner:
         lines.append(f"- For the webhooks of one owner: `{owner_grant_of(row)}`.")
-    if row.for_deployer:
+    if row.allows_deployer:
         lines.append("- For the handlers of workers: `handlers.manage:NAME`.")
     if row.is_operation:
         effect = " It may be an effect." if row.effect else ""

@@ -122,6 +122,11 @@ class Request(_Columns):
 
     _declaration: Callable[..., Any]
 
+    @property
+    def allows_deployer(self) -> bool:
+        """Whether `handlers.manage` allows it. The rule "reader" asks for `topics.read` instead."""
+        return self.for_deployer not in ("", "reader")
+
     def __call__(self, declaration: Callable[..., Any]) -> Self:
         assert self.growth or not self.changes_state, f"{self.name} must declare its growth"
         self._declaration = declaration
