@@ -244,7 +244,10 @@ def submit(*args: Any, **kwargs: Any) -> Effect:
 
 
 def without_defaults(submission: Effect, defaults: str | None) -> Effect:
-    """Keep the cluster from restoring those of `Policy.defaults` that a submission has removed."""
+    """Keep the cluster from restoring those of `Policy.defaults` that a submission has removed.
+
+    The cluster adds a function's registered options to its jobs, unless they are sent as null.
+    """
     if defaults is None or defaults == "{}":
         return submission
     from tremula.jobs.defaults import turned_off
@@ -465,6 +468,7 @@ def _value(value: object) -> bytes:
 
 
 def _size(value: object) -> int:
+    """Return an upper bound for a value's size in msgpack: 5 for a header, and 9 for a number."""
     if value is None:
         return 9
     if isinstance(value, bytes):

@@ -99,7 +99,11 @@ def _is_another_thread_importing() -> bool:
 
 
 def _is_importing(frame: FrameType | None) -> bool:
-    """Return whether a stack is in an import of or by `_PACKAGES`. Others may run for ever."""
+    """Return whether a stack is importing one of `_PACKAGES`, or importing on their behalf.
+
+    It walks outwards from the innermost frame. Imports by the user's code do not count, because
+    they may never end.
+    """
     has_called_import = False
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))

@@ -6,6 +6,9 @@ extended so that the submodules of both are found. The user's module runs only w
 attributes is needed, because it may be a script.
 
 This module must work before any of our other packages is imported, so it imports none of them.
+
+`find` covers a user's program, where the user's module may come first. `share_with_folders` covers
+a node, where ours does.
 """
 
 import gc

@@ -1,8 +1,13 @@
 """The backend for Django's `TASKS` setting, which stores each task as a job.
 
-A result's id is `QUEUE:KEY`, with the job's random unique key: a job in the outbox has no id yet.
-A job that was submitted in another way has the result `QUEUE:JOB_ID`. So does a task with a unique
-key of its own, unless it waits for a commit. Then KEY is `UNIQUE_KEY-RANDOM`, a tag of the job.
+`enqueue` submits the job at once, unless a database transaction is open. With the option OUTBOX it
+then writes a row, which a relay submits after the commit. With ON_COMMIT it submits after the
+commit itself. In both cases Django needs the result's id before the job has one, so there are three
+forms:
+
+    QUEUE:KEY                  the usual one; KEY is random, and is the job's unique key
+    QUEUE:JOB_ID               for a task with its own unique key, or a job from elsewhere
+    QUEUE:UNIQUE_KEY-RANDOM    for such a task that waits for a commit; this is a tag of the job
 """
 
 import re

@@ -47,7 +47,7 @@ def no_open_transaction() -> Iterator[None]:
 
 
 def used_connections() -> list[Any]:
-    """Return those of this thread."""
+    """Return the database connections that this thread has used."""
     return list(db.connections.all(initialized_only=True)) if settings.configured else []
 
 
@@ -70,7 +70,7 @@ def _as_request() -> Iterator[None]:
 
 
 class _CheckingExecutor(ThreadPoolExecutor):
-    """Wraps each call, because attempts share its threads and so their connections."""
+    """Checks the connections around each call, because attempts share these threads."""
 
     def __init__(self, around: Around, previous: ThreadPoolExecutor | None) -> None:
         super().__init__(thread_name_prefix="asyncio")

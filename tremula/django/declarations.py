@@ -1,4 +1,9 @@
-"""Find out from a module's source whether it declares a task, without running any of it."""
+"""Find out from a module's source whether it declares a task, without running any of it.
+
+A job names its task by import path, and importing any module that a submitter names would run
+arbitrary code. So this parses the source, and follows the function's decorators through definitions
+and imports until it reaches Django's `task`. A *path* is a dotted name, such as `shop.tasks.send`.
+"""
 
 import ast
 import re

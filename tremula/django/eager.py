@@ -1,4 +1,9 @@
-"""A backend for Django's tasks that runs each one inside `enqueue`, without a cluster."""
+"""A backend for Django's tasks that runs each one inside `enqueue`, without a cluster.
+
+It keeps the jobs in the in-memory state of the fake cluster. A task that another one enqueues runs
+at once, nested. If a task enqueues itself, directly or through others, the new call is postponed
+until the outermost task has ended, or cancelled if it has a delay.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Without requests, nothing tells Django to check a connection, so one that the server has dropped
 would fail every later attempt. This module needs neither the tasks framework nor our application.
+
+Django's connections belong to threads. A sync function uses those of its own thread, and an asyncio
+function those of the threads behind `sync_to_async`. All trio functions share one thread, so their
+connections are never closed after an attempt.
 """
 
 import asyncio

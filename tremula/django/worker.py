@@ -1,5 +1,10 @@
 """Run tasks as jobs, each as Django runs a request.
 
+`Worker.run_task` is the one job function of a queue. It imports the task that the job names, checks
+that it may run in this queue, and rebuilds Django's `TaskResult`. `_attempt` then calls the task
+between Django's signals, and decides whether an exception is retried. `program_of` and
+`run_in_threads` are the two ways to run workers: in supervised processes, or in this one.
+
 Async tasks use one asyncio loop in each process, and each has its own thread for the ORM, as under
 ASGI.
 """
@@ -281,7 +286,11 @@ def _start_traceback_in_task(error: BaseException, task: Any) -> None:
 
 
 def _attempts_allowed(task: Any, job: JobContext, error: BaseException) -> int:
-    """Django does not retry a task, but a database outage must not fail the whole backlog."""
+    """Return how many attempts a task gets if it fails with this error.
+
+    By default that is one, as in Django. It is more with `retry_on`, for `Retry`, and for a
+    database outage, which would otherwise fail the whole backlog.
+    """
     is_requested = any(isinstance(each, Retry) for each in errors_in(error))
     retry_on = None if is_requested else retry_on_of(task)
     if isinstance(error, GiveUp) or (retry_on is not None and not isinstance(error, retry_on)):

@@ -6,6 +6,13 @@ was created twice. That event names a group, and only this group treats it as th
 position advances by the new event, but it handles the original.
 
 A call or a timer has no original. It carries an ordinary event, which has the same revision.
+
+A *replay* delivers a past event of the log again, and a *redrive* a dead letter. Their `data` is:
+
+    replay        [group, original revision]
+    redrive       [group, original revision, topic, data, redrives, wall_ms, meta, is a timer]
+    call, timer   [group, topic, data, ...]
+    key change    [group, revision, ...], for a hook on keys
 """
 
 from collections.abc import Callable, Sequence

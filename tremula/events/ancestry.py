@@ -1,4 +1,10 @@
-"""Cluster ids and event ids across restores."""
+"""Cluster ids and event ids across restores.
+
+A cluster that is restored from a backup gets a new id, and records the old cluster as an
+*ancestor*. It also skips ahead in its revisions. If the backup ends at revision 100 and the new
+cluster starts at 1,000, then events up to 100 keep their old ids, and a reader at 150 has seen
+events that are lost.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +65,8 @@ def lost_with(cluster_id: str | None, from_revision: int) -> Ancestor | None:
     """Return the ancestor whose lost events a reader has seen if it resumes at this revision."""
     for each in ancestors_of(cluster_id):
         if each.last_revision + 1 < from_revision < each.next_revision:
+            # If the id is the same on both sides of the gap, the revision was only raised, and
+            # nothing is lost.
             is_raised = each.cluster_id == origin_of(cluster_id or "", each.next_revision)
             return None if is_raised else each
     return None

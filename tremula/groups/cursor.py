@@ -1,5 +1,7 @@
 """A member's progress in one partition: how deliveries and acks become checkpoints.
 
+A checkpoint is the request with which a member of a consumer group commits its progress.
+
 `OwnedPartition` builds the checkpoint row of a partition, for every kind of member. `Cursor` adds
 the bookkeeping of a member that takes events one by one. Each event is
 

@@ -3,6 +3,11 @@
 A member counts a lease from when it sent the request. The cluster starts counting later, when it
 applies the request, so a member stops before any other may start. The caller supplies the clock, in
 any unit; `LeasedEvents` uses seconds.
+
+In a competing group, each fetch leases some events under one fencing token. `LeasedEvents` tracks
+those leases, and decides how much to fetch. It also queues the *verdicts* (ack, nack, dead letter
+or extension), and decides when to send them as a batch. A *plain ack* has no effects and no waiting
+caller, and is kept in a more compact form. This module does no I/O.
 """
 
 from collections import deque

@@ -44,15 +44,16 @@ def completion_steps(effects: int) -> int:
 
 def operation_steps(name: object, arguments: Sequence[Any]) -> int:
     """Estimate one operation. Jobs weigh more than keys and events: they have many indexes."""
-    if name == "job.submit":
+    if name == "job.submit":  # argument 5 has its options
         return _submit_steps(arguments[5] if len(arguments) > 5 else None)
     if name == "workflow.signal":
         return _SIGNAL_STEPS
-    if name == "put" and len(arguments) > 4 and arguments[4] is not None:
+    if name == "put" and len(arguments) > 4 and arguments[4] is not None:  # it has a lease
         return _leased_put_steps(arguments[0], arguments[4])
     steps = count_operations(arguments)
     if name == "job.cancel":
         return 1 + (steps - 1) * _CANCEL_STEPS
+    # Each item, [name, argument, ...], has counted as one step. Add the rest for the heavier kinds.
     if name in ("batch", "txn"):
         steps += sum(
             operation_steps(item[0], item[1:]) - 1
@@ -76,6 +77,7 @@ def verdict_steps(verdict: object, argument: object) -> int:
 
 
 def _leased_put_steps(key: object, lease: object) -> int:
+    """A key of the form NAME/LEASE, with its lease in hexadecimal, joins the queue of a lock."""
     name, _, suffix = (key if isinstance(key, str) else "").rpartition("/")
     is_contender = name and isinstance(lease, int) and suffix.lstrip("0") == f"{lease:x}"
     return _CONTENDER_PUT_STEPS if is_contender else _LEASED_PUT_STEPS

@@ -2,6 +2,13 @@
 
 The payload is a JSON object with a member for each given argument, so that any client can write
 it, and a later version of the function can add a parameter with a default.
+
+For `def send(job, user: User, retries: int = 3)`, `submit(send, ann)` stores `{"user": {...}}`, and
+the worker restores the `User` from the annotation.
+
+Other decorators complicate this. They may supply parameters themselves, which are called
+*injected*, and are either declared or guessed. Their *wrapper* may also accept only positional or
+only keyword arguments, so `decode` tries several forms of the call.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Validation, conversion, the request types, the HTTP schema, the flags of `cluster job submit` and
 the reference derive from `JobOptions`. Replicated rejections list the options of each entry version
 in this order, so do not reorder them.
+
+An entry version is a version of the Raft log's format. All nodes must apply an entry alike, down to
+the text of a rejection.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,7 +1,11 @@
 """Complete the options of a submission with the defaults of its function.
 
-Both have the form of the state machine, which runs this code: a change needs a new entry version.
-An option that is null in a submission turns its default off.
+A worker registers the options of each `@job` function with the cluster, which adds them to the jobs
+that are submitted. Defaults are added one by one, and each is skipped if the result would be
+invalid. An option that is null in a submission turns its default off.
+
+Options have the form of requests here (`delay_ms`, not `delay`). The replicated state machine runs
+this code, so a change of its results needs a new version of the log's entries.
 """
 
 import json
@@ -19,7 +23,9 @@ DERIVES_KEY: Final = "unique"
 UNIQUENESS: Final = ("unique_key", "debounce_ms", "debounce_max_ms", "unique_ms", "if_exists")
 _ORDER: Final = tuple(dict.fromkeys([*UNIQUENESS, *JOB_OPTIONS]))
 """Each option comes after those that it requires."""
+# A default on the left is dropped if the submission sets the option on the right.
 _REPLACED_WITH: Final = {"backoff_max_ms": "backoff_ms", "debounce_max_ms": "debounce_ms"}
+# Matches all of a JSON text but its brackets.
 _STRINGS_AND_SCALARS: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[^][{}"]+', re.DOTALL)
 
 
@@ -98,7 +104,10 @@ def _derive_key(
 
 
 def _key_of(name: str, payload: bytes) -> str:
-    """Parse only JSON that is cheap, and that no node's recursion limit could refuse."""
+    """Derive a unique key from the payload as JSON, or as bytes if it is too large or deep.
+
+    The depth is measured without parsing, because the recursion limit may differ between nodes.
+    """
     if len(payload) <= UNIQUE_JSON_BYTES_MAX:
         brackets = _STRINGS_AND_SCALARS.sub(b"", payload)
         depths = accumulate(1 if each in b"[{" else -1 for each in brackets)

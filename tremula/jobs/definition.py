@@ -1,4 +1,8 @@
-"""The definition of a `@job` function: its queue, its arguments and its default options."""
+"""The definition of a `@job` function: its queue, its arguments and its default options.
+
+`@job` stores a `JobDefinition` on the function. Submitters use it to encode arguments and options,
+and `using` returns a copy with other options. Workers use its `Policy`.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,10 @@ class JobDefinition:
         return encode_defaults(self.options)
 
     def called_through(self, outer: Any) -> JobDefinition:
-        """Return the definition for a bound method, or for a decorator above `@job`. Hot path."""
+        """Return the definition for a bound method, or for a decorator above `@job`. Hot path.
+
+        Either may change the parameters, so they are read again, and cached by the wrapper's code.
+        """
         if outer is self.function or not self.arguments:
             return self
         if type(outer) not in (MethodType, self.function) and not is_decorated(outer):

@@ -57,6 +57,8 @@ _ALSO_OVERRIDES: Final = {name: option.also_overrides for name, option in DECLAR
 _NEEDS_ONE_OF: Final = {
     name: set(option.needs_one_of) for name, option in DECLARED.items() if option.needs_one_of
 }
+# A default such as `rate_key` is invalid without another option, which a call may add later. These
+# placeholders stand in for that option while the default is validated.
 _COMPANIONS: Final = {
     "concurrency_key": "any",
     "debounce": "1ms",

@@ -1,4 +1,8 @@
-"""Find the parameters of a job or workflow function that its submitter may fill."""
+"""Find the parameters of a job or workflow function that its submitter may fill.
+
+In `def send(job, db, user)`, the worker passes `job` (the context), a decorator may pass `db` (it
+is *injected*), and the submitter passes `user`.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -31,7 +35,7 @@ class Parameters(NamedTuple):
 
 
 def split_parameters(function: Callable[..., Any], injected: Injected) -> Parameters:
-    """Leave out those that a decorator's wrapper does not accept."""
+    """Separate the context from the other parameters, without those that a wrapper lacks."""
     declared = () if callable(injected) else injected
     try:
         parameters = list(signature_of(function).parameters.values())

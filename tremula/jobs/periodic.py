@@ -85,7 +85,10 @@ def _check(schedule: Schedule) -> None:
 
 
 def _timing(schedule: Schedule, default_zone: str) -> dict[str, Any]:
-    """The leader checks the zone and the cron fields, so that a typo does not stop a worker."""
+    """Return a schedule's timing as a request has it.
+
+    The cluster checks the zone and the cron fields later, so that a typo does not stop a worker.
+    """
     when = schedule.when
     timing: dict[str, Any] = {
         "zone": str(schedule.zone or default_zone),

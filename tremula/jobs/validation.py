@@ -1,4 +1,9 @@
-"""Validate the options of jobs and queues, in the form that requests have."""
+"""Validate the options of jobs and queues, in the form that requests have.
+
+Clients and the replicated state machine both run this. The numbers 11, 12 and 14 are entry
+versions: versions of the Raft log's format, which a cluster raises once all members are upgraded.
+An entry must be judged by the options of its own version, so the older sets are kept.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

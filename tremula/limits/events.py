@@ -1,6 +1,10 @@
 """The limits of the event log and consumer groups, each with its unit, reason and precedent.
 
 Limits that affect apply are constants, because states would diverge if nodes had different ones.
+
+*Apply* is the execution of a Raft log entry, during which a node does nothing else. So long work is
+divided into *slices* or *commands* of bounded size. A partition's *floor* is the revision up to
+which a group has finished its events, and a group *sleeps* while it is idle and has no members.
 """
 
 from typing import Final

@@ -79,7 +79,7 @@ REVISION_RAISED_MAX: Final = 2**52  # for an import; JavaScript reads numbers be
 # Publishing. The header limits follow Aspen; HTTP servers usually allow 100 headers of 8 KiB.
 PAYLOAD_BYTES_MAX: Final = 1 * MIB  # the payload of an event or job; NATS has the same default
 CONTENT_TYPE_BYTES_MAX: Final = 256  # a media type with parameters
-HEADERS_MAX: Final = 32  # headers of one event; hTTP servers: about 100
+HEADERS_MAX: Final = 32  # headers of one event; HTTP servers: about 100
 HEADER_NAME_BYTES_MAX: Final = 256  # size of a header name
 HEADER_VALUE_BYTES_MAX: Final = 4 * KIB  # size of a header value
 PUBLISH_BATCH_EVENTS_MAX: Final = BATCH_OPERATIONS_MAX  # events in one atomic batch; NATS: 1,000

@@ -1,4 +1,9 @@
-"""Insert rows through the application's own connection, and so in its transaction."""
+"""Insert rows through the application's own connection, and so in its transaction.
+
+`insert` recognizes the connection's library without importing it, and then takes one of three
+paths: SQLAlchemy, another blocking driver, or an async one. The outbox inserts plain rows. The
+inbox passes `skip_duplicates`, and learns from the result whether its row was new.
+"""
 
 from collections.abc import Coroutine, Generator, Iterator
 from contextlib import closing, contextmanager

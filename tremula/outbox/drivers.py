@@ -1,7 +1,8 @@
 """Open the relay's own connection to a database, in autocommit mode.
 
-Its commits must be durable whatever the application has chosen: a row that came back after its
-receipt was replaced would be delivered twice.
+The relay sends the rows of an outbox table to the cluster, and then deletes them. Its commits must
+be durable whatever the application has configured: the cluster remembers only the latest batches,
+so a deleted row that came back after a crash would be delivered twice.
 """
 
 import re

@@ -1,6 +1,12 @@
-"""Keep each name of an outbox, and so its election and receipts, with one database.
+"""Keep a copied database from being mistaken for the original (docs/adr/0070-outbox-copies.md).
 
-See docs/adr/0070-outbox-copies.md.
+An outbox has a random *name*, which is stored in its database. Under that name the cluster keeps
+the election of its relay, its *receipts* (the rows that were delivered but may not be deleted yet),
+and its *origin* (the server and database that it lives in).
+
+A dump or a snapshot copies the name too, so a relay compares its location with the origin. The same
+database on a restarted or another server is a failover: the relay deletes the rows in the receipts,
+and takes a new name. Any other database is a copy, whose rows wait until an operator *adopts* it.
 """
 
 import json
@@ -25,6 +31,7 @@ ADOPT_HINT: Final = (
 COPIED: Final = "copied: the row may belong to the original database"
 _COPY_TOKEN: Final = -1  # marks a copy that looks like a replica
 _RETIRED: Final = Origin("moved")
+# Finds the digest of the origin at the end of a value from `candidate`.
 _DIGEST: Final = re.compile(r".* \[(\w{12})\]")
 
 

@@ -1,4 +1,9 @@
-"""Tell a database from its copies and its replicas (docs/adr/0070-outbox-copies.md)."""
+"""Tell a database from its copies and its replicas (docs/adr/0070-outbox-copies.md).
+
+An outbox relay may continue on a replica after a failover. On a copy, such as a dump that was
+restored for staging, it would deliver the original's rows again. So each kind of database is asked
+for identifiers that replication keeps, and a restore changes.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,12 @@
-"""The relay: wait for the election, deliver rows, and start again after any failure."""
+"""The relay: wait for the election, deliver rows, and start again after any failure.
+
+An application writes rows to the outbox table in its own transactions, and a relay sends them to
+the cluster. Of several relays, the elected one delivers (`_lead`), and the others stand by. `Term`
+does the delivery, from an election to the first error.
+
+The election goes by the outbox's *name*, a random number in the database. A copy of the database
+has the same name, so each relay keeps checking with `Identity` which database it has reached.
+"""
 
 import os
 import socket
@@ -17,7 +25,9 @@ from tremula.outbox.table import RelayTable, Table
 from tremula.outbox.term import Replaced, Term, log
 
 LOCATE_S: Final = 1.0  # a pooler can switch servers, and a file be replaced, under a connection
-ELSEWHERE_S: Final = 1.5 * TTL_MS / 1000  # after that, the elected relay has not merely crashed
+# A standby checks this often whether the elected relay reads another database. One that has merely
+# crashed has lost the election by then.
+ELSEWHERE_S: Final = 1.5 * TTL_MS / 1000
 COPY_AFTER_S: Final = 300.0  # no failover leaves two servers writable for so long
 STANDBY_POLL_S: Final = 0.25
 BACKOFF_S_MIN: Final = 0.1

@@ -1,6 +1,10 @@
 """The column `effect`: an effect in the JSON form of the HTTP API, derived from the request table.
 
 {"publish": {"topic": "orders.placed", "key": "17", "payload": {"total": 5}}}
+
+An effect is a write such as `publish` or `put`. The application calls `encode`, which names the
+effect's positional arguments and validates them. The relay calls `decode`, which returns [request
+name, argument, ...]. Other programs may write rows with plain SQL, so it checks them too.
 """
 
 import json
@@ -37,8 +41,10 @@ from tremula.values import exact_json
 from tremula.values.lease_ids import format_lease_id, parse_lease_id
 
 _EFFECTS: Final = [name for name, row in REQUESTS.items() if row.effect and not row.nests]
-_OLDER_VERSION: Final = 13  # of entries
+# A version of the Raft log's format. Arguments that were added after it are left out if null.
+_OLDER_VERSION: Final = 13
 # How `encode` writes an event without headers or options: the text before and after its payload.
+# The character class is printable ASCII without the quote and the backslash, which need escapes.
 _EVENT_START: Final = re.compile(
     r'\{"publish":\{"topic":"([ !#-[\]-~]*)"(?:,"key":"([ !#-[\]-~]*)")?,"payload":(?=")'
 )

@@ -1,4 +1,11 @@
-"""The tables of the outbox and the inbox, and the SQL that differs between databases."""
+"""The tables of the outbox and the inbox, and the SQL that differs between databases.
+
+    tremula_outbox          the effects to deliver; `error` is set if a row was set aside
+    tremula_outbox_relay    one row: the outbox's name, and the active relay's fencing token
+    tremula_inbox           the ids of the events and jobs that the application has handled
+
+In Postgres, a trigger notifies the relay of new rows.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
@@ -41,6 +48,8 @@ _FIND_TRIGGER: Final = (
 PREVENTS_TWO_PHASE: Final = (  # the trigger of version 0.4
     f"EXISTS ({_FIND_TRIGGER} AND prosrc = 'BEGIN NOTIFY tremula_outbox; RETURN NULL; END')"
 )
+# True if row-level security may hide rows from this role. It sees all rows only if one permissive
+# policy for reading, and every restrictive one, is `USING (true)`.
 HIDES_ROWS: Final = """row_security_active('tremula_outbox') AND (
     SELECT bool_or(polpermissive AND is_open) AND bool_and(polpermissive OR is_open)
     FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS is_open) AS rule

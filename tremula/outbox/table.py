@@ -1,4 +1,12 @@
-"""The queries of the relay and the operator on the table `tremula_outbox`."""
+"""The queries of the relay and the operator on the table `tremula_outbox`.
+
+Each row is a write that the relay must send to the cluster, and then delete. The column `error` has
+its state: NULL while it waits, a text that begins with POSTPONED if the relay will try again, and
+any other text if it was refused and waits for an operator.
+
+An elected relay stores its fencing token in `tremula_outbox_relay`. Its scans and updates require
+that token, so they match nothing once another relay has taken over.
+"""
 
 import hashlib
 import secrets
@@ -253,6 +261,7 @@ class RelayTable(Table):
             time.sleep(POLL_S)
 
     def _are(self, rows: Sequence[Row]) -> str:
+        """Return the SQL condition that selects exactly these rows."""
         ids, nonces = [row[0] for row in rows], self._is_in("nonce", [row[1] for row in rows])
         # A dense range costs half as much, but MySQL would wait for the uncommitted rows in it.
         if self.database.dialect != "mysql" and max(ids) - min(ids) < 2 * len(ids):

@@ -1,9 +1,16 @@
 """Deliver rows while one relay is active (docs/adr/0065-sql-outbox.md).
 
-A batch is one fenced transaction with the rows' effects and a receipt: a key that lists the rows.
-They are deleted before that key is written again. Any error ends the term, and the next term first
-deletes the rows in the receipts. Its new fencing token has by then decided every unknown outcome.
-A row that another transaction has locked is listed in every receipt until it can be deleted.
+A *term* lasts from a relay's election to its first error. Each batch of rows is one transaction in
+the cluster, which commits only while the relay is still elected. It contains the rows' effects and
+a *receipt*: a key that lists the rows. The relay deletes them before it writes that key again.
+
+The next term begins by deleting the rows in the receipts. No transaction of the old term can commit
+any more, so each row is delivered exactly once. A delivered row that the application has locked is
+listed in every receipt until it can be deleted.
+
+If the cluster refuses a batch, it is split until the row at fault is alone. That row is postponed,
+or set aside for the operator. A scanned row is (id, nonce, size, effect), where the effect is None
+if it is large. Its id and nonce identify it.
 """
 
 from __future__ import annotations
@@ -165,7 +172,8 @@ class Term:
         """Return the parts of a refused batch, last first, or decide about its only row."""
         is_unavailable = isinstance(error, errors.Vetoed) and error.is_temporary
         if half := len(batch) // 2:
-            # Each refusal may take a rule's timeout, and a retry begins with a row that it covers.
+            # If a veto rule is unavailable, each refusal may take its whole timeout. So try the
+            # first row alone, which in a retry is one that the rule covers.
             first = 1 if is_unavailable else half
             return [batch[half:], batch[first:half], batch[:first]]
         if isinstance(error, errors.QuotaExceeded) and error.request_bytes <= error.quota_bytes:

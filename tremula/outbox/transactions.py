@@ -1,4 +1,8 @@
-"""Find the application's transaction, in each supported library."""
+"""Find the application's transaction, in each supported library.
+
+A row of the outbox must commit or roll back with the application's own changes. These functions
+detect when it would not: the connection is in autocommit mode, or belongs to another database.
+"""
 
 from contextlib import suppress
 from typing import Any, Final

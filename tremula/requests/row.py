@@ -1,4 +1,15 @@
-"""The columns of the request table."""
+"""The columns of the request table.
+
+The table has a row for each request that a node serves. The client port, the state machine, the
+clients and the reference all read it. A feature's module declares a row like this:
+
+    @Request("delete", MUTATION, "cluster.core.machine.kv:delete", "keys.write key", BOUNDED)
+    def delete(key: str, expected_revision: Count | None = None) -> int: ...
+
+The permission is an action, here with the argument that holds its scope, or a function such as
+`"events()"`. An *operation* is a request as it is stored in the Raft log, and an *entry version* is
+a version of that log's format.
+"""
 
 from __future__ import annotations
 

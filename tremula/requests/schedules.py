@@ -1,4 +1,9 @@
-"""Requests for schedules."""
+"""Requests for schedules.
+
+Each empty function declares one request's arguments and result. `@Request` gives its name, how a
+node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
+it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.
+"""
 
 # mypy: disable-error-code="empty-body, untyped-decorator"
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """The read set of a transaction, which is the first of its effects (docs/adr/0081).
 
+A hook's or a job's transaction takes no locks. It sends what it has read in front of its writes
+(its effects), and the cluster applies those only if the values are unchanged. Otherwise the
+function runs again, and its keys may be reserved for `reserve_ms`, so that it does not lose again.
+
     ["kv.check", [[[key, expected], ...], reserve_ms, read_only]]
 
 `expected` is the fingerprint of the value that was read, None for a missing key, or a revision.
@@ -25,6 +29,7 @@ from tremula.values.arguments import is_count
 from tremula.values.counters import incremented, is_amount
 
 CHECK: Final = "kv.check"
+# The versions of the Raft log's entries that introduced read sets, and ranges in them.
 SINCE: Final = 13
 RANGES_SINCE: Final = 14
 CONFLICT: Final = "conflict"

@@ -4,6 +4,10 @@ A writer rarely knows its reader, so the reader removes the suffix. To tell it f
 that looks alike, its first bracket is escaped, which changes nothing for other JSON parsers:
 
     "2027-01-15T09:00:00+01:00\u005bEurope/Paris]"
+
+`loads` returns such a time as a `PlainTime`: a string without the suffix, whose `exact` attribute
+has the whole text for typed decoding. It finds them by parsing the document twice, with and without
+the suffixes, and comparing the results.
 """
 
 import json

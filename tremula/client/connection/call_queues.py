@@ -4,7 +4,7 @@ A call is one request, and a link is a connection to a node. A mutation (a write
 and a sequence number, with which the cluster recognizes a retry; the *window* limits how many
 numbers are in use. The queues are sent in this order:
 
-    urgent       writes that must not wait behind a backlog, such as lease renewals
+    urgent       writes that must not wait behind a backlog, such as acks
     sequenced    writes that have their number already, and are sent again
     others       reads, and other requests without a session
     mutations    new writes

@@ -1,5 +1,10 @@
 """Compare a value with the one that a reader would get.
 
+Before a typed value is stored, the writer encodes it as JSON and decodes it again. `find_changes`
+walks the original and the restored value together, and lists the differences, each with a severity
+by which the caller warns or refuses. A *record* is a dataclass or a pydantic model. A `Place` is
+the path to the current part, and knows its annotation.
+
 `==` is not enough: it ignores time zones and fields with `compare=False`, and classes may override
 it or lack it. Errors name the part and its class but never its content, which may be secret.
 """

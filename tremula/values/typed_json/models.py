@@ -3,6 +3,10 @@
 A model is stored under its serialization aliases, but pydantic reads validation aliases, and
 ignores other names. So the data is renamed first, following the model's core schema, in which
 pydantic has already resolved alias generators, generics and nested types.
+
+For example, a field with `serialization_alias="userId"` and `validation_alias="user"` is stored as
+"userId", and renamed to "user" for reading. The same pass restores what pydantic's JSON would lose:
+the zone of a time, which is stored as a suffix like "[Europe/Paris]", and the digits of a decimal.
 """
 
 import json
@@ -158,7 +162,11 @@ class _Translator:
         return _nest(items)
 
     def _distance(self, data: Any, schema: Schema, config: Schema) -> float:
-        """Estimate how badly data fits a member of a union."""
+        """Estimate how badly data fits a member of a union.
+
+        The lowest number wins. A missing or extra field costs 1, a scalar that needs conversion
+        costs less, and a wrong Literal rules the member out.
+        """
         schema, config = self.unwrap(schema, config)
         if "choices" in schema:
             return min(self._distance(data, each, config) for each in _choices(schema))

@@ -1,4 +1,9 @@
-"""Locate a part of a value, to name it in an error and to find its annotation."""
+"""Locate a part of a value, to name it in an error and to find its annotation.
+
+The comparison of a value with its decoded copy builds a chain of places as it descends: a `Root`,
+and a `Part` for each step. The chain gives a path like `value.items[2]`. Its *alternatives* are the
+classes that the annotations allow there, of which a union has several.
+"""
 
 from __future__ import annotations
 

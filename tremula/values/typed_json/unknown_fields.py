@@ -1,7 +1,14 @@
 """Find the stored fields that a class does not declare, and add them to a later value (ADR 0100).
 
+Old code must not drop a field that newer code has stored. After a read, `find` walks the value and
+its JSON together, and builds a tree of `Original` with the unknown fields of each *record* (a
+dataclass or a model). Before a write, `restore` walks the new value, and puts them into its JSON.
+
 An object that was read keeps its unknown fields wherever it moves within the value. A new object
 gets those of the object that it replaces.
+
+It is recognized by its identity in the first case. In the second, it is matched by field name or
+key, or in a list by equal content.
 """
 
 from __future__ import annotations
