@@ -36,9 +36,14 @@ class Step:
 
 def read_steps(name: str) -> list[Step]:
     """Return the steps of a runbook, in order."""
+    return parse_steps((RUNBOOKS / f"{name}.md").read_text())
+
+
+def parse_steps(page: str) -> list[Step]:
+    """Return the commands in the `console` blocks of a page's text, in order."""
     steps: list[Step] = []
     section = ""
-    for heading, _, language, block in _PART.findall((RUNBOOKS / f"{name}.md").read_text()):
+    for heading, _, language, block in _PART.findall(page):
         section = heading or section
         if language != "console":
             continue
