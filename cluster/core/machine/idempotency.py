@@ -312,9 +312,10 @@ def _run_with_message_id(apply: ApplyContext, run: Run, name: str, args: list[An
     if message_ids.find_duplicate(apply, _KEYED + kind, topic, given) == known:
         del options[MESSAGE_ID]
     elif (first := _publisher_and_payload(apply, kind, known)) is not None:
-        if first[0] != apply.actor:
+        first_publisher, first_payload = first
+        if first_publisher != apply.actor:
             del options[MESSAGE_ID]
-        elif first[1] != payload:
+        elif first_payload != payload:
             return _REUSED
     return run(name, args)
 

@@ -72,8 +72,9 @@ def initialize(
     for name in admins:
         access.create(apply, name, None, None, (), (ADMIN,), 0)
     if token is not None:
-        secret_hash = bytes.fromhex(token[2])
-        access.create(apply, TOKEN_NAME, token[1], secret_hash, (), (ADMIN,), TOKEN_LIFETIME_MS)
+        token_id, hex_hash = token.groups()
+        secret_hash = bytes.fromhex(hex_hash)
+        access.create(apply, TOKEN_NAME, token_id, secret_hash, (), (ADMIN,), TOKEN_LIFETIME_MS)
     access.set_certificate_role(apply, certificate_role)
     if max_age_ms:
         retention_rules.set_rule(apply, ">", max_age_ms)

@@ -69,5 +69,7 @@ class Bootstrap:
         """With a peer list, trust only its nodes and those that expect this node at its address, so
         that a node of another cluster that happens to connect cannot take this node over."""
         own = self._own
-        is_expected = any((row[0], row[2]) == (own.name, own.address) for row in other.members)
+        is_expected = any(
+            (name, address) == (own.name, own.address) for name, _, address, *_ in other.members
+        )
         return not self._peers or other.name in self._peers or is_expected

@@ -70,7 +70,9 @@ def check_stop(health: dict[str, Any], names: Collection[str]) -> dict[str, Any]
     members, quorum = health["members"], health["quorum"]
     if unknown := sorted(set(names) - {each["name"] for each in members}):
         raise Rejected("unknown_member", f"{unknown[0][:64]} is not a member of this cluster")
-    remaining = sum(name not in names for name in _healthy_voters(members)) - (not names)
+    remaining = sum(name not in names for name in _healthy_voters(members))
+    if not names:
+        remaining -= 1  # any one voter
     is_ok = remaining >= quorum
     subject = " and ".join(dict.fromkeys(names)) or "any one voter"
     verdict = f"{subject} can be stopped" if is_ok else f"stopping {subject} would lose the quorum"

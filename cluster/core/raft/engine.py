@@ -235,5 +235,7 @@ class Engine:
         next_at = self._next_at = max(self._driver.deadline, ended)
         # Most steps postpone the deadline. A needless wake-up now and then costs less than moving
         # the timer each time.
-        if next_at < self._timer_at or next_at > self._timer_at < ended + SOON_S:
+        if next_at < self._timer_at or (
+            self._timer_at < next_at and self._timer_at < ended + SOON_S
+        ):
             self._timer_at = self._sleep.deadline = next_at

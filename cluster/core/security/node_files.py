@@ -41,10 +41,12 @@ def watch_node_files(node: str, ca: Path, certificate: Path, key: Path) -> Reloa
 def _load(node: str, files: tuple[Path, Path, Path], previous: NodeFiles | None) -> NodeFiles:
     certificate = files[1]
     server, probes = server_context(*files), server_context(*files, for_probes=True)
-    for_peers = _problem(node, files, has_peers=True)
-    for_clients = for_peers and _problem(node, files, has_peers=False)
+    peer_problem = _problem(node, files, has_peers=True)
+    client_problem = peer_problem and _problem(node, files, has_peers=False)
     if previous is not None:
-        problem = for_peers if previous.suits_peers else previous.suits_clients and for_clients
+        problem = (
+            peer_problem if previous.suits_peers else previous.suits_clients and client_problem
+        )
         if problem:
             raise CertificateError(certificate, problem.removeprefix(f"{certificate}: "))
     try:
@@ -54,7 +56,9 @@ def _load(node: str, files: tuple[Path, Path, Path], previous: NodeFiles | None)
     trusted, issuer = read_authorities(server.get_ca_certs(binary_form=True), certificate)
     client = client_context(*files)
     client.check_hostname = True  # the default; setting it stops reloads that bypass these checks
-    return NodeFiles(server, probes, client, info, trusted, issuer, not for_clients, not for_peers)
+    return NodeFiles(
+        server, probes, client, info, trusted, issuer, not client_problem, not peer_problem
+    )
 
 
 def _problem(node: str, files: tuple[Path, Path, Path], *, has_peers: bool) -> str | None:

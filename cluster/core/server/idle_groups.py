@@ -84,7 +84,9 @@ class IdleGroups:
 
     def advance(self, to: int, readers: Sequence[Idle]) -> None:
         """Propose `group.advance`. If it is lost, the next round proposes it again."""
-        operation = operations.pack(0, 0, idle_floors.OPERATION, [to, readers])
+        operation = operations.pack(
+            client_id=0, request_seq=0, name=idle_floors.OPERATION, args=[to, readers]
+        )
         self._node.submit(operation, lambda result: None)
 
     async def run(self) -> None:

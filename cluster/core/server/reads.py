@@ -147,13 +147,13 @@ class ReadScheduler:
                 self.start_get(caller, request_id, key)
                 continue
             try:
-                row = get(key)
+                stored = get(key)
             except Exception as error:
                 respond(request_id, self._contain_fault(GET, error))
                 get = self._node.machine.get  # damage replaces the machine
                 continue
-            respond(request_id, row if caller.reads_leases else without_leases(GET, row))
-            if row is not None and len(row.value or b"") > LARGE_MESSAGE_BYTES:
+            respond(request_id, stored if caller.reads_leases else without_leases(GET, stored))
+            if stored is not None and len(stored.value or b"") > LARGE_MESSAGE_BYTES:
                 caller.flush()
                 is_slow = caller.is_slow
             elif len(caller.responses) >= GETS_PER_WRITE:

@@ -92,8 +92,10 @@ def halve_checkpoint(
     if len(batches) < 2:
         return []
     later = {each for batch in [*batches.values()][len(batches) // 2 :] for each in batch}
-    first: Args = [group, member, [], [unit for unit in effects if unit[1] not in later]]
-    second: Args = [group, member, [], [unit for unit in effects if unit[1] in later]]
+    first_rows: Args = []
+    second_rows: Args = []
+    first: Args = [group, member, first_rows, [unit for unit in effects if unit[1] not in later]]
+    second: Args = [group, member, second_rows, [unit for unit in effects if unit[1] in later]]
     by_partition: dict[int, list[int]] = {}
     for revision, partition in partition_of.items():
         by_partition.setdefault(partition, []).append(revision)
@@ -101,7 +103,7 @@ def halve_checkpoint(
         partition, token, floor, done, release, count, *lists = row
         revisions = by_partition.get(partition, [])
         if not (waiting := later.intersection(revisions)):
-            first[2].append(row)
+            first_rows.append(row)
             continue
         # The floor must not pass an event whose outcome is in the second half.
         low = min(floor, max(0, min(waiting) - 1))
@@ -109,6 +111,6 @@ def halve_checkpoint(
         counted = min(count, sum(unit[0] == partition for unit in first[3]))
         now = ([each for each in listed if each[0] not in later] for listed in lists)
         then = ([each for each in listed if each[0] in later] for listed in lists)
-        first[2].append([partition, token, low, above, False, counted, *now])
-        second[2].append([partition, token, floor, done, release, count - counted, *then])
+        first_rows.append([partition, token, low, above, False, counted, *now])
+        second_rows.append([partition, token, floor, done, release, count - counted, *then])
     return [first, second]

@@ -61,7 +61,7 @@ class WriteDelays:
 
     def refresh(self) -> None:
         """Follow the reservations after entries were applied. Hot path."""
-        table = released_reservations if self._is_released else reservations
+        table = released_reservations if self._has_old_format else reservations
         self._until_ms = table.last_delay_ms(self._node.machine.connection)
         if self.is_on:
             self._changed.set()
@@ -69,7 +69,7 @@ class WriteDelays:
         self._update()
 
     @property
-    def _is_released(self) -> bool:
+    def _has_old_format(self) -> bool:
         return self._node.machine.entry_version < reservations.SINCE
 
     def _update(self) -> None:
@@ -127,7 +127,7 @@ class WriteDelays:
 
     def _left_s(self, write: _Write) -> float:
         connection, now_ms = self._node.machine.connection, self._node.elapsed_ms()
-        if self._is_released:
+        if self._has_old_format:
             ends = [released_reservations.delay_ms(connection, key) for key in write.keys]
         else:
             found = (reservations.holders(connection, key, now_ms) for key in write.keys)

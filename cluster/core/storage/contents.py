@@ -149,8 +149,8 @@ def trees(connection: apsw.Connection, first: str = "") -> Iterator[Tree]:
         index, identity = _identity(connection, table, info)
         if kind == "table":
             path = f"INDEXED BY {index}" if index else "NOT INDEXED"
-            columns = [f'"{row[1]}"' for row in info]
-            wide = [f'"{row[1]}"' for row in info if row[2] != "INTEGER"]
+            columns = [f'"{column}"' for _, column, *_ in info]
+            wide = [f'"{column}"' for _, column, type_, *_ in info if type_ != "INTEGER"]
             yield Tree(name, f"{table} {path} WHERE true", identity, columns, wide)
         elif name != index:
             partial = _PARTIAL.search(re.sub("--.*", "", sql or ""))

@@ -233,7 +233,7 @@ def _check(directory: DataDir) -> None:
 def _describe(directory: DataDir, connection: apsw.Connection) -> Source:
     node, meta = directory.identity.node, state.load(connection)
     wall_ms = correction_at(connection).wall_ms_at(meta.steady_ms)
-    others = sorted(row[0] for row in meta.members if row[0] != node)
+    others = sorted(name for name, *_ in meta.members if name != node)
     return Source(node, meta.cluster_id or "", meta.revision, wall_ms, others)
 
 
@@ -257,7 +257,7 @@ def _begin_history(
 
 def _inherit(connection: apsw.Connection, node: str) -> None:
     """Give a node with a new name what would otherwise be deleted with the old members."""
-    names = [row[0] for row in state.load(connection).members]
+    names = [name for name, *_ in state.load(connection).members]
     if node not in names:
         for hook in plugins().on_members_replaced:
             hook(connection, node, names)

@@ -63,7 +63,8 @@ def parts(args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
 
 def applied_items(args: list[Any], succeeded: bool, results: list[Any]) -> Iterator[list[Any]]:
     """Yield the operations that a transaction has applied, given its outcome."""
-    for item, result in zip(args[2 - succeeded] if results else (), results, strict=True):
+    branch_at = 1 if succeeded else 2
+    for item, result in zip(args[branch_at] if results else (), results, strict=True):
         if item[0] == TXN:
             yield from applied_items(item[1:], *result[1:])
         else:

@@ -121,8 +121,9 @@ def next_trim(connection: apsw.Connection) -> int | None:
     ).get
     if oldest is None:
         return None
+    written_ms, total_bytes = oldest
     # The margin turns a steady trickle of old rows into few operations.
-    return 0 if oldest[1] < bytes_from else int(oldest[0] + max_age_ms + max_age_ms // 16)
+    return 0 if total_bytes < bytes_from else int(written_ms + max_age_ms + max_age_ms // 16)
 
 
 def trim(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:

@@ -60,7 +60,7 @@ def txn(
     if due_ms is not None and due_ms <= apply.steady_ms:
         return apply.atomically(partial(run, has_expired_keys=True))  # type: ignore[no-any-return]
     # A single operation is checked before it writes, and needs no savepoint.
-    if len(success) < 2 > len(failure) and all(item[0] != TXN for item in success + failure):
+    if len(success) < 2 and len(failure) < 2 and all(item[0] != TXN for item in success + failure):
         return run()
     return apply.atomically(run)  # type: ignore[no-any-return]
 
@@ -196,12 +196,14 @@ class _Transaction:
             f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",
             {**keys.bindings(key, end), "limit": self._steps // _DELETED_STEPS + 1},
         ).fetchall()
-        steps = sum(_DELETED_STEPS + len(row[0]) // 32 + 2 * min(row[1] // 250, 4) for row in rows)
-        leased = [row[0] for row in rows if row[2]]
+        steps = sum(
+            _DELETED_STEPS + len(name) // 32 + 2 * min(size // 250, 4) for name, size, _ in rows
+        )
+        leased = [name for name, _, lease in rows if lease]
         steps += _LEASED_STEPS * len(leased) + _CONTENDER_STEPS * locks.count_among(
             connection, leased
         )
-        self._spend(steps, sum(row[1] for row in rows))
+        self._spend(steps, sum(size for _, size, _ in rows))
         previous = self._read(key, end, ranges.Options())[0] if prev_kv and rows else []
         kv.remove_all(self._apply, keys.condition(key, end), keys.bindings(key, end))
         return [self._history.head, len(rows), previous]

@@ -139,7 +139,9 @@ class WorkerPort:
         authorizer.limit_reservations(_CHECKPOINT, arguments)
         principal = authorizer.admitted.principal
         arguments = with_digests(_CHECKPOINT, arguments, node.machine.entry_version)
-        operation = operations.pack(0, 0, _CHECKPOINT, arguments, principal, meta)
+        operation = operations.pack(
+            client_id=0, request_seq=0, name=_CHECKPOINT, args=arguments, actor=principal, meta=meta
+        )
         submit = node.gate.submit if node.gate.is_on else partial(node.submit, is_own=True)
         with trio.move_on_after(TIMEOUT_S if node.gate.is_on else ATTEMPT_TIMEOUT_S):
             return await await_callback(partial(submit, operation))

@@ -90,7 +90,8 @@ def _schedules(page: list[Row], request: Redacting) -> list[Row]:
 
 def _target(effect: str, position: int, argument: Any) -> Any:
     """Keep the key, topic, queue or job name of an effect."""
-    is_name = isinstance(argument, str) and position <= (effect == "job.submit")
+    name_count = 2 if effect == "job.submit" else 1
+    is_name = isinstance(argument, str) and position < name_count
     return argument if is_name else blank(argument)
 
 

@@ -67,7 +67,7 @@ def _start(
     def setting(name: str) -> str:
         return environment.get(name, "").strip().lower()
 
-    exporters = setting("OTEL_TRACES_EXPORTER") or ("otlp" * any(map(setting, _ENDPOINTS)))
+    exporters = setting("OTEL_TRACES_EXPORTER") or ("otlp" if any(map(setting, _ENDPOINTS)) else "")
     if exporters in ("", "none") or setting("OTEL_SDK_DISABLED") == "true":
         return None
     protocol = next(filter(None, map(setting, _PROTOCOLS)), "http/protobuf")

@@ -282,7 +282,9 @@ class VetoGate(WriteGate):
             verdicts = [Verdict(items, keys, request.actor, now_ms, is_scheduled=is_action)]
         for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
             is_range = key == etcd_vetoes.ANY_NEW_KEY
-            verdicts[0].seen[key] = node.machine.revision if is_range else keys.stored(key)[1]
+            verdicts[0].seen[key] = (
+                node.machine.revision if is_range else keys.stored(key).mod_revision
+            )
         if request.name == "lease.revoke" and node.machine.entry_version >= LEASE_KEYS_SINCE:
             digest = lease_digest(node.machine.connection, active, request.args[0])
             verdicts[0].seen[etcd_vetoes.ANY_NEW_KEY] = digest

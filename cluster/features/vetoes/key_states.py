@@ -58,7 +58,9 @@ class KeyStates:
             if item.operation not in KEY_OPERATIONS:
                 continue
             key, branch = item.about, item.branch
-            if transaction != (transaction := None if branch is None else branch[0]):
+            current = None if branch is None else branch[0]
+            if current != transaction:
+                transaction = current
                 changed |= _puts(in_branch)
                 in_branch = {}
             if last := in_branch.get((branch, key)) or changed.get(key) or self._kept.get(key):

@@ -191,14 +191,15 @@ def _with_verdict(
             and is_count(item[1])
         ):
             return malformed("veto.judged: expected a key and its revision")
-        if name == "etcd.txn" and item[0] == etcd_vetoes.ANY_NEW_KEY:
-            if etcd_vetoes.has_new_key(apply.connection, active.rules, inner, item[1]):
+        key, revision = item
+        if name == "etcd.txn" and key == etcd_vetoes.ANY_NEW_KEY:
+            if etcd_vetoes.has_new_key(apply.connection, active.rules, inner, revision):
                 return Rejection(OUTDATED, "a deleted range has a new key")
-        elif name == "lease.revoke" and item[0] == etcd_vetoes.ANY_NEW_KEY:
-            if _has_lease_changed(apply, active, inner, item[1]):
+        elif name == "lease.revoke" and key == etcd_vetoes.ANY_NEW_KEY:
+            if _has_lease_changed(apply, active, inner, revision):
                 return Rejection(OUTDATED, "the lease has other keys")
-        elif _has_key_changed(apply, *item):
-            return Rejection(OUTDATED, f'key "{item[0]}" has changed')
+        elif _has_key_changed(apply, key, revision):
+            return Rejection(OUTDATED, f'key "{key}" has changed')
     parsed_notes: list[Note] = []
     for item in notes:
         objection = veto_state.objection_of(item[1:]) if item.__class__ is list else None

@@ -160,7 +160,7 @@ def _purge(apply: ApplyContext, run_id: int, below: int) -> int:
             (run_id, below),
         ).fetchall()
         apply.connection.executemany(f"DELETE FROM {name} WHERE rowid = ?", [r[:1] for r in rows])
-        cost += sum(row[1] for row in rows) // matching.BYTES_PER_ITEM
+        cost += sum(size_bytes for _, size_bytes in rows) // matching.BYTES_PER_ITEM
         if len(rows) == _PURGED_ROWS:
             table.add_task(apply.connection, Task.PURGE, run_id, below)
             return cost

@@ -61,7 +61,10 @@ def of_event(delivered: Event, read: Read) -> Origin:
     if event.topic == KEY_CHANGED:
         written = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
         return Origin(revision=original_revision(event), topic=written, key=event.key)
-    topic = event.data[2][TRIGGERED_TOPIC_HEADER] if event.topic == TRIGGERED else event.topic
+    topic = event.topic
+    if topic == TRIGGERED:  # a manual trigger names the topic that it imitates
+        headers = event.data[2]
+        topic = headers[TRIGGERED_TOPIC_HEADER]
     return Origin(revision=event.revision, topic=topic, key=event.key)
 
 

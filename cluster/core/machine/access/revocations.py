@@ -55,6 +55,7 @@ def revoke(apply: Apply, name: Any, key_id: Any) -> bool | Rejection:
     if connection.execute("SELECT count(*) FROM access_revocations").get >= REVOCATIONS_MAX:
         detail = f"at most {REVOCATIONS_MAX} certificates can be revoked: rotate the CA instead"
         return Rejection("limit_exceeded", detail)
-    row = (key_id, name, expand_meta(apply.meta)[0], apply.wall_ms)
+    actor, *_ = expand_meta(apply.meta)
+    row = (key_id, name, actor, apply.wall_ms)
     connection.execute("INSERT INTO access_revocations VALUES(?, ?, ?, ?)", row)
     return True

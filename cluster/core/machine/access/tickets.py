@@ -80,7 +80,9 @@ def store(
     are_bytes = isinstance(secret_hash, bytes) and isinstance(requester, bytes)
     if not are_bytes or validate_pattern(pattern) or not is_count(expires_ms):
         return malformed("access.ticket: expected a hash, a requester, a pattern and a time")
-    execute, principal = apply.connection.execute, expand_meta(apply.meta)[0] or ""
+    actor, *_ = expand_meta(apply.meta)
+    principal = actor or ""
+    execute = apply.connection.execute
     query = "SELECT count(*) FROM access_tickets WHERE principal = ? AND expires_ms > ?"
     if execute(query, (principal, apply.wall_ms)).get >= TICKETS_MAX:
         detail = f"a caller may have {TICKETS_MAX} valid tickets: share them or expire them sooner"

@@ -251,13 +251,14 @@ def read(
         if bytes_max <= 0 and changes and operation != changes[-1].operation:
             cursor.close()
             return changes, revision
+        old_lease, old_value = old
         new = prev = None
         if lease is not None:
             new = KeyValue(name, value, created or revision, revision, (version or 0) + 1, lease)
-        if old[1] is not None:
-            prev = KeyValue(name, old[1], created, modified, version, old[0] or 0)
+        if old_value is not None:
+            prev = KeyValue(name, old_value, created, modified, version, old_lease or 0)
         changes.append(Change(revision, name, new, prev, operation))
-        bytes_max -= len(name) + len(value or b"") + len(old[1] or b"")
+        bytes_max -= len(name) + len(value or b"") + len(old_value or b"")
     return changes, following
 
 

@@ -307,7 +307,7 @@ class HookPort:
         return self._replica.read_events(from_revision, events_max, bytes_max)
 
     def members(self) -> list[tuple[str, str]]:
-        return sorted((row[0], row[2]) for row in self._replica.machine.members)
+        return sorted((name, address) for name, _, address, *_ in self._replica.machine.members)
 
     def is_connected(self, node: str) -> bool:
         return (core := self._replica.core) is not None and core.is_connected(node)

@@ -142,7 +142,7 @@ def _counted(counts: Mapping[str, int], prefix: str) -> Values:
 
 
 def _peers_connected(replica: Replica, transport: Transport) -> Values:
-    names = [row[0] for row in replica.machine.members if row[0] != replica.name]
+    names = [name for name, *_ in replica.machine.members if name != replica.name]
     return {(name,): transport.is_up(name) for name in names}
 
 
