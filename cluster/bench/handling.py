@@ -5,10 +5,11 @@ counters show that all events are handled, which happens when the last checkpoin
 counters are not polled until the newest event is handled, because the cost of counting a backlog
 grows with its size and would make up a fifth of the measurement.
 
-Latency: marked events are published at a low rate. The handler (`cluster.bench.hook`) publishes
-each mark with its own start time. All times come from one machine's monotonic clock, so the
-benchmark must run on the same machine as the nodes. Three times are recorded per event: when it was
-sent, when the response arrived (after the commit), and when the handler started.
+Latency: events are published at a low rate, each with a serial number (its *mark*). The handler
+(`cluster.bench.hook`) publishes each mark with its own start time. All times come from one
+machine's monotonic clock, so the benchmark must run on the same machine as the nodes. Three times
+are recorded per event: when it was sent, when the response arrived (after the commit), and when the
+handler started.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Run a plan as a closed loop (fixed concurrency) or an open loop (fixed rate).
 
+A *plan* (workload.py) has the parameters of one measurement of `cluster bench`.
+
 Requests use the client's callback API, which needs no task or wake-up per request, so one Python
 process can saturate a cluster. The result includes the client's own CPU usage. Near 100%, the
 client was the bottleneck and not the cluster.

@@ -3,6 +3,9 @@
 Some of the cluster's own events quote data that other grants protect: a key, a payload, an error.
 `all_quotes` lists them. Direct readers get them without those fields (redaction.py). Consumer
 groups and handlers store and forward whole events, so they require the grants for all data.
+
+A `Need` is one permission that a request requires. A `Quote` names the fields of an event's data,
+those of them to hide, and a function that returns the needs for seeing them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A group can hold events that its pattern does not match, because the pattern may have changed. So
 the pattern alone does not decide: requests that name or discard events require the right to read
 those events, and redaction.py checks each event that a group delivers.
+
+Each function returns *needs*, the permissions that a request requires. A need that comes from the
+state is `concealed`, so that a denial does not reveal its topic or key.
 """
 
 from __future__ import annotations

@@ -1,8 +1,14 @@
 """The permissions that a request requires, including those of every branch of a transaction.
 
-The `permission` column in tremula/requests/ defines them as an action, an action plus the argument
-that holds its scope, or a function of this file or of a feature (rules.py). The `also` column names
-a second function for the state behind a name, such as a group's dead letters.
+A `Need` is one required permission: an action and its scope. The column `permission` of the request
+table (tremula/requests/) has one of three forms:
+
+- an action, such as `observe`;
+- an action and the argument that holds its scope, such as `keys.read key`;
+- the name of a function, such as `txn()`, from `_RULES` below or from a feature (rules.py).
+
+The column `also` names a second function, for needs that depend on the state, such as those for a
+group's dead letters. Arguments are not validated yet, so one of a wrong shape raises Malformed.
 """
 
 from __future__ import annotations
@@ -135,7 +141,7 @@ def _txn(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _read_set(args: Args, connection: apsw.Connection) -> Needs:
-    """A revision needs only what `expected_revision` needs."""
+    """Checking a value needs `keys.read`. A revision needs `keys.write`, like a conditional put."""
     for key, expected in map(as_list, as_list(args.reads)):
         end = as_text(expected[0]) if is_range(expected) else None
         yield Need("keys.write" if type(expected) is int else "keys.read", as_text(key), end)
@@ -187,7 +193,11 @@ def _query(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _unredacted_read(pattern: Any, keys: Keys, *, is_by_correlation: bool = False) -> Needs:
-    """Redaction cannot hide keys or correlation ids from a filter, which confirms guesses."""
+    """Return the needs for reading events by a pattern and a filter.
+
+    Normally, fields outside the grants are redacted. But a filter by key or correlation id would
+    confirm a guess at such a field, so it needs the grants for the unredacted events.
+    """
     text = ALL_TOPICS if pattern is None else as_text(pattern)
     return needs_for_pattern(text, keys, is_redacted=keys == ALL_KEYS and not is_by_correlation)
 

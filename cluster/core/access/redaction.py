@@ -2,6 +2,9 @@
 
 The column `redact` of tremula/requests/ names a function of this file or of a feature. Names,
 settings and counters stay. Keys, values, payloads and error texts are replaced by `REDACTED`.
+
+If the column has the name in brackets, the result is a list, and the function gets each item. A
+function computes the permissions (*needs*) for seeing the data, and asks `request.allows`.
 """
 
 from __future__ import annotations
@@ -145,6 +148,7 @@ def _fetched(result: list[Any], request: Redacting) -> Any:
             return event.data[1] != EVENT_TYPE or request.allows(needs_for_job(event))
         return may_read(event.topic)
 
+    # The result is `[token, deadline_ms, [[attempt, event], ...], ...]`.
     items = result[2]
     if items and isinstance(items[0], PackedEvents):
         if all(may_read(topic) for each in items for topic in each.topics()):

@@ -1,4 +1,9 @@
-"""The access rules that features add. The columns of the request table refer to them by name."""
+"""The access rules that features add. The columns of the request table refer to them by name.
+
+A *grant* is a permission that a caller has, and a *need* is one that a request requires. The core
+cannot import features, so each feature's plugin supplies an `AccessRules`, with functions that
+compute the needs of its requests and redact their results. `feature_rules` merges them.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,13 @@
 """The state on which the permission check of a request depends, and that apply must verify.
 
-Each rule that reads changeable state has a row here, or in the `targets` of its feature. The
-rules without one are listed, with the reason, in tests/cluster/access/test_preconditions.py.
+For example, the grants for consuming from a group depend on the group's pattern, which may change
+before the request is applied. A *target* is `(view, arguments)`, where the view names a query of
+such state, as in `("group", ["mail"])`. The node logs the query's result with the request, and
+apply refuses the request if the result has changed (cluster/core/machine/access/preconditions.py).
+
+Each permission rule (permissions.py) that reads changeable state has a row here, or in the
+`targets` of its feature. The rules without one are listed, with the reason, in
+tests/cluster/access/test_preconditions.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Events as the hook of a worker gets them.
+"""Redact events for a hook that runs in a worker, which has only the grants of its owner.
 
-A worker's principal chooses the hook's filter. Whatever depends on its result, such as a lag or the
-end of a wait, would confirm guesses at redacted data, unless the filter sees only this view.
+The hook's filter must see the same redacted event, on every node that evaluates it. Otherwise the
+owner could write a filter that tests a hidden field, and learn the result from the hook's lag.
 """
 
 from __future__ import annotations

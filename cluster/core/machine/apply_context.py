@@ -1,4 +1,15 @@
-"""The context that operations use while an entry is applied."""
+"""The context that operations use while an entry is applied.
+
+Every operation gets the machine's one `ApplyContext` as its first argument, `apply`. The base class
+(pubsub/apply.py) has the database connection, the entry's clocks and version, and `emit` for
+events. This class adds what the other parts of the state machine need:
+
+- a cache of recently used keys;
+- the client sessions, and who pays for the current operation under a quota;
+- the *key history*, which records replaced values while any member serves etcd's API;
+- the changes of keys that must still be sent to hooks on keys (key_events.py);
+- the *gate*, which veto rules install to check each operation before it runs.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +80,7 @@ class ApplyContext(Apply):
     ) -> None:
         super().__init__(connection, run_effect)
         self.run_request = run_request  # applies any operation, as if the client had sent it
-        self.members: list[list[str]] = []  # the machine loads and stores these two
+        self.members: list[list[str]] = []  # the machine stores these, and `next_client_id`
         self.next_client_id = 0
         self.sessions = sessions
         self.execute: Callable[..., Any] = connection.cursor().execute
@@ -85,18 +96,22 @@ class ApplyContext(Apply):
         self.states = FeatureStates()
         self.history = Recorder.load(connection)  # None while no member needs it
         self.deferred = DeferredValues(connection)
-        self.alarms: list[int] = []  # by member id; any alarm counts as full disks
+        # The member ids for which etcd's NOSPACE alarm is set. Any alarm counts as a full disk.
+        self.alarms: list[int] = []
         self.reload_alarms()
         self.term = 0  # of the entry
         self.operation = 0  # the revision before the current request
         self.compared_keys: set[str] = set()  # by the transaction that is being applied
-        self.last_check: tuple[Meta | None, list[Any]] = (None, [])  # its meta and its reads
+        # The meta and the reads of the last `kv.check`, for indexed_records.py.
+        self.last_check: tuple[Meta | None, list[Any]] = (None, [])
         self.quotas = quota_table.principals(connection)  # the principals that have one
-        self.payer: str | None = None  # pays for the operations inside the current one,
-        self.is_prepaid = False  # and has been charged for them
+        self.payer: str | None = None  # whose quota pays for the operations inside the current one
+        self.is_prepaid = False  # the outer operation's charge covers the inner ones
         sleeping.index_patterns(self)
-        self.key_changes: list[tuple[str, KeyChange, Meta | None, str | None]] = []  # `key_events`
+        # `(key, change, meta, writer)` for each change that key_events.py has yet to emit.
+        self.key_changes: list[tuple[str, KeyChange, Meta | None, str | None]] = []
         self.key_event_bytes = 0  # the values that this entry has copied into those events
+        # The key prefixes that hooks on keys follow.
         self.fed_prefixes = tuple({feed.prefix for feed in key_feeds.load_all(connection)})
         self.events_removed = failing_keys.hold_unread
 

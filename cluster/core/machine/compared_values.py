@@ -1,8 +1,12 @@
 """Keep the values that an operation only compares out of the Raft log.
 
-A value may be erased between its read and the write based on it. So a node replaces it with its
-digest before it proposes the operation, whichever client or worker has sent it. Parts of a wrong
-shape are left for apply to reject. Arguments are copied, because their sender may use them again.
+A client may read a value, and then send a write that applies only if the value is unchanged. If an
+operator erases that value in between, the write would put it into the log again. So a node replaces
+each compared value with its SHA-256 before it proposes the operation.
+
+Such values occur in the compares of a transaction and in the reads of `kv.check`. Both may be
+nested in another request, as the column `nests` of the request table says. Parts of a wrong shape
+are left for apply to reject. Arguments are copied, because their sender may use them again.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def is_digested(operator: str, operand: Any, version: int) -> bool:
 
 
 def _unit(unit: Any) -> Any:
+    """Convert a unit, which holds the operations that a handler returned for one event."""
     try:
         operations = operations_of(unit)
         if not any(name in (CHECK, "txn") for name, _ in operations):

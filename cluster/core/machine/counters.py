@@ -29,8 +29,8 @@ def add(
 ) -> list[Any] | Rejection:
     """Apply an increment whose arguments are valid. Hot path.
 
-    The result is a row and not a number, so that an erasure finds it among the results that are
-    kept for retries.
+    The result is `[key, value, create_revision, mod_revision, version, expires_ms]`. Results are
+    stored for retries, and an erasure of the key could not recognize a bare number among them.
     """
     old = kv.get_cached(apply, key, kv.over_ms(apply.steady_ms, apply.version))
     try:

@@ -1,5 +1,12 @@
 """Idempotency keys: the replicated record that makes a repeated request apply once.
 
+A caller chooses the key, as with HTTP's `Idempotency-Key`. The state machine first calls
+`recall_logged`. If the key has a record, the stored result is returned, or a rejection if the
+request's *fingerprint* (a hash of it) differs. Otherwise `run_and_record` applies the request.
+
+Two kinds of request get their outcome later. `settle` replaces the result of a call to a hook when
+the call ends. `idempotency.attach` adds an *attachment* to a record: the reply that a request got.
+
 A record is written in the same step as the operation whose result it holds. A rejection changes
 nothing, so it leaves the key unused. A record is valid until `idempotency.expire` deletes it, and
 is never evicted (docs/adr/0053-idempotency-keys.md).
@@ -268,7 +275,10 @@ def count_full_callers(connection: apsw.Connection, bytes_max: int) -> int:
 
 
 def _space_refusal(connection: apsw.Connection, key: Key) -> Rejection | None:
-    """Let a caller use as much space as is still free, so that it cannot use up all of it."""
+    """Refuse a new key once the caller's records take as much space as is still free.
+
+    So one caller alone can fill half of the space, and always leaves some for the others.
+    """
     query = "SELECT size_bytes FROM idempotency_usage WHERE caller = ?"
     own = connection.execute(query, (key.caller,)).get or 0
     total = connection.execute(query, (_ALL_CALLERS,)).get or 0
@@ -331,6 +341,7 @@ def _publisher_and_payload(
 
 
 def _has_text(result: Any) -> bool:
+    """Check whether a result has anything but integers and nils, and so may quote a value."""
     if isinstance(result, list | tuple):
         return any(map(_has_text, result))
     return not isinstance(result, int | None)

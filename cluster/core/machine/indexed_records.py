@@ -1,7 +1,13 @@
-"""Report writes that bypass the indexes of a collection (tremula/records/indexes.py).
+"""Warn about writes that bypass the indexes of a collection (tremula/records/indexes.py).
 
-Only clients have the index functions, and a lookup cannot notice a record without an entry. But a
-collection writes in transactions that compare its schema key, so a node can tell any other write.
+A *collection* is a feature of the client. It stores each record under `PREFIXrecords#ID`, lists its
+indexes in the key `PREFIXschema#`, and updates the index entries together with the record. A plain
+put or delete of a record leaves those entries stale. Lookups cannot notice that, and a node cannot
+repair it, because only clients have the functions that compute the entries.
+
+A node can detect it, though. A collection's own writes always check its schema key, either in the
+compares of a transaction or in the `kv.check` that begins a handler's effects. So kv.py calls
+`report_bypass` for each changed record, and a change without that check is logged.
 """
 
 from typing import Final
@@ -30,7 +36,7 @@ def report_bypass(apply: ApplyContext, key: str) -> None:
     if str(cause).startswith(FORWARDED_PATH):  # a mirror copies the index entries too
         return
     meta, reads = apply.last_check
-    if cause is None or meta != apply.meta:  # they belong to the effects of another event
+    if cause is None or meta != apply.meta:  # the last `kv.check` was for another event
         reads = []
     collection = key
     for _ in range(min(key.count(RECORDS), _PREFIXES_TRIED)):
@@ -38,6 +44,7 @@ def report_bypass(apply: ApplyContext, key: str) -> None:
         schema_key = collection + _SCHEMA
         if schema_key in apply.compared_keys or any(read[0] == schema_key for read in reads):
             return
+        # The collection has indexes if its schema is more than an empty JSON object.
         query = "SELECT length(value) > length('{}') FROM kv WHERE key = ?"
         if apply.execute(query, (schema_key,)).get:
             _warn(apply, collection)

@@ -1,7 +1,14 @@
 """Emit the events for hooks on keys (hooks/replicated/key_feeds.py).
 
-They follow the whole operation that made the changes, so that the revisions of a batch or a
-transaction stay consecutive.
+A *hook on keys* is a handler that gets the old and the new value of each key below a prefix. Its
+*feed* is the row that names that prefix and the hook's consumer group. kv.py calls `note` for each
+change below such a prefix. The machine calls `emit_noted` after the whole operation, so that the
+revisions of a batch or a transaction stay consecutive. That emits one event for each feed.
+
+A key that the hook has failed to handle is *held* (hooks/replicated/failing_keys.py): a row keeps
+the value that the hook handled last. The next change *resumes* the key, with one event from that
+value to the new one. But while a retry of the key is *offered* to the hook, the retry may still
+commit, so the change is emitted as usual.
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ def emit_noted(apply: ApplyContext) -> None:
 
 
 def send(apply: ApplyContext, feed: Feed, key: str, change: KeyChange, meta: Meta | None) -> None:
-    """Emit the change of a key that may be held."""
+    """Emit a change, and resume its key if that is held and waits for its backoff."""
     held = key_feeds.find_held(apply.connection, feed.group_id, key)
     if held is None or held.resumed_at != NOT_RESUMED:
         emit(apply, feed, key, change, meta)
@@ -63,7 +70,7 @@ def send(apply: ApplyContext, feed: Feed, key: str, change: KeyChange, meta: Met
 def account_of(apply: ApplyContext, feed: Feed, writer: str | None = None) -> Account | None:
     """Return the quota that pays for a hook's events, which is that of its owner.
 
-    In older entries, the writer pays if the owner has no quota.
+    Before entry version 14 (`feed.is_exact` is false), the writer pays if the owner has no quota.
     """
     owner = worker_hooks.owner_of(apply.connection, handler_of(feed.group) or "")
     payer = owner if owner in apply.quotas or feed.is_exact else writer

@@ -11,8 +11,8 @@ change is exactly one event, whose revision becomes the key's `mod_revision`.
 A key with a lease has no expiry time. It stays visible until it is deleted with its lease. This
 module only stores that column and reports its changes to plugins, which give it a meaning.
 
-While the key history is on, each change is also recorded there
-(cluster/core/machine/key_history/history.py).
+While the key history is on, each change is also recorded there (key_history/history.py). A key is
+*fed* if a hook on keys follows its prefix, and its changes then go to key_events.py too.
 """
 
 from __future__ import annotations
@@ -284,6 +284,9 @@ def store(
     """Apply a put whose arguments are valid. Hot path.
 
     With `keep_ttl`, `ttl_ms` and `lease` apply only to a new key. Any other keeps its own.
+
+    `row` is the old `(id, create_revision, mod_revision, version, expires_ms, lease, value)`. It
+    lacks the value unless that is cached or needed.
     """
     row, history = apply.rows.get(key), apply.history
     is_fed = apply.fed_prefixes and key.startswith(apply.fed_prefixes)
@@ -355,6 +358,7 @@ def put_each(apply: ApplyContext, items: list[Any]) -> list[int]:
     rows, meta, first = apply.rows, apply.meta, apply.revision + 1
     updates, events, fed_prefixes = [], [], apply.fed_prefixes
     for revision, item in enumerate(items, first):
+        # An item is `[key, value, ttl_ms?, expected_revision?]`. Stop at one that sets an option.
         if not 2 <= len(item) <= 4 or item.count(None) != len(item) - 2:
             break
         key, value = item[0], item[1]
@@ -402,6 +406,7 @@ def remove(
     row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
     if row is not None and _is_expired(apply, row[4]):
         row = None  # `kv.expire` deletes it and emits the event
+    # `row` is `(id, create_revision, mod_revision, version, expires_ms, lease)`.
     found = 0 if row is None else row[2]
     if expected is not None and expected != found:
         return _mismatch(key, expected, found)

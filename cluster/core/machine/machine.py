@@ -6,6 +6,12 @@ again after a crash. `apply` is total: any operation yields a result, or a Rejec
 nothing. An exception means a corrupt file, a disk failure, a log of a newer release, or a bug. The
 transaction is then rolled back, and the machine is unusable.
 
+An entry is a list of operations (operations.py). `_run_operations` takes each through these steps:
+its idempotency key, the *gate* at which veto rules may refuse it, its session's results for
+retries, and finally its function in the registry. A *series* (the operation `each`) is several
+requests of one kind from one client. The *digest* is a running hash of all entries, results and
+events, by which nodes compare their states.
+
 This code must not read a clock, use randomness, or depend on anything but the entry and the state.
 """
 
@@ -93,7 +99,9 @@ class Machine:
         self.fingerprints = Fingerprints(connection)  # replaced after each change of access rights
         self.digests = {self.applied_index: self.digest}  # of the most recent entries, by index
         self.duplicates = 0  # requests answered from the retry window, since start
-        # Whether an entry had anything but unchecked _DATA_OPERATIONS. Its reader resets it.
+        # False while entries have only _DATA_OPERATIONS and there is no gate. The node can then
+        # skip looking for changes of members, access or handlers. The reader of this flag resets
+        # it.
         self.changed_metadata = True
         self._series_calls = 0  # in the current entry, beyond the first of each series
         self._leader = meta.leader
@@ -335,6 +343,7 @@ class Machine:
             apply.begin(index, self.steady_ms, self.elapsed_ms, self.revision)
             return [malformed("the entry is not in Tremula's format")] if command[1:] else []
         # Both clocks are monotonic in the state, whatever the leaders' timestamps were.
+        # `items` is `[version, steady_ms, elapsed_ms, *fields]`.
         steady_ms = max(self.steady_ms, items[1])
         elapsed_ms = max(self.elapsed_ms, items[2])
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
@@ -378,7 +387,7 @@ class Machine:
                 self.changed_metadata = True
             apply.operation = apply.revision
             run: Run = self._run
-            if apply.meta and len(apply.meta) > 5:  # it has a source
+            if apply.meta and len(apply.meta) > 5:  # a handler or a job has sent it, so it may loop
                 run = partial(self._loops.run_request, run)
             if key is not None:
                 # Before the gate, which may refuse now what was applied then.

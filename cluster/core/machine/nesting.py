@@ -1,7 +1,16 @@
 """Find the operations inside a batch, a transaction or an acknowledgement.
 
-The column `nests` of the request table says where a request has them. Parts of a wrong shape are
-skipped here: the state machine rejects them.
+Quotas and estimates of size and cost must see every write that a request contains. The column
+`nests` of the request table names the layout of the request's arguments:
+
+- `items`, a batch: `[[[name, *args], ...]]`.
+- `branches`, a transaction: `[compares, items on success, items on failure]`.
+- `events`, a batch of publishes: `[[args, ...]]`.
+- `effects`, an acknowledgement: its fourth argument is a list of *units*. A unit holds the
+  operations that a handler returned for one event, each as `[name, args]`.
+- `request`, a wrapper: `[reason, name, args]`.
+
+Parts of a wrong shape are skipped here: the state machine rejects them.
 """
 
 from __future__ import annotations

@@ -2,11 +2,11 @@
 
 An operation is the msgpack array `[client_id, request_seq, name, args, actor, meta]`: client_id 0
 means no deduplication, meta is nil or `[correlation_id, causation_id, hops, traceparent]`. An
-operation of a client has the fingerprint of its rights (fingerprints.py) as a fifth item of meta,
-or in the place of a meta that would be nil. The fingerprint's bits are inverted, which makes it
-negative, if the client may use only its own leases. A sixth item of meta has the preconditions of
-the permission check (cluster/core/machine/access/preconditions.py), and the fingerprint may then be
-nil.
+operation of a client has a hash of the caller's rights (the *fingerprint*; see
+access/fingerprints.py) as a fifth item of meta, or in the place of a meta that would be nil. The
+fingerprint's bits are inverted, which makes it negative, if the client may use only its own leases.
+A sixth item of meta has the preconditions of the permission check
+(cluster/core/machine/access/preconditions.py), and the fingerprint may then be nil.
 
 An operation with an idempotency key (idempotency.py) has `[request_seq, key]` as its second item.
 One that names its source (tremula/events/sources.py) has `[hops, source]` in the place of hops.
@@ -22,8 +22,8 @@ with member = `[name, uid, address, "voter" | "learner"]`. A packed operation tr
 byte string: sealing an entry copies bytes, and one malformed operation cannot hide its neighbours.
 
 Requests of one kind that a client sends together travel as one operation, `each` with the args
-`[name, [args, ...]]`: its request_seq is that of the first, and each has the next. They stay
-requests of their own, applied or refused for themselves, and only what surrounds them is shared.
+`[name, [args, ...]]`: its request_seq is that of the first, and each has the next. Each is still
+applied or rejected separately. They share only the session, the actor and the meta.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,9 @@
-"""The operations that publish events of users to their topics, at once or later."""
+"""The operations that publish events of users to their topics, at once or later.
+
+The arguments of one event are `[topic, key, payload, content_type?, headers?, options?]`. A *plain*
+event has neither headers nor options, so many of them can be validated and emitted in one loop. A
+function named `..._problem` validates arguments, and returns a Rejection or None.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Validate the reads of a transaction against the keys as they are now."""
+"""Validate the reads of a transaction against the keys as they are now.
+
+This is optimistic concurrency control. Code reads keys without locking them, and its writes begin
+with the operation `kv.check`, which lists those reads. If one is out of date, the writes are
+rejected with CONFLICT, and the code runs again. A read is `[key, expected]`, where `expected` is:
+
+- nil, if the key did not exist;
+- bytes: the SHA-256 of the value, or the value itself if it is shorter than that;
+- an integer: the key's `mod_revision`;
+- a list: the `Range` that starts at the key, with its size and a digest of its content.
+"""
 
 from __future__ import annotations
 

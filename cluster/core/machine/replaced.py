@@ -1,4 +1,9 @@
-"""Measure the stored values that operations would free or compare: either reads each page."""
+"""Estimate the cost of operations by the size of the stored values that they touch.
+
+A small request can be expensive: to overwrite, delete or compare a large value, SQLite reads all of
+its pages. Callers use this estimate to refuse or split a request that would stall the node. The
+first argument of a put, a delete or an increment is its key, and a compare is `[key, field, ...]`.
+"""
 
 from __future__ import annotations
 

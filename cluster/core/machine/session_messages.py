@@ -1,8 +1,9 @@
 """The messages of the rejections that sessions keep for retries.
 
-The size of a session's stored results decides when they are trimmed, and how far one step of an
-erasure gets. A release may reword a message, so messages are kept in a table of their own, which
-no decision reads. Otherwise nodes of two releases would disagree on which requests are too old.
+A session stores the results of its client's recent requests, so that a retry gets the same result
+(sessions.py). The size of those results decides when old ones are deleted, and how far one step of
+an erasure gets. But a release may reword a message, and nodes of two releases would then disagree
+on which requests are too old. So the messages are in a table of their own, which no decision reads.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ def txn(
     known = _txn_items(apply.version)
     is_long = thens.__class__ is list and BULK_ITEMS_MIN <= len(thens) <= BATCH_OPERATIONS_MAX
     events = leading_events(thens, apply.version) if is_long and traceparents is None else []
-    if events:  # as from an outbox
+    if events:  # the leading plain publishes are emitted together, which is faster
         thens = thens[len(events) :]
     problem = (
         _compares_problem(apply, compares)
@@ -358,7 +358,7 @@ def _is_conditional(item: list[Any]) -> bool:
 
 
 _ORDERS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt, "<=": le, ">=": ge}
-_REVISIONS: Final = ("create_revision", "mod_revision", "version")  # as `kv.standing` has them
+_REVISIONS: Final = ("create_revision", "mod_revision", "version")  # ordered as by `get_revisions`
 _KEY_FIELDS: Final = ("value", "version", "create_revision", "mod_revision", "exists")
 
 

@@ -149,7 +149,11 @@ def _read_header(connection: apsw.Connection) -> bytes:
 
 
 def _are_intact(connection: apsw.Connection, header: bytes, start: int, last: int) -> bool:
-    """Check the frames after `start`, up to `last`."""
+    """Check the frames after `start`, up to `last`.
+
+    Each frame's checksum continues that of the frame before it (the seed). A frame's header ends
+    with 8 bytes of salts and 8 bytes of checksum, and its page follows.
+    """
     page_bytes = int(connection.pragma("page_size"))
     frame_bytes = FRAME_HEADER_BYTES + page_bytes
     per_block = (_BLOCK_BYTES - 16) // (_SUMMED_BYTES + page_bytes)  # see `_as_block`
@@ -219,6 +223,8 @@ def _stored_integer(connection: apsw.Connection, page_number: int, column: int) 
         _, at = _varint(page, at)
     header_bytes, type_at = _varint(page, at)
     at += header_bytes
+    # The record's header has a serial type for each column. Types 0 to 9 have fixed sizes, and 8
+    # and 9 are the constants 0 and 1. A blob or a text of n bytes has the type 2n + 12 or 2n + 13.
     size = serial_type = 0
     for _ in range(column + 1):
         at += size

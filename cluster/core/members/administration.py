@@ -144,7 +144,10 @@ class Administration:
         return health.describe(core, self.clock(), self._stopping, self.candidates())
 
     def _confirm_upgrade(self, done: Done) -> None:
-        """Write one entry of the newest version despite all holds, which ends them for good."""
+        """Switch the cluster to the newest entry version, even if nodes are set to hold it back.
+
+        Writing one entry of that version is enough, and cannot be undone.
+        """
         core, versions = self.core, self.core.versions
         unready = [
             name

@@ -34,7 +34,11 @@ def describe(
 
 
 def _read_rounds(core: Core, members: list[dict[str, Any]]) -> list[list[int]]:
-    """Return `[term, round]` of the newest round, and of the newest that healthy peers echoed."""
+    """Return the leader's newest round of heartbeats, and the newest that all healthy peers echoed.
+
+    Each is `[term, round]`. The caller uses them to see whether the peers have responded since its
+    request.
+    """
     healthy = {each["name"] for each in members if each["state"] == HEALTHY}
     echoed = [peer.round for name, peer in core.progress().items() if name in healthy]
     return [[core.term, core.read_round], [core.term, min(echoed, default=core.read_round)]]

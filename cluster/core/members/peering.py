@@ -2,6 +2,10 @@
 
 Implements the transport's `Host` protocol. During bootstrap it collects the peers' handshakes;
 afterwards it follows the Raft configuration.
+
+A node is identified by its name and the *uid* of its data directory. An *outsider* knows its
+cluster but is not in the configuration, as before it is added. An *applicant* has lost its data,
+and may only join a cluster, never form one.
 """
 
 from __future__ import annotations

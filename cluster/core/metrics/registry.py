@@ -34,8 +34,8 @@ class Counts(NamedTuple):
 Values = Mapping[tuple[str, ...], float]
 Samples = Mapping[tuple[str, ...], float | Counts]
 
-# From an fsync on a disk with a write cache (50 us) to a handler's timeout (10 s).
 _SAMPLES_PER_STEP = 500  # about 10 ms
+# From an fsync on a disk with a write cache (50 us) to a handler's timeout (10 s).
 SECONDS_BUCKETS = (
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,

@@ -3,6 +3,11 @@
 Each hop of a write would otherwise cost a system call and a pass of trio's scheduler. This uses
 private names of trio, whose minor version is pinned. Without `install`, as in the simulator, the
 same callbacks run in their tasks.
+
+`install` wraps trio's I/O manager in a `_Poller`, which has an epoll of its own for the sessions'
+sockets and for trio's epoll. A task that calls `receive_while` registers its socket there and
+sleeps. When bytes arrive, the poller calls `feed` directly, with that task set as trio's current
+one.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """Open a node's data directory, and handle a copy, which may be out of date.
 
-A copy of the only voter's directory starts a new history, because no other voter could notice what
-it lacks. Any other copy keeps its foreign stamp until a leader has confirmed it, so that it is
-still a copy after a restart (cluster/core/raft/copies.py).
+A node that starts from an old copy may have forgotten writes and votes. The file `stamp` records
+its own inode, and so reveals that the directory was copied.
+
+If the node is the only voter, no peer could notice what it lacks. So it starts a new *history*, as
+after a restore: it gets a new cluster id, and its revisions jump ahead. Any other node waits until
+a leader has confirmed its log (cluster/core/raft/copies.py). It keeps the old stamp until then, so
+that it is still a copy after a restart.
 """
 
 from __future__ import annotations
@@ -29,7 +33,10 @@ UNCONFIRMED_REMEDY = "Start the other voters. If one is lost for good, see `clus
 async def open_directory(
     config: NodeConfig, log: NodeLog, new_uid: Callable[[], str], now_ms: int
 ) -> DataDir:
-    """Raises like `recovery.recover`. If that is interrupted, the next start repeats it."""
+    """Open the data directory. Raises like `recovery.recover`.
+
+    If the start of a new history is interrupted, the node's next start repeats it.
+    """
     directory = DataDir.open(config.node.data_dir, config.node.name, new_uid)
     if directory.identity.cluster_id is not None and stamp.is_copy(directory.path):
         if not _can_start_history(directory):

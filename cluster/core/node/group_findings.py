@@ -25,7 +25,11 @@ LOSS_REPORTED_MS = 86_400_000
 def group_findings(
     open_index: OpenIndex, steady_ms: int, now_ms: int, connection: apsw.Connection
 ) -> list[Finding]:
-    """Check a bounded number of the groups that hold back retention, lost events, or are awake."""
+    """Check a bounded number of the groups that hold back retention, lost events, or are awake.
+
+    The group of an idle webhook sleeps, and is *awake* while it has events. All others are
+    *resident*.
+    """
     patterns_by_group: dict[str, list[str]] = {}
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)

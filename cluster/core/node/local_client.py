@@ -1,6 +1,6 @@
 """The in-process client with which a node submits its own operations to the cluster.
 
-An attempt that fails, or gets no response within ATTEMPT_S, may be retried after a backoff.
+An attempt that fails, or gets no response within ATTEMPT_TIMEOUT_S, may be retried after a backoff.
 `submit` retries under one (client_id, request_seq) until the outcome is definite, so the operation
 applies once. `propose` makes one attempt without a session, for operations that the node proposes
 again for as long as the state requires them.

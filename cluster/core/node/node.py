@@ -545,12 +545,12 @@ class Node:
     def report_change(
         self, principal: str, request: str, name: str | None, override: str | None = None
     ) -> None:
-        """See `NodeReporter.changed`."""
+        """See `NodeReporter.report_change`."""
         if self.reporting is not None:
             self.reporting.report_change(principal, request, name, override)
 
     def report_refusal(self, principal: str, grant: str | None) -> None:
-        """See `NodeReporter.refused`."""
+        """See `NodeReporter.report_refusal`."""
         if self.reporting is not None:
             self.reporting.report_refusal(principal, grant)
 

@@ -1,8 +1,8 @@
 """Replace a damaged state with a snapshot (docs/adr/0086-comparing-and-repairing-states.md).
 
 A node discards its state by marking its directory and starting again. Before it opens the state, it
-asks the leader for a confirmed snapshot. Meanwhile it serves no clients, but keeps voting and
-storing entries (stateless_voter.py).
+asks the leader for a *confirmed* snapshot: one that equals the state of a quorum, or of all intact
+voters. Meanwhile it serves no clients, but keeps voting and storing entries (stateless_voter.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Decide when damaged nodes are repaired (docs/adr/0086-comparing-and-repairing-states.md).
 
-A repair begins with a restart, so a node that can still serve waits for its turn. The leader gives
-it one when the others are a quorum without it and can confirm a snapshot, and then sends that.
+A node with a damaged state is repaired by a restart, after which the leader sends it a snapshot. If
+it can still serve, it keeps reporting the damage and waits for its *turn*, so that the restart does
+not cost the quorum. The leader gives a turn to one node at a time, when the others are a quorum
+without it. Enough intact voters must also be there to *confirm* the snapshot, by comparing it with
+their own states.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """A node's replica of the cluster's state: the Raft engine, the applied state and the event index.
 
+`open` connects the engine to the storage. The rest of the node proposes operations here, and learns
+of changes through the `on_` lists of callbacks, which run in each step of the engine.
+
 All methods are synchronous, and are called from the trio thread.
 """
 

@@ -1,9 +1,12 @@
-"""Publish events about a node: its start, stop, snapshots and reloads, audit events and, on the
-leader, unreachable members.
+"""Publish events about a node, such as its start, stop, snapshots, reloads and audit events.
 
-Nothing waits for a report. One task sends them in order, and retries each under the same number
-until the outcome is definite (hooks/replicated/reports.py drops duplicates). An event's time is
-when it was logged, so a node that starts without a quorum is reported once there is one.
+The leader also reports unreachable members. Nothing waits for a report. One task sends them in
+order, and retries each under the same number until the outcome is definite
+(hooks/replicated/reports.py drops duplicates). An event's time is when it was logged, so a node
+that starts without a quorum is reported once there is one.
+
+The same task proposes the *capture rules* of the node's configuration if the cluster has none yet.
+These say how much of each value the event log keeps.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The leader proposes a time from the cluster's clocks. Apply decides what is due by then, identically
 on every node.
+
+Each `Timer` has a query for its next due time. One task polls them all, proposes what is due, and
+sleeps until the next due time or until new entries may have set an earlier one. The *steady* clock
+follows real time, and the *elapsed* clock stands still while there is no leader.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ Section numbers refer to the Raft paper, or with "thesis" to Ongaro's dissertati
 
 Every call passes `now` in monotonic seconds. `core.py` adds what happens within a term. The leader
 *stamps* each entry: it writes the cluster's clocks (`clock.py`) into the entry's header.
+
+A node is a *copy* if its data directory was copied. It may have forgotten votes and entries, so it
+counts toward no majority until a leader has confirmed it (copies.py).
 """
 
 from __future__ import annotations

@@ -234,7 +234,8 @@ class Engine:
             return
         next_at = self._next_at = max(self._driver.deadline, ended)
         # Most steps postpone the deadline. A needless wake-up now and then costs less than moving
-        # the timer each time.
+        # the timer each time. So it moves only if the deadline is earlier, or if it is about to
+        # fire for nothing.
         if next_at < self._timer_at or (
             self._timer_at < next_at and self._timer_at < ended + SOON_S
         ):

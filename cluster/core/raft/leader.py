@@ -2,6 +2,14 @@
 
 New entries go to `_replicate`, a response to `_receive_append_reply`, and the timers to
 `_tick_leader`. Pure code; `core.py` builds on it.
+
+Two optimizations save messages while entries follow each other closely (a *stream*). A *commit
+notice*, which only announces the commit index, waits briefly for an entry that can carry it. And
+entries for the peers that the majority does not need are *deferred*, and then sent together.
+
+A peer is *idle* if nothing on it waits for its state. Its *flight* counts the restarts of its
+replication, so that outdated rejections are ignored. A *read round* is a numbered heartbeat: once a
+majority has echoed the number, the reads that waited for it are linearizable.
 """
 
 from __future__ import annotations
@@ -326,6 +334,7 @@ class Replicator(Consensus):
                 self._advance_commit()
 
     def _count_copies(self) -> None:
+        """Find the highest index that enough other voters have for a majority with this node."""
         needed = self.members.quorum - 1
         matches = sorted(map(_match_of, self._voters))
         self._replicated_index = matches[-needed] if needed else NUMBER_MAX

@@ -3,6 +3,15 @@
 A message of a known type is checked for the keys and types that its receiver uses, so that a
 malformed one closes a session and does not crash the node. Unknown types pass, because a newer
 release may send them.
+
+These fields go beyond the Raft paper:
+
+- `flight` and `round` are counters of the leader, which a follower echoes (leader.py).
+- `wall` and `elapsed` are clocks, and `shown` is a voter's estimate of the cluster's (clock.py).
+- `stall` is the duration of a recent slow fsync, and `fsync` that of a usual one, in seconds.
+
+The message `room` reports a nearly full disk, `release` a node's entry version, and `whereabouts`
+the addresses of nodes.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ class _Sending:
         self.sent_at = float("-inf")
         self.digest = hashlib.blake2b(digest_size=16)
         self.digested = 0
-        self.is_compressed = False  # until the peer has said that it can decompress
+        self.is_compressed = False  # true once the peer has said that it can decompress
 
 
 class _Receiving:

@@ -1,7 +1,7 @@
 """Sessions between nodes. Each node dials every peer and sends over the session that it dialled.
 
 Two one-way sessions form a link, which is up when both are. A session is FIFO and breaks instead of
-losing messages. When either breaks, Raft is notified and restarts its flights.
+losing messages. When either breaks, Raft is notified and starts replication to that peer again.
 
 On both sides a session becomes current with its first message, not with the handshake. A node with
 several handshakes in progress keeps using its older session until one completes, and its last
@@ -90,7 +90,7 @@ class Transport:
     def dial(self, routes: Mapping[str, Sequence[str]], unnamed: Sequence[str] = ()) -> None:
         """Keep a session to each node in `routes` (`host:port`, home address first).
 
-        See `PeerDialer.follow`.
+        See `PeerDialer.set_routes`.
         """
         assert self._nursery is not None, "serve comes first"
         self.dialer.set_routes(self._nursery, routes, unnamed)

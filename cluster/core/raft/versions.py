@@ -1,5 +1,8 @@
 """Choose the entry version that a leader writes: the newest that every member supports and allows.
 
+The *entry version* is the format of log entries, and determines which operations exist. An operator
+can *hold* it at an older value during an upgrade, so that nodes can still be rolled back.
+
 A member would have to stop at an entry that is too new, and would give a different result for an
 unknown operation. Nodes therefore announce their version when a session begins. A node that holds
 the version back announces the held one, and separately the newest that it supports. Once an entry

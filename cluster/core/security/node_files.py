@@ -55,7 +55,9 @@ def _load(node: str, files: tuple[Path, Path, Path], previous: NodeFiles | None)
         info = None
     trusted, issuer = read_authorities(server.get_ca_certs(binary_form=True), certificate)
     client = client_context(*files)
-    client.check_hostname = True  # the default; setting it stops reloads that bypass these checks
+    # This is the default already. Setting any attribute stops the context from reloading its files
+    # by itself, which would bypass the checks above.
+    client.check_hostname = True
     return NodeFiles(
         server, probes, client, info, trusted, issuer, not client_problem, not peer_problem
     )

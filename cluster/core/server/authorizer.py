@@ -1,4 +1,13 @@
-"""Check the requests of one connection against its rights, as they are in the applied state."""
+"""Check the requests of one connection against its rights, as they are in the applied state.
+
+This node's state may lag, and may change before a write is applied. So a write carries evidence of
+its check in its *meta*, which apply verifies: a *fingerprint* (a hash of the caller's rights), and
+*preconditions* on any other state that the check has read. The logged meta is `[correlation_id,
+causation_id, hops, traceparent, fingerprint, preconditions?]`, or only the fingerprint. The first
+four items are the request's *trace*.
+
+For a read, `redacted` removes from the result what the caller may not see.
+"""
 
 from __future__ import annotations
 
@@ -135,6 +144,7 @@ class Authorizer:
             return trace
         fingerprint = machine.fingerprints[self.admitted.principal]
         if self._own_only:
+            # A negative fingerprint tells apply that the caller may use only its own leases.
             fingerprint = ~fingerprint
         return fingerprint if trace is None else [*trace, fingerprint]
 
@@ -152,8 +162,11 @@ class Authorizer:
         return self.with_targets(meta, targets_of(name, args, grants))
 
     def limit_reservations(self, name: str, args: list[Any]) -> None:
-        """Mark the keys that a checked request's transactions read, and its caller may not write.
-        They are never reserved, so a reader cannot delay their writers."""
+        """List in each `kv.check` the reads whose keys the caller may not write.
+
+        A transaction that keeps conflicting can reserve the keys that it read, which delays their
+        writers. The listed keys are never reserved, so that a mere reader cannot do that.
+        """
         grants, row = self.admitted.grants, REQUESTS[name]
         if grants is None or not row.nests:
             return
@@ -174,10 +187,10 @@ class Authorizer:
         return [*meta, observed] if isinstance(meta, list) else [*_NO_TRACE, meta, observed]
 
     def check_step(self, name: str, args: list[Any]) -> LoggedMeta:
-        """Check an action again, and return the meta of the operation that it submits next.
+        """Check a running request again, and return the meta of the operation that it submits next.
 
-        That has no fingerprint: the retry of a step that changed the caller's own token must get
-        its result.
+        The meta has no fingerprint. If an operation changes the caller's own token, its retry must
+        still get the stored result.
         """
         self.check(name, args)
         return self.with_preconditions(None, name, args)

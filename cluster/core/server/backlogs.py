@@ -1,4 +1,11 @@
-"""The backlogs of consumer groups, computed from this node's log and index."""
+"""The backlogs of consumer groups, computed from this node's log and index.
+
+A *backlog* is the events that a group has yet to finish, and its size is the *lag*. All events up
+to the group's *floor* are finished, and the index counts the later ones that match its pattern. But
+some of those may be finished too, or excluded by a handler's filter. So they are examined one by
+one while a budget lasts, and the rest is estimated. A group that has replaced another one also
+*inherits* what that one had finished.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +85,7 @@ def lag_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> i
 
 
 def events_of(state: apsw.Connection, count_backlog: CountBacklog, group: str) -> int:
-    """Return a group's unfinished events. Failing keys and the rest of a pass may have none yet."""
+    """Count a group's unfinished events, including the keys that a hook on keys has yet to get."""
     lag = count_backlog(group).events
     if (feed := key_feeds.find(state, group)) is None:
         return lag

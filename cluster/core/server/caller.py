@@ -2,6 +2,10 @@
 
 Responses are collected and sent in one write per client: after a step of the Raft engine or, for
 requests that are served immediately, after the received chunk. This module is on the hot path.
+
+A request is *pending* from its arrival until its response or its timeout. One that is not served at
+once may also be *held*: its arguments are kept, so that its result can be authorized and redacted
+under the rights that the caller has by then.
 """
 
 from __future__ import annotations

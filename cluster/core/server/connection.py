@@ -3,6 +3,15 @@
 This is the hot path: one task per connection, and no task or await per request. The task decodes
 all requests that a received chunk completes and starts them. It stops reading while the client has
 too many pending requests. It does not know what a request means and decides nothing about the data.
+
+`_start` takes each request down one of these paths:
+
+- A write goes to the `Proposer`. A *series* is several writes of one kind in one message.
+- A linearizable read waits for a *read barrier*, after which this node has applied all that was
+  committed. The requests of one chunk share a barrier.
+- A request is *deferred* until after the barrier if stale state could decide it wrongly, as when a
+  grant seems to be missing.
+- Any other request goes to the `Dispatcher`.
 """
 
 from __future__ import annotations
@@ -308,9 +317,10 @@ class Connection:
     # --- the read barrier ---
 
     def _is_behind(self) -> bool:
-        """Check whether a write must wait for a barrier because it would carry no fingerprint.
+        """Check whether this node's state is too old to authorize a write without a read barrier.
 
-        A new member's state has the oldest entry version, and no tokens or revocations yet.
+        A new member's state has no tokens or revocations yet. It also has the oldest entry version,
+        in which a write carries no fingerprint of the caller's rights for apply to verify.
         """
         node = self._node
         return node.machine.entry_version < FINGERPRINTS_SINCE and not node.has_caught_up()

@@ -5,6 +5,9 @@ barrier, so this node's state is at least as new as anything that the member has
 node. A partition that the stream does not mention is therefore no longer the member's.
 
 pubsub/consumption.py decides what a member gets.
+
+The client grants *credits*, one for each event that it can take. A *bookmark* tells it how far the
+log has been read. streams.py calls `pump` whenever there may be something to send.
 """
 
 from __future__ import annotations

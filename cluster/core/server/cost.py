@@ -1,6 +1,15 @@
 """Refuse a request that would take too long to apply: every node applies it without a pause.
 
 A few bytes can ask for much work, so the size of a request does not bound its cost.
+
+The work is estimated in *steps* (tremula/groups/steps.py). Besides batches and transactions, the
+costly requests are the two that complete the events of a consumer group:
+
+- `group.settle [group, member, items, units]`, with items `[revision, token, verdict, detail]`;
+- `group.checkpoint [group, member, partitions, units]`.
+
+A *unit* holds the operations that a handler returned for one event. The arguments are not validated
+yet, so parts of a wrong shape count as nothing.
 """
 
 from __future__ import annotations
@@ -41,7 +50,8 @@ def check_counts(name: str, args: list[Any], items_max: int) -> None:
             if isinstance(arg, list) and len(arg) > items_max:
                 raise LimitExceeded("batch_operations_max", len(arg), items_max)
     else:
-        # Clients fill an acknowledgement up to the first; one transaction may have the second.
+        # Clients fill an acknowledgement up to CHECKPOINT_STEPS_MAX, but it must also fit a single
+        # transaction with three full lists.
         count_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
         calls = [call for call in contents(row, args) if type(call[1]) is list]
         if (count := sum(count_operations(arguments) for _, arguments in calls)) > count_max:

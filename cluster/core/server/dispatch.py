@@ -1,6 +1,10 @@
 """Start the requests that are not plain mutations, each as its row in the request table says.
 
 This module knows the kinds of requests, but not what any one request means.
+
+A row (tremula/requests/) names the request's function and its `Kind`. The kind decides how the
+function runs: at once, as a scheduled read, as a stream, or in a task of its own. An *action* is a
+request whose task submits operations to the log, such as creating a token.
 """
 
 from __future__ import annotations
@@ -61,7 +65,8 @@ class Dispatcher:
     ) -> None:
         self.is_stopping = False  # the node shuts down: connections start no more requests
         self.resolvers: dict[str, NameResolver] = {}  # by request
-        # By request, the first argument of an awaited one, or of a stream in place of `streams`.
+        # By the name of a request, the object that its function gets first. Every AWAITED request
+        # has one, and a STREAM gets `streams` by default.
         self.waiters: dict[str, object] = {}
         self._context = context
         self._node = context.node

@@ -1,5 +1,9 @@
 """Serve the fetches of competing groups. A waiting fetch is parked, so it costs no log entry.
 
+In a *competing* group, such as a job queue, any member may take the next events. It *fetches* them,
+which leases them to it through the Raft log. To *park* a fetch is to keep it in memory until there
+may be an event for it.
+
 A fetch is the operation `group.fetch` under the client's own (client_id, seq). It is proposed only
 when this node's applied state says that an event may be available. The response has the events
 themselves and the time that the fetch was parked, because the lease starts at the entry, that long
@@ -291,6 +295,7 @@ class Fetches:
                 del group.parked[fetch]
             elif now >= fetch.deadline:
                 del group.parked[fetch]
+                # [token, deadline_ms, events, waited_ms]
                 fetch.caller.respond(fetch.request_id, [0, 0, [], 0])
 
     def _propose_parked(self, group: _Group, *, expects_job: bool = False) -> None:

@@ -1,8 +1,11 @@
 """Wait on behalf of the idle readers of consumer groups, so that each costs nothing.
 
-A reader is a member's stream or the parked fetches of a competing group. It is woken by an event
-for its group, or by a change of the group. Meanwhile its floors advance together with all others
-(pubsub/consumer_groups/idle_floors.py).
+A reader is a member's stream, or the waiting fetches of a group. Once it has read the whole log, it
+registers a callback here. Each new event is matched once against the patterns of all such readers.
+A reader is woken by an event for its group, or by a change of the group.
+
+A group's *floors* are its stored positions in the log, and retention may wait for them. So one
+operation regularly advances those of all idle readers (pubsub/consumer_groups/idle_floors.py).
 """
 
 from __future__ import annotations

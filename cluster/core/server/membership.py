@@ -23,7 +23,7 @@ async def add(
 ) -> object:
     """`member.add [name, address, override]`: add a learner.
 
-    The write gate sees only this membership change, because any other may be a repair.
+    Veto rules can refuse only this change of members, because any other may be needed for a repair.
     """
     await node.gate.check_member(name, address, principal, override)
     return await _administer(node, principal, "member.add", "add", name, address, override=override)
@@ -57,7 +57,8 @@ async def health(node: ServedNode, stopping: list[str] | None) -> object:
         if isinstance(found, TremulaError):
             return NotLeader(node.leader) if isinstance(found, OutcomeUnknown) else found
         if rounds := found.pop("read_rounds", None):
-            # A response that arrives now may be older than the request, unless it echoes its round.
+            # The leader numbers its rounds of heartbeats. A member has responded after this request
+            # only if it has echoed the round that the first poll has seen.
             sent, echoed = map(tuple, rounds)
             first_round = first_round or sent
             is_current = echoed >= first_round

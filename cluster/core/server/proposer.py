@@ -2,6 +2,12 @@
 
 Most mutations are not inspected here: the state machine validates them. This module is on the hot
 path.
+
+`propose` refuses what this node must not log, packs the operation, and puts it into a `WriteQueue`,
+which limits the bytes in flight. A write to a key that a transaction has reserved first waits in
+`WriteDelays`. From the queue it goes to Raft, through the *write gate* if there are veto rules. The
+result comes back through the callback `done`, which is wrapped for redaction, tracing and
+splitting. A *series* is several requests of one kind that are logged as one operation.
 """
 
 from __future__ import annotations
@@ -159,7 +165,8 @@ class Proposer:
             return
         queue = self._large if size > LARGE_BYTES else self._small
         has_started = queue.submit(caller, request_id, operation, done, submit, name in URGENT)
-        if name == "job.submit" and has_started and not self._gate.is_on:  # it may hold it back
+        # Let a waiting worker's fetch share the job's commit, unless veto rules may delay the job.
+        if name == "job.submit" and has_started and not self._gate.is_on:
             self._fetches.follow_submission(args)
 
     def _submit_fetch(

@@ -1,7 +1,11 @@
 """Serve reads from the applied state without blocking the event loop for long.
 
-Short reads run immediately, pages run one at a time, and searches run in threads. Clients take
-turns. The reads of a client that does not take its responses wait until it does.
+The request table gives each read a kind. A READ is short, and runs immediately. A PAGE is longer,
+so pages are queued and run one at a time, with clients taking turns. A SEARCH can scan the whole
+store, and runs in a thread. A read that turns out to be long returns `Postponed` with another kind.
+
+A client is *slow* while too many of its responses are unsent. Its reads are *parked* until it has
+received them.
 """
 
 from __future__ import annotations
@@ -94,7 +98,7 @@ class Read(NamedTuple):
 
     request_id: int
     run: Callable[..., object]  # a search takes a database connection of its own
-    row: Request  # of kind READ, PAGE or SEARCH
+    row: Request  # its row in the request table, of kind READ, PAGE or SEARCH
 
 
 class ReadScheduler:
@@ -132,8 +136,11 @@ class ReadScheduler:
                 caller.flush()
 
     def start_get(self, caller: Caller, request_id: int, key: str) -> None:
-        """Start a `get`. If it is delayed or the caller's rights have changed, its result is
-        authorized again."""
+        """Start a `get`.
+
+        If it will be delayed, or the caller's rights have changed, `hold` keeps its arguments so
+        that it is authorized again before the response.
+        """
         if caller.is_slow or caller.authorizer.current_rights() is not caller.rights:
             caller.hold(request_id, GET, [key])
         self.start(caller, Read(request_id, partial(get, self._context, key), REQUESTS[GET]))
@@ -150,7 +157,8 @@ class ReadScheduler:
                 stored = get(key)
             except Exception as error:
                 respond(request_id, self._contain_fault(GET, error))
-                get = self._node.machine.get  # damage replaces the machine
+                # Recovering from a damaged page may have replaced the node's `Machine` object.
+                get = self._node.machine.get
                 continue
             respond(request_id, stored if caller.reads_leases else without_leases(GET, stored))
             if stored is not None and len(stored.value or b"") > LARGE_MESSAGE_BYTES:
@@ -168,7 +176,9 @@ class ReadScheduler:
                 while self._queues:
                     caller, read = self._take_next()
                     if not caller.is_pending(read.request_id):
-                        caller.respond(read.request_id, Closed())  # only releases it
+                        # It has timed out, or its client has left. This sends nothing, and frees
+                        # its memory.
+                        caller.respond(read.request_id, Closed())
                     elif not caller.is_slow and read.row.kind is Kind.SEARCH:
                         nursery.start_soon(self._search, caller, read)
                     elif not caller.is_slow:
@@ -196,7 +206,8 @@ class ReadScheduler:
 
     async def _search(self, caller: Caller, read: Read) -> None:
         """Run a read whose cost grows with the store in a thread, on the current state."""
-        if caller.is_pending(read.request_id):  # a timeout would only make the client start another
+        # Extend its deadline, because after a timeout the client would only start the search again.
+        if caller.is_pending(read.request_id):
             longest_ms = self._context.limits.timeout_ms_max
             caller.pending[read.request_id] = caller.deadline(trio.current_time(), longest_ms)
         run = partial(read_in_thread, self._node, read.run)

@@ -1,5 +1,8 @@
 """Wait for the reply to a request, and return it as soon as this node has applied it.
 
+A request is a published event that a subscriber answers, and is identified by its revision. The
+reply is stored in the replicated state, so the requester can wait for it on any node.
+
 Waiters cost nothing while unrelated entries are applied: one index lookup finds the new replies,
 and a heap finds the requests that have expired.
 """

@@ -28,7 +28,9 @@ class Series(NamedTuple):
     first_seq: int
     timeout_ms: int | None
     is_whole: bool = True  # not split by `parts`, so it may get a single response
-    trace: list[Any] | None = None  # with nothing but a source
+    # `[correlation_id, causation_id, hops, traceparent, source]`, in which only the source (the
+    # handler or job that sends the requests) may be set.
+    trace: list[Any] | None = None
 
     @classmethod
     def of(cls, first_id: int, args: list[Any], raw_meta: Any) -> Series:

@@ -1,5 +1,9 @@
 """Apply a request in parts after the cluster has rejected it as `too_costly`.
 
+A *settle* and a *checkpoint* report the finished events of a consumer group, with a *unit* of
+effects for each. The request's row names a `halve_` function, which returns the arguments of two
+smaller requests, or nothing if it cannot. Halving repeats until the parts are accepted.
+
 Newer clients split a settle or a checkpoint themselves. A client of release 0.2 would repeat such a
 checkpoint forever, and lose the outcomes of a settle. Each event stays atomic with its effects, but
 the request as a whole is not. The parts belong to no session: these operations are safe to repeat.
@@ -54,13 +58,13 @@ class SplitRequest:
 
 
 def halve_dead_letters(group: str, revisions: Args, *force: Any) -> list[Args]:
-    """Keep the order of the dead letters."""
+    """Split a request about dead letters, and keep their order."""
     half = len(revisions) // 2
     return [[group, revisions[:half], *force], [group, revisions[half:], *force]]
 
 
 def halve_settle(group: str, member: str, items: Args, effects: Args) -> list[Args]:
-    """Keep each acknowledgement with its effects."""
+    """Split a settle. Each event stays with its unit, which is `[revision, operations]`."""
     if len(items) < 2:
         return []
     halves = []
@@ -78,7 +82,12 @@ def halve_checkpoint(
     chains: Args | None = None,
     notes: Args | None = None,
 ) -> list[Args]:
-    """Keep the order of the effects, and the events of a batch together."""
+    """Split a checkpoint. The effects keep their order, and the events of a batch stay together.
+
+    A unit is `[partition, revision, operations, other revisions of its batch?]`. A row reports one
+    partition: all events up to `floor`, and those in `done`, are finished. It ends with lists of
+    outcomes, such as dead letters, whose items begin with a revision.
+    """
     if chains or notes:  # the second half would depend on the result of the first
         return []
     if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated

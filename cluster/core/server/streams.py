@@ -5,9 +5,9 @@ new event once and wakes the streams that match. If there are few, it delivers t
 because another turn of the event loop would add noticeably to the latency. Otherwise it wakes the
 task.
 
-A client that has no credits left, or does not read its responses, is skipped and loses nothing: it
-later continues from its revision, from disk if necessary. No event is ever skipped, or kept in
-memory for a slow reader.
+A client grants *credits*, one for each event that it can take. One that has no credits left, or
+does not read its responses, is skipped and loses nothing: it later continues from its revision,
+from disk if necessary. No event is ever skipped, or kept in memory for a slow reader.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Delay the writes to a key on which a transaction keeps conflicting (docs/adr/0081).
 
+Transactions are optimistic: one runs again if a key that it read has changed. On a busy key it
+might never commit. So after repeated conflicts it *reserves* the key, and plain writes wait
+briefly.
+
 The state says which keys these are, and until when (pubsub/group_state/reservations.py). A write
 waits on the node that received it, before it is proposed, so no client sees an error. Later writes
 of its connection to the same keys, topics or queues wait behind it, and all others pass.
@@ -150,9 +154,11 @@ class WriteDelays:
 
 
 def _plain_operations(name: str, args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
-    """Leave out transactions, because one of them may be the one that all wait for.
+    """Yield the operations of a request that may be delayed.
 
-    A worker sends such a job's outcome alone. A checkpoint cannot be divided, and passes whole.
+    Those with a `kv.check` are left out, because they may be the transaction that holds the
+    reservation. In `group.settle` that is decided for each event's effects, and in any other
+    request for the whole.
     """
     parts = [args]
     if name == "group.settle":

@@ -1,8 +1,9 @@
 """Admit the writes of clients fairly, and refuse those that would wait too long (ADR 0088).
 
-A write is proposed at once while the window has space. Otherwise it waits in a *flow*. Each
-connection has one flow for its urgent writes and one for the others. Principals get equal shares of
-the bytes, which their flows divide. A write that is refused or abandoned here never started.
+The *window* limits the bytes of writes in flight (write_window.py). A write is proposed at once
+while that has space. Otherwise it waits in a *flow*. Each connection has one flow for its urgent
+writes, such as the renewals of leases, and one for the others. Principals get equal shares of the
+bytes, which their flows divide. A write that is refused or abandoned here never started.
 
 This module does not know what an operation means.
 """
@@ -40,7 +41,8 @@ RESERVE_BYTES: Final = 32 << 10
 """In flight beside a full window, for small writes that are urgent or from a modest client."""
 RESERVE_WRITE_BYTES_MAX: Final = 4 << 10
 MODEST_REQUESTS_MAX: Final = 8  # pending on its connection
-_NO_SESSION: Final = pack(0, 0, "", [], None)[:2]  # such operations may be equal by chance
+# The first bytes of an operation without a session. Two equal ones are not retries of each other.
+_NO_SESSION: Final = pack(0, 0, "", [], None)[:2]
 
 Submit = Callable[[bytes, Done], None]
 _Attempt = tuple[Caller, bytes]  # equal for a write and its retries on one connection

@@ -69,6 +69,7 @@ class AdaptiveWindow(WriteWindow):
             self._forget_at = now + FORGET_S
         if has_queue or latency_s > DELAY_S:
             target_s = DELAY_S + ROUND_TRIPS * max(self._base_s, self._commit_fsync_s())
+            # Scale by target / latency, but by at least 0.5 and at most 1.5.
             factor = max(0.5, target_s / max(latency_s, target_s / 1.5))
             if has_queue or factor < 1:
                 self.size = min(max(int(self.size * factor), BYTES_MIN), BYTES_MAX)

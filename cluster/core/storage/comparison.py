@@ -5,7 +5,13 @@ when it gets the message, because commits follow it on the same session. Each me
 at exactly that index, hashes the range in a thread, and sends the hash to the others. Each then
 judges only itself. Nothing is written to the log.
 
-Whoever cannot take part abstains, which never counts against a node.
+A member that cannot take part abstains, which never counts against any node.
+
+The leader's message is the *order*, one comparison is a *round*, and the members that take part are
+its *witnesses*. In the background, each round covers a *slice* of the rows, and a *pass* is the
+rounds that cover all of them. A node can also request one round over the whole state, for a
+snapshot or a backup. A node whose hash differs from that of a quorum is *outvoted*, and repairs its
+state.
 """
 
 from __future__ import annotations

@@ -53,9 +53,10 @@ class Tree(NamedTuple):
     wide_columns: Sequence[str] = ()  # those that may have large values
 
     def select(self, columns: Sequence[str], after: Sequence[Any]) -> tuple[str, list[Any]]:
-        """Return a query for the rows that differ from `after` first in its last column.
+        """Return a query for the next rows in key order, and its bindings.
 
-        A comparison of row values would skip NULLs.
+        With `after = (a, b)`, it selects `key1 IS a AND key2 > b`. When those rows are exhausted,
+        the caller continues with `(a,)`. SQL's own `(key1, key2) > (a, b)` would skip NULLs.
         """
         terms = [f"{name} IS ?" for name in self.key[: len(after)]]
         bindings = list(after)

@@ -77,6 +77,7 @@ class Housekeeping:
         index = min(durable, log.persisted_index)
         # keep half of the limit, so that a peer needs no snapshot after a short absence
         index = min(index, log.index_before(self.log_entries_max // 2, bound_bytes // 2))
+        # `times` is the log's size as a multiple of its limit. Up to a bound, keep what peers need.
         times = max(len(log) / self.log_entries_max, log.kept_bytes / max(bound_bytes, 1))
         for_state = self.state_bytes() / LARGE_STATE_SHARE / self.log_bytes_max
         if times <= max(NEEDED_TIMES_MAX, min(for_state, LARGE_STATE_TIMES_MAX)):

@@ -1,5 +1,9 @@
 """`index.db`: the node's event index, and the task that keeps it up to date.
 
+The index finds events by their *terms*, such as the topic and the key (pubsub/index/README.md). New
+events are added to a `RecentIndex` in memory, which is flushed to the file when it is full. The
+`Merger` combines the flushed parts.
+
 The task follows the log in slices of under a millisecond, or two when it flushes a thousand events.
 Writers and consumers have priority: under heavy load it waits until it lags by
 INDEX_LAG_EVENTS_MAX, and under any load it uses a tenth of the time. The write path only reports

@@ -62,5 +62,6 @@ class Throttle:
         if is_busy or now - began > BUSY_WINDOW_S:
             self._window = now, index
         if now < self._busy_until:
+            # With n backups, each works for one part in 7n of the time.
             factor = (REST_FACTOR + 1) * self._running() - 1
             self._stopped.wait(min(factor * (now - self._step_began), REST_S_MAX))

@@ -1,7 +1,17 @@
 """Decide which events hold or quote an erased value, and what replaces their data.
 
+An *erasure* removes a key's old values, or one event's payload, from all of the state. scan.py
+visits every stored event, and asks `Tracer.reaches` whether it is affected. That is so for the
+target itself, for a copy such as a redriven dead letter, and for a text that may quote the value,
+such as a handler's error. `erased_data` then returns the event's data without the value.
+
 Copies are found by their origin and never by their content: a short value also occurs in unrelated
 data, and a quotation may be encoded or cut.
+
+An erasure's *subject* is the key or the topic of its target, and its id is the revision at which it
+was requested. CARRIERS are the events of calls and timers, which wrap another event. A *question*
+is the event in which a veto rule publishes a write for a subscriber to approve. An event's `data`
+is positional; tremula/events/event.py lists the layouts.
 """
 
 from __future__ import annotations
@@ -61,12 +71,15 @@ def has_content(event: Event) -> bool:
 def erased_data(topic: str, data: Sequence[Any]) -> Data:
     """Return the data of an event without its value, in the same layout."""
     if topic == WRITTEN:
+        # [value, create_revision, version, previous_revision, expires_ms, why the value is absent]
         return (None, *data[1:5], (ERASED, 0, None))
     if topic == TRIGGERED:
         return (b"", ERASED_TYPE, {TRIGGERED_TOPIC_HEADER: data[2][TRIGGERED_TOPIC_HEADER]})
     if topic == REDRIVEN:
+        # [group, revision, topic, data, ...]
         return (*data[:3], erased_data(data[2], data[3]), *data[4:])
     if topic in CARRIERS:
+        # [group, topic, data, ...]
         return (*data[:2], erased_data(data[1], data[2]), *data[3:])
     if topic == KEY_CHANGED:  # the hook service reads a value that is still current from the store
         return tuple(KeyChange.of(tuple(data)).without_values())
@@ -89,8 +102,12 @@ class Tracer:
     def __init__(
         self, connection: apsw.Connection, erasure: Erasure, origin: int, version: int
     ) -> None:
-        """An event's value is in the writes of its key from `origin` to its last revision. Older
-        entry versions do not follow it to all that veto rules have made of it."""
+        """`origin` is the revision of the put that first wrote the erased value.
+
+        Later puts may have kept that value (etcd's `ignore_value`), so all writes of the key from
+        there to `erasure.last_revision` are targets. `version` is the entry version: older ones
+        find fewer copies.
+        """
         self.erasure = erasure
         self._connection = connection
         self._origin = origin
@@ -155,15 +172,18 @@ class Tracer:
             revisions = filter(None, (change.revision, change.old_revision))
             return any(self.is_target(each, WRITTEN, key) for each in revisions)
         if topic == _FAILED:
+            # [handler, revision, topic, key, ...] names the event that has failed.
             return self.is_target(*data[1:4]) or self.is_marked(data[1])
         if topic == _DEAD and self.follows_origins and erasure.kind == EVENT:
             # The job may be deleted, and retention may have removed the submissions that led to it.
             is_named = erasure.last_revision in (data[1], event.correlation_id)
             return is_named or self.is_marked(data[1])
+        # `data[1]` is the revision of the replayed event, or the id of the dead job.
         if topic in (REPLAYED, _DEAD):
             return self.is_marked(data[1])
         if topic == SUBMITTED:
             return self.is_marked(event.causation_id)
+        # A refusal is [rule, operation, target, ...], and an override [request, target, reason].
         if topic in (_REFUSED, _OVERRIDDEN):
             # A later put that would have kept the value shows it to the rules again.
             is_put = self._follows_rules and topic == _REFUSED and data[1] == Operation.PUT

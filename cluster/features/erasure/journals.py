@@ -1,4 +1,13 @@
-"""Erase the journals of erased runs, and the copies of events and child outcomes in any journal."""
+"""Erase data from the journals of workflow runs.
+
+A run's *journal* records the result of each step, the events that the run has waited for, and the
+outcomes of its child jobs. If the run itself is erased, all of these are. In any other journal,
+only the copies of an erased event or of an erased child's outcome are.
+
+scan.py calls an `erase_` function for each row, which returns how many bytes it has erased. The
+`Tracer` knows the erasure's target, and *marks* the events and jobs that were derived from it. A
+job's id is the revision of its submission.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The log operations of erasure: start one, scan a slice, and record a node's purge."""
+"""The log operations of erasure: start one, scan a slice, and record a node's purge.
+
+An *erasure* removes the old values of a key, or the payload of an event, from the whole cluster:
+
+- `start` records the request. A `_target_` function works out which revisions have the value.
+- The leader then proposes `step` until the scan (scan.py) has removed every copy from the
+  replicated state. Each step is a bounded *slice* of that scan.
+- Each node then *purges* the remains from its own files (purge.py), and reports that with
+  `record_purge`.
+"""
 
 from __future__ import annotations
 
@@ -84,11 +93,12 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
         revision, event = original, apply.event_at(original)
     erasure.last_revision = revision
     if apply.version >= kept_values.SINCE:
+        # Puts with etcd's `ignore_value` repeat a value, so erase the whole run of such writes.
         key = event.key if event is not None and event.topic == WRITTEN else None
         if (run := kept_values.find(apply.connection, revision, key)) is not None:
             erasure.subject, revision, erasure.last_revision = run
             event = apply.event_at(revision)
-    # The objections of veto rules precede an event in its entry.
+    # Start at the first event of its log entry: a veto rule's objection there may quote the value.
     erasure.first_revision = revision if event is None else revision - event.ordinal
     if event is not None and event.topic == WRITTEN and event.key is not None:
         erasure.subject = event.key
@@ -102,7 +112,7 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
         at = {**position(erasure), "origin": revision}
         active = apply.states[RuleCache].active
         if active is not None and any(rule.ask for rule in active.rules):
-            at["log"] = 0  # the question of such a rule precedes the event
+            at["log"] = 0  # such a rule has published the value earlier: scan the whole log
         erasure.scan = msgpack.packb(at)
     return None
 

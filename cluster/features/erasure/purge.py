@@ -1,6 +1,10 @@
 """Remove what a finished erasure has left in this node's files, and report that to the cluster.
 
-Deleted bytes stay in the Raft log, in WAL files, in free pages and in the unused parts of pages.
+An erasure deletes values from the replicated state, but their bytes stay in the Raft log, in WAL
+files, in free pages and in the unused parts of pages. So each node *purges* its files: it scrubs
+the Raft log and rewrites the state. Its report also lists *leftovers*, which are old copies of the
+databases that an operator must delete.
+
 The report is the only record of a purge. So a node that crashes before it, was down, or has a new
 data directory purges when it sees that its report is missing.
 """

@@ -1,4 +1,8 @@
-"""The progress of erasures, for clients and for `cluster doctor`."""
+"""The progress of erasures, for clients and for `cluster doctor`.
+
+An erasure removes a value from the cluster in two phases. It is `scanning` while copies are removed
+from the replicated state, and `purging` until every member has rewritten its own files.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
-"""Follow an erasure to runs and their descendants, and erase what code may have derived in them.
+"""Extend an erasure to the workflow runs that the erased event started, and to their children.
 
-All of this needs entry version 12. journals.py erases the results, errors and events.
+A job's *origin* is the event or the parent run that started it. If the origin is erased, the job
+may contain its data, so `reach` erases the job too. That includes its *labels*: the tags, ids, step
+names and awaited keys that the workflow's code may have built from the data.
+
+scan.py calls these functions for each row, from entry version 12 on. The `Tracer` knows the
+erasure's target, and marks what was derived from it. journals.py erases results, errors and events.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ from cluster.features.workflows import journal, origin_table, table
 from tremula.events.event import ERASED_TEXT
 from tremula.workflows.entries import CANCELLED, WAITING
 
+# In msgpack, c2 and c3 are false and true, and ce and cf begin integers of 32 and 64 bits.
 BEGUN_NEEDLES: Final = (b"\xc2\xce", b"\xc2\xcf", b"\xc3\xce", b"\xc3\xcf")
 """A packed result of `workflow.begin` has a boolean that is followed by a time."""
 
@@ -105,6 +111,7 @@ def without_stale_ids(connection: apsw.Connection, result: Any) -> Any:
     if type(result) is not list:
         return result
     match result:
+        # [unique_key, entries, restarts, is_cancelled, submitted_ms, ...]
         case [str(unique_key), int(), int(), bool(), int(), *_]:
             is_in_use = connection.execute(
                 "SELECT 1 FROM job_queues AS q CROSS JOIN jobs AS j"

@@ -1,5 +1,10 @@
 """Scan every place of the state that can hold a copy of a value, in bounded slices.
 
+An *erasure* removes a key's old values, or one event's payload, from the state. Each `erasure.step`
+runs one `Slice`, which works until its budget is spent and then stores its position. A *place* is a
+function that scans one table. The `Tracer` (events.py) decides what is affected, and *marks* the
+revisions of those events and jobs, so that rows which refer to them are erased too.
+
 A round visits the places in order, with the log last. Copies move meanwhile: a redrive takes one
 from a dead letter to the log, and a failure brings it back. So rounds repeat until one finds
 nothing. The log and the jobs only grow at their end, and later rounds resume there. A pause between
@@ -108,8 +113,11 @@ class Slice:
         self._budget -= _CHANGE_COST
 
     def _follow_queue(self, queue: str, is_changed: bool = False) -> None:
-        """Erase what veto rules have made of a queue's jobs so far. It names no job and may precede
-        the submission, so the next round reads the whole log."""
+        """Extend the erasure to the events in which veto rules may quote a queue's jobs.
+
+        Those events name only the queue, and may precede the job's submission. So the next round
+        reads the whole log again.
+        """
         queues = self._tracer.queues
         if not self._tracer.follows_origins or (queue in queues and not is_changed):
             return
@@ -422,6 +430,7 @@ class Slice:
         """Check whether a result contains an erased version of the key."""
         if not isinstance(result, list):
             return False
+        # A key's row is [key, value, create_revision, mod_revision, ...]. etcd's has a binary key.
         if len(result) >= 6 and isinstance(result[1], bytes) and type(result[3]) is int:
             if isinstance(result[0], bytes):
                 subject = self._erasure.subject
@@ -486,10 +495,14 @@ def _without_veto_reasons(result: Any) -> Any:
 
 
 def position(erasure: Erasure) -> dict[str, Any]:
-    """Return the position of an erasure's scan. `log` is the last revision that it has read.
+    """Return the position of an erasure's scan.
 
-    An event's erasure may also have `origin`: the first write of a value that later puts kept.
-    `Slice._follow_queue` adds `queues` and `rewind`.
+    - `place`: the index of the current place.
+    - `after`: the last primary key that was visited there. `job` is the same for the jobs.
+    - `log`, `log_end`: the last revision that was read, and the one at which this round ends.
+    - `repeat`: whether this round has found anything, so that another must follow.
+    - `origin` (optional): the first write of an erased value that later puts kept.
+    - `queues`, `rewind` (optional): see `Slice._follow_queue`.
     """
     if erasure.scan:
         return dict(msgpack.unpackb(erasure.scan))

@@ -1,4 +1,8 @@
-"""The replicated record of erasures, and of the nodes that have purged their files."""
+"""The replicated record of erasures, and of the nodes that have purged their files.
+
+An erasure removes a value in two phases. A scan first removes all copies from the replicated state,
+and sets `done_index`. Each member then *purges* the deleted bytes from its files, and reports that.
+"""
 
 from __future__ import annotations
 

@@ -62,7 +62,11 @@ def parts(args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
 
 
 def applied_items(args: list[Any], succeeded: bool, results: list[Any]) -> Iterator[list[Any]]:
-    """Yield the operations that a transaction has applied, given its outcome."""
+    """Yield the operations that a transaction has applied, given its outcome.
+
+    `args` is `[compares, success, failure]`, and the result of a nested transaction is
+    `[revision, succeeded, results]`.
+    """
     branch_at = 1 if succeeded else 2
     for item, result in zip(args[branch_at] if results else (), results, strict=True):
         if item[0] == TXN:
@@ -116,6 +120,7 @@ def problem(compares: Any, success: Any, failure: Any, version: int) -> Rejectio
 def _shape_problem(
     compares: Any, success: Any, failure: Any, list_max: int, parts_left: list[int], version: int
 ) -> Rejection | None:
+    """Validate one level. `parts_left` holds one counter, which all nested levels share."""
     if not (compares.__class__ is success.__class__ is failure.__class__ is list):
         return malformed("etcd.txn: expected lists of compares and of operations")
     longest = max(len(compares), len(success), len(failure))

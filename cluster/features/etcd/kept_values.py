@@ -1,7 +1,8 @@
 """Puts with etcd's `ignore_value`, which write the stored value of a key again.
 
-Their events do not show that. So a table has each run of writes with one value, from the put that
-sent it to the last one that kept it, and an erasure of one of them covers the run. Pure code.
+Erasing one write must also erase the other writes of the same value, but the event of such a put
+looks like any other. So a table records each *run*: the writes of a key from the put that sent a
+value to the last one that kept it. An erasure of one of them covers the run. Pure code.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
 
 SINCE: Final = 11
 """The entry version from which a kept value counts toward quotas, and erasure finds it."""
-TRIMMED_MAX: Final = 8  # runs without events that a new one deletes, so no timer is needed
+# Each new run deletes this many runs whose events retention has removed, so no timer is needed.
+TRIMMED_MAX: Final = 8
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS kept_values(

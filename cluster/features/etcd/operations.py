@@ -1,4 +1,13 @@
-"""The operations that switch the key history on and off, compact it and bound it."""
+"""The operations that switch the key history on and off, compact it and bound it.
+
+The *key history* has a row for each change of a key, and serves etcd's watches and reads at past
+revisions (cluster/core/machine/key_history/history.py). It is on while any member *declares* an
+etcd port. Its *floor* is etcd's compaction revision, and its *head* is the newest change. A row's
+`shared` is the revision that etcd's clients see, and `total_bytes` is a running sum of row sizes.
+
+Compacting only raises the floor. The leader's timer then proposes `trim`, which deletes the rows
+below it in slices. The *header* that operations return is `[head, Raft term]`.
+"""
 
 from __future__ import annotations
 
@@ -145,6 +154,7 @@ def trim(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
         "floor": floor,
     }
     columns = "SELECT revision, shared, steady_ms, total_bytes FROM key_history h"
+    # Find the newest change that is too old or beyond the size limit. It becomes the floor.
     excess = execute(
         f"SELECT max(shared) FROM ({columns} WHERE {history.since(':floor + 1')} ORDER BY revision"
         " LIMIT :rows) WHERE steady_ms <= :before_ms OR total_bytes < :bytes_from",

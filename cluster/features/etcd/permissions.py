@@ -1,4 +1,8 @@
-"""The grants that etcd's requests require. Every branch of a transaction counts."""
+"""The grants that etcd's requests require. Every branch of a transaction counts.
+
+A `Need` is one permission that a request requires. etcd's keys are bytes, whereas grants cover
+prefixes of text, so each range is first widened to text. items.py describes a transaction's parts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""The requests that read keys and the cluster's state for etcd's clients."""
+"""The requests that read keys and the cluster's state for etcd's clients.
+
+A single key is read at once. A range is returned as `Postponed`, which makes the client port queue
+it: a cheap page is read on the event loop (`Kind.PAGE`), and a long scan in a thread
+(`Kind.SEARCH`).
+
+A page is `(revision, term, rows, more, total, options for the next page)`. In key order, the next
+page normally starts `after` the last key. Otherwise it must `skip` the earlier rows. To avoid
+sorting again for each page, the sorted list of row ids (the *order*) is cached in `context.orders`.
+`bounds` has the oldest (`floor`) and the newest (`head`) revision at which keys can be read.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The keys at a revision are the stored ones that have not changed since, and the values that later
 changes replaced. A key whose TTL has passed stays visible until its expiry has a revision.
+
+A read has two steps. `read_order` filters and sorts the range without loading values, and returns
+its *order*: a packed list of row ids and revisions. `read_ordered` then loads one page of those
+rows. `shared` translates a stored revision into the one that etcd's clients see.
 """
 
 from __future__ import annotations
@@ -241,6 +245,7 @@ def _order_query(
         replaced = select(_OLD_COLUMNS, "0, old_mod", f"key_history h WHERE {in_range}")
         rows += f" AND {_IS_UNCHANGED} UNION ALL {replaced} AND {_WAS_REPLACED}"
     order = "sorted" + " DESC" * descending + ", key" * (sort != "key")
+    # Pack all rows into one blob, in the format of _POSITION.
     packed = "unhex(group_concat(printf('%016x%016x', id, mod_revision), ''))"
     limit = "" if is_whole else "LIMIT :limit"  # without one, SQLite uses its faster merge sort
     return f"SELECT {packed} FROM ({rows} ORDER BY {order} {limit})"

@@ -2,6 +2,10 @@
 
 All compares, nested ones too, are decided before the first write, and reads see earlier writes.
 Each change is an ordinary event, and all of them share one revision in the key history.
+
+A transaction runs during apply, so it must be short. It has a budget of *steps* for the rows that
+it scans, returns and deletes, and is rejected if it exceeds that. Each operation's result begins
+with the newest revision of the keys (`head`), as etcd's response header does.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ _PASSED_STEPS: Final = 3  # a row that a compare or a range scans
 _RETURNED_STEPS: Final = 8
 _DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key, and up to 8 for its value
 _LEASED_STEPS: Final = 16
+# A deleted key that holds a lock or waits for one, which may hand the lock over.
 _CONTENDER_STEPS: Final = 80
 _STEPS_MAX: Final = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
 _TOO_COSTLY: Final = Rejection(

@@ -1,7 +1,12 @@
 """Present `etcd.txn` to veto rules as a native put or delete for each key that it may change.
 
-The keys of a deleted range and the value or expiry that a put keeps come from the state, so the
-verdict holds only while that state does.
+Veto rules can refuse a write. A node evaluates them before it proposes the request, and attaches
+the result (the *verdict*) with the revisions of the keys that it has read. Here the state decides
+which keys a range delete removes, and which value or expiry a put keeps. `inputs` lists those
+dependencies, so that apply can reject a verdict that is out of date.
+
+A part is `["put", key, value, lease, prev_kv]`, where a nil value or lease keeps the stored one, or
+`["delete", key, end, prev_kv]`, where an empty end means one key.
 """
 
 from __future__ import annotations
@@ -55,6 +60,7 @@ def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str,
                 value = stored.value if value is None else value
                 if lease is None:
                     lease, expiry = stored.lease, _kept_expiry(connection, name)
+            # The arguments of a native put: [key, value, ttl_ms, expected_revision, lease].
             yield kind, [name, value, expiry, None, lease or None], part
 
 

@@ -1,4 +1,7 @@
-"""The cluster status that the node reports to its port, which needs no credentials."""
+"""The cluster status that a node reports to the process that serves etcd's API.
+
+That process has no credentials of its own, so it could not request the status like a client.
+"""
 
 from __future__ import annotations
 

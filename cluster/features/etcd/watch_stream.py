@@ -1,5 +1,9 @@
 """Serve `etcd.watches`: a stream of watches that share one window of credits.
 
+A client opens a stream, and adds watches to it with `etcd.watch`. A watch is *lagging* while the
+key history may have changes that it has not read. The client port calls `pump`, which reads one
+bounded step for each lagging watch in turn, for as long as the client has granted credits.
+
 Credits are bytes, so a client that does not read costs one window however many watches it has.
 docs/reference/protocol-etcd.md describes the messages.
 """
@@ -155,6 +159,8 @@ class WatchStream(Stream):
             size += sum(len(kv.key) + len(kv.value) for kv in (change.kv, change.prev) if kv)
             is_last = count == len(changes)
             if is_last or size >= CREDIT_BYTES_MAX:
+                # (credits used, the revision up to which the watch is now complete or None,
+                # changes)
                 message = size, watch.position - 1 if is_last else None, changes[first:count]
                 messages.append((watch.request_id, message))
                 self._credits -= size

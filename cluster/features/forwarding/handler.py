@@ -3,6 +3,10 @@
 `plan` decides what to send and how to split it into transactions. Each handler's position is stored
 in a key of the target cluster, in the same transaction as the events and changes. Nothing is
 therefore applied twice, however long after a lost response it is retried.
+
+A handler with the setting `keys` is a *mirror*: it first copies all keys below that prefix, and
+then forwards their changes. Any other handler publishes its events in the target. If the target was
+restored from a backup, the handler rewinds to the position in that backup.
 """
 
 from __future__ import annotations
@@ -80,6 +84,7 @@ class Forwarder:
         prefix: str | None = settings["keys"]
         # A mirror without a position copies all keys anyway.
         copies_all = prefix is not None and not position.revision
+        # A position that was written under an earlier id of the target has come from a backup.
         if origin_of(target_id, position.revision) != target_id and not copies_all:
             await _follow_restore(context, target)
         await self._report_second_routes(context, client, target_id)

@@ -1,4 +1,9 @@
-"""Commit a handler's steps in the target cluster."""
+"""Write forwarded events and key changes to the target cluster.
+
+A *step* (plan.py) is one transaction there. It also updates the key that stores the handler's
+*position*, and applies only if that key is unchanged. So no step is applied twice. If the target
+finds a step too large, the remaining items are planned again in steps of half that size.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The client port's part of calls and timers: default topics, waits for outcomes, and listings."""
+"""The client port's part of calls and timers: default topics, waits for outcomes, and listings.
+
+A *call* sends an event to one hook, and returns that hook's result (calls.py). Applying `hook.call`
+yields only `[call_id]`, which means that the call is pending. `CallWaiters.hold` delays that
+response briefly, in case the outcome `[call_id, status, payload, content_type]` follows. If it does
+not, the client polls with `call.wait`. A *timer* is a delayed event that a hook has set for itself.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +44,12 @@ _UNKNOWN: Final = Rejection("unknown_call", "the outcome of this call is no long
 def resolve_topic(
     connection: apsw.Connection, name: str, args: list[Any], grants: Grants | None
 ) -> bool:
-    """Give a call without a topic the only one of its handler, for grants and veto rules."""
+    """Fill in the topic of a call that names none, if its handler has exactly one.
+
+    This happens before the request is checked, because grants and veto rules need the topic.
+    """
     match args:
+        # [topic, key, payload, content_type, headers, handler, timeout_ms]
         case [None, _, _, _, _, str(handler), _]:
             definition = callable_hooks.find(connection, handler, None)
             if definition is None or validate_topic(definition.pattern.text):
@@ -90,7 +100,9 @@ class CallWaiters:
             call_id = ended.popleft()
             for caller, done in self._waiting.pop(call_id, {}).values():
                 found = self._outcome(call_id, caller)
-                done([call_id] if found is _UNKNOWN else found)  # an error would seem definite
+                # Report a missing outcome as pending: an error would say that the call had no
+                # effect.
+                done([call_id] if found is _UNKNOWN else found)
         self._server.callers.flush()
 
     def _outcome(self, call_id: int, caller: Caller) -> object:

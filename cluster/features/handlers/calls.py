@@ -1,4 +1,10 @@
-"""The operations of calls: make one, finish it with its hook's effects, and expire it."""
+"""The operations of calls: make one, finish it with its hook's effects, and expire it.
+
+A *call* is an event that is addressed to one hook, whose caller waits for the result. Its id is the
+revision of that event, and it has a row with a deadline. The hook's writes (its *effects*) are
+committed together with `call.finish`, which stores the outcome in the row. After the deadline,
+`call.finish` is rejected and the effects with it, so an expired call has changed nothing.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +120,7 @@ def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
 
 
 def _end(apply: ApplyContext, outcome: list[Any], key_digest: bytes | None) -> None:
+    """Store an outcome for a while, also under the call's idempotency key if it has one."""
     call_id, status = outcome[:2]
     kept_until_ms = apply.steady_ms + REPLY_KEPT_MS
     call_table.end(apply.connection, outcome, kept_until_ms + -kept_until_ms % _DELETION_STEP_MS)

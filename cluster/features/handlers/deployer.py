@@ -1,4 +1,16 @@
-"""Check the hooks that a worker declares, and deploy them in its name."""
+"""Check the hooks that a worker declares, and deploy them in its name.
+
+A *worker* is a user's process that connects to a node and runs hooks. For each hook, `accept`
+parses the declaration, checks the worker's grants and who owns the name, and proposes
+`hook.deploy`. That registers the hook's *policy*: its pattern, version and other replicated
+settings.
+
+Old and new code overlap during a rolling deploy, and only one policy is *active*. A worker's hook
+that conflicts with it is *superseded*, and gets no events. The hook is *attended* while the active
+policy has a worker. When it has none, `take_over_unattended` deploys this worker's policy again,
+which is how a rollback works. *Predecessors* and *successors* in `deploys` are the handlers whose
+backlog a hook takes over or has handed on, as after a rename.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,18 @@
 """The operations that send hooks on keys their existing keys and their retries.
 
-The leader proposes a *round* of a pass when the hook has finished the previous one. So a pass runs
-at the hook's pace, and a new change never waits for more than one round. Retries wait only for
-their backoff. In entries before `EXACT_SINCE` they are a part of the rounds.
+A *hook on keys* gets every key below a prefix, and then each change. Its *feed* is the row that has
+its progress (hooks/replicated/key_feeds.py). The leader's timer proposes `hook.feed` whenever
+`next_due` finds one of these steps:
+
+- A *round* emits events for the next keys of a *pass*, which is one scan over all existing keys. It
+  begins when the hook has finished the previous round. So a pass runs at the hook's pace, and a new
+  change never waits for more than one round.
+- A retry of *held* keys, which are those that the hook has failed to handle. An unchanged key is
+  *offered* to the hook again without a new event, and a changed one is *resumed* with an event.
+- Taking the partitions from their current owners (`fence`) before the hook starts over.
+
+Retries wait only for their backoff. Before entry version 14 (`feed.is_exact` is false), they are a
+part of the rounds.
 """
 
 from __future__ import annotations
@@ -41,6 +51,8 @@ class _Round:
     def __init__(self, apply: ApplyContext, feed: Feed) -> None:
         self._apply = apply
         self._feed = feed
+        # The revision of the round's last event in each partition, to see when the round is
+        # finished.
         self._ends: dict[int, int] = {}
         self._size = 0
         self._bytes = 0

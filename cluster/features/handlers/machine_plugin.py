@@ -1,4 +1,8 @@
-"""The state machine plugin for handlers."""
+"""The state machine plugin for handlers.
+
+It registers their tables, and what happens at an upgrade or a change of members. A *view* returns
+the state that a permission check has relied on, so that apply can verify that it is unchanged.
+"""
 
 from __future__ import annotations
 

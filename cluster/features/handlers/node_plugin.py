@@ -1,4 +1,8 @@
-"""Handlers on a node: workers and their permissions, slow nodes, calls, and the leader's timers."""
+"""Handlers on a node: workers and their permissions, slow nodes, calls, and the leader's timers.
+
+This module only connects those parts to the node. To *expedite* is to ask the node that runs a
+handler to commit an event's completion as soon as it has finished, because a client waits for it.
+"""
 
 from __future__ import annotations
 

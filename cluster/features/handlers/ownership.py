@@ -1,4 +1,11 @@
-"""The operations with which workers deploy handlers, and owners give them up."""
+"""The operations with which workers deploy handlers, and owners give them up.
+
+A *worker* is a user's process that runs hooks. Its node proposes `hook.deploy` with each hook's
+*policy*: its pattern, version and other replicated settings. The worker's principal then owns the
+name, and other principals are refused until an operator *releases* it. If the policy loses against
+the registered one, that one stays *active*. A worker that stops cleanly *withdraws*, so that older
+code can take over without a grace period.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +42,11 @@ def deploy(
     is_reserved: Any,
     is_rollback: Any,
 ) -> bool | Rejection:
-    """Apply `hook.deploy`. The actor becomes the handler's owner."""
+    """Apply `hook.deploy`, and return whether the policy is active. The actor becomes the owner.
+
+    `key_prefixes` limits the hook to the keys that its owner may read. `is_reserved` says that a
+    `handlers.manage` grant covers its name, and `is_rollback` lets it replace a newer version.
+    """
     connection, owner = apply.connection, apply.actor
     reported = parse([[policy, enabled, None]])
     if isinstance(reported, Rejection):
@@ -105,7 +116,7 @@ def release(apply: ApplyContext, handler: Any) -> bool | Rejection:
 
 
 def refuse(apply: ApplyContext, code: Any, detail: Any) -> Rejection:
-    """Apply `hook.refuse`."""
+    """Apply `hook.refuse`, which always fails. It replaces effects that a worker may not apply."""
     is_valid = _are_strings([code, detail])
     return Rejection(code, detail) if is_valid else malformed("hook.refuse: expected two strings")
 

@@ -1,7 +1,12 @@
 """What the grant `handlers.manage:NAMES` allows: deploying hooks, and operating those of workers.
 
-The column `for_deployer` of tremula/requests/ names a rule in this file. It applies only to a
-caller that lacks the request's usual permission.
+Requests about handlers normally need a cluster-wide grant, such as `handlers`. A *deployer* has
+only `handlers.manage` for some names. It may send those requests for a hook that a worker has
+deployed under such a name, provided that it may also read the hook's events.
+
+The column `for_deployer` of tremula/requests/ names one of `_RULES`, which applies only to a caller
+that lacks the request's usual permission. A rule finds the handler in the arguments, and lists any
+further *needs* (required permissions). A `concealed` need does not reveal its scope in a denial.
 """
 
 from __future__ import annotations
@@ -170,7 +175,7 @@ def _needs_for_own_replay(
 def _needs_as_reader(
     row: Request, args: Args, grants: Grants, connection: apsw.Connection
 ) -> list[Need] | None:
-    """Events of any topic may have the key of a story, which checks each of them."""
+    """Allow `hooks.story` for a reader of any topic. That request checks each event itself."""
     actions = {each.action for grant in grants for each in grant.all}
     return [] if "topics.read" in actions else None
 

@@ -24,6 +24,7 @@ PROBE_PAUSE_S: Final = 0.5
 ALL_SLOW_PAUSE_S: Final = 10.0  # probes must not add to the load of a slow cluster
 PROBE_TIMEOUT_S: Final = 10.0
 REPORT_VALID_S: Final = 3 * PROBE_TIMEOUT_S  # a slow peer may have restarted
+# The write that is timed: a keepalive for no member, without a session. It changes nothing.
 _WRITE: Final = operations.pack(client_id=0, request_seq=0, name="group.keepalive", args=[""])
 
 

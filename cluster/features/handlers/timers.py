@@ -1,4 +1,10 @@
-"""The operations of timers: delayed events with a name, which go to the hook that has set them."""
+"""The operations of timers: delayed events with a name, which go to the hook that has set them.
+
+A hook sets or cancels a timer as one of its effects. A timer has a row beside its delayed event,
+identified by the handler, a key and a name. The row's *owner* is the id of the handler's consumer
+group and pattern. When the timer fires, the hook's effects include `timer.finish`, which fails if
+the row is gone. So a timer that was cancelled or replaced after it fired has no effects.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +52,7 @@ def set_timer(
 
 
 def _owner_of(apply: ApplyContext, topic: str) -> int:
-    """The handler may have been changed, renamed or removed since its attempt."""
+    """Return the owner for a new timer. Its handler may have changed since the attempt began."""
     handler = callable_hooks.committing_handler(apply)
     assert handler is not None, "`cancel` has checked it"
     pattern = ">"

@@ -1,7 +1,13 @@
-"""The cluster as the hook service of one worker sees it: with the worker's rights.
+"""Limit a worker's hooks to the rights of that worker.
 
-Its checkpoints take the path of a client's, so grants, quotas and veto rules apply to the effects,
-and apply refuses them if the rights have changed since they were checked.
+A *worker* is a user's process that runs hooks. Its node runs a hook service for it, which reaches
+the cluster through a `WorkerPort`. The port redacts events and refuses reads outside the grants.
+
+The service commits finished events in a *checkpoint*. That has a *unit* for each event with
+effects: the writes that the hook returned. The port checks each unit, and replaces a forbidden one
+with `hook.refuse`, so that only its event becomes a dead letter. The checkpoint is then proposed
+like a client's request, so quotas and veto rules (`node.gate`) apply. Apply refuses it if the
+rights or the rules have changed since, and the port checks it again.
 """
 
 from __future__ import annotations
@@ -94,7 +100,9 @@ class WorkerPort:
         """See `ClusterPort`."""
         if name != _CHECKPOINT or not arguments[3]:  # no effects
             return await self._node.hooks.submit(name, arguments, actor=actor)
+        # The optional fifth argument is passed on unchanged.
         group, member, partitions, units, *chains = arguments
+        # Wait if the effects write a key that a conflicting transaction has reserved.
         if (delays := self._node.client.delays) is not None and delays.is_on:
             await delays.wait(name, arguments)
         while self._may_work_on(group):

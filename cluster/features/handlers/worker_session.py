@@ -1,5 +1,11 @@
 """The session of one worker: its messages, its lease, and the life of its hook service.
 
+A *worker* is a user's process that runs hooks. It opens a stream with `hooks.attach`, and the node
+starts a hook service for it. That service joins the hooks' consumer groups, and sends each attempt
+down the stream. Outcomes and heartbeats come back in `hooks.report`. The worker may run attempts
+only during its *lease*, which heartbeats renew. To *drain* is to finish the running attempts and
+start no more.
+
 The worker measures its lease from when it sent a heartbeat, and the node from when that arrived.
 The lease never outlasts that of the service's group membership, and the service leaves its groups
 only once no attempt can still run. So a worker stops before its partitions move.
@@ -166,7 +172,10 @@ class WorkerSession:
         self.drain()
 
     def _note_loss(self) -> None:
-        """A worker that is killed during its drain is being replaced, so no event is to blame."""
+        """Remember which events were running when the worker vanished: one may have crashed it.
+
+        A worker that is killed while it drains is being replaced, so no event is to blame.
+        """
         if self._has_begun and not self._draining.is_set():
             self._lost = self._runner.running()
 

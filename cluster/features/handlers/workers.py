@@ -1,4 +1,9 @@
-"""The requests with which workers run hooks, and the sessions of all workers of a node."""
+"""The requests with which workers run hooks, and the sessions of all workers of a node.
+
+A *worker* is a user's process that runs hooks. `hooks.attach` opens its session
+(worker_session.py). To *drain* a session is to let its running attempts finish, and then to end it
+with an error that makes the worker connect to another node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The operations on job definitions, and who may change them."""
+"""The operations on job definitions, and who may change them.
+
+When a worker joins a queue, it registers its functions with `job.define`. A *definition* has the
+default options for jobs of one name or pattern. A function may also declare schedules. A definition
+belongs to the principal that registered it, and is protected from other principals while access
+control is on. All nodes count as one owner.
+
+`program` names the application that a worker belongs to, and `queues` lists the queues that it
+serves. The schedules that this program has declared in any other queue are *withdrawn*.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +95,9 @@ def define(
     job_schedules.retry_refused(connection, found.id)
     if program is not None and queues is not None:
         job_schedules.withdraw(apply, owner, program, _groups([queue, *queues]))
-    backfill.advance(apply)  # so that a small backlog need not wait for the timer
+    # Apply the new defaults to waiting jobs now, so that a small backlog need not wait for the
+    # timer.
+    backfill.advance(apply)
     return {
         name: other
         for name, other in refused.items()

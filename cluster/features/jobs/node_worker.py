@@ -1,7 +1,8 @@
 """Let a node work on jobs with the client's job loop, without a connection.
 
 The node proposes through its local client, which also works during shutdown, so that the outcomes
-of its jobs are recorded. Its fetches are parked with those of its client port.
+of its jobs are recorded. Its requests for jobs (fetches) wait in the same queue as those of remote
+workers.
 """
 
 from __future__ import annotations

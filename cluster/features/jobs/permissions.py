@@ -1,4 +1,11 @@
-"""The grants that jobs require, and the redaction of jobs that contain an event."""
+"""The grants that jobs require, and the redaction of jobs that contain an event.
+
+The request table refers to the functions in `RULES` by name. Those in `needs` list the permissions
+that a request requires, and those in `redactions` hide parts of its result.
+
+A job that a handler or a workflow trigger has made contains data of an event. Reading that data
+requires the grant for the event, in addition to `jobs.read` for the queue.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """The operations that grant, renew, revoke and expire leases.
 
+As in etcd, a lease is a TTL that several keys share. They are deleted when it expires or is
+revoked. Its deadline is on the *elapsed* clock, which stands still while the cluster has no leader.
+
 Only the deletion of keys emits events. Permissions are checked at the client port
 (permissions.py), and the owner again here.
 """

@@ -3,6 +3,9 @@
 Renewing a lease keeps its keys alive, and revoking it deletes them. So both need `keys.write` for
 every attached key, and `leases.manage` unless the caller owns the lease. Attaching a key needs the
 same, because it uses up the lease's capacity and changes who may renew it.
+
+A request first yields a placeholder, a `Need` whose `resource` is the lease's id. `resolve` then
+looks up the lease, and replaces the placeholder with the permissions that this caller requires.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ def _attach(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _targets(args: Args, grants: Iterable[Grant]) -> list[Target]:
+    """Make apply verify that the lease still has no key outside the caller's prefixes."""
     prefixes = writable_prefixes(grants)
     return [] if "" in prefixes else [("lease", [args.id, prefixes])]
 

@@ -1,7 +1,8 @@
 """The replicated tables of leases, and the hooks that account for their keys.
 
-A lease is alive until the elapsed clock reaches its deadline. After that nothing can renew it or
-attach to it. Its row and its keys stay until `kv.expire_leases` deletes them together.
+A lease is a TTL that several keys share. It is alive until its deadline on the *elapsed* clock,
+which stands still while the cluster has no leader. After that nothing can renew it or attach to it.
+Its row and its keys stay until `kv.expire_leases` deletes them together.
 """
 
 from __future__ import annotations

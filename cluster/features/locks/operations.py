@@ -1,7 +1,10 @@
 """`lock.acquire` and `lock.release`: a put and a delete that also cause the lock's events.
 
-Each can grant or revoke the lease as well, so that taking a free lock and handing it over are one
-commit each.
+As in etcd, a client joins the queue of a lock by writing the key `NAME/LEASE` under that lease
+(queue.py). The revision of that put is its fencing *token*, and the oldest keys hold the lock.
+
+Each operation can grant or revoke the lease as well, so that taking a free lock and handing it over
+are one commit each.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """Serve `lock.wait`: respond to a contender in the step that changes its state.
 
+A *contender* is a client that holds a lock or waits for it, identified by its fencing token. It
+sends the state that it knows, and the response is delayed until that state changes or the wait
+times out.
+
 Apply lists the contenders that it changed, so a handover wakes only those, and other entries cost
-the waiters nothing.
+the waiters nothing. If that list has overflowed, all waiters are checked.
 """
 
 from __future__ import annotations

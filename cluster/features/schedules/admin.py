@@ -1,6 +1,9 @@
-"""Schedule requests that need time zone data, which the node applies before proposing them.
+"""Serve the requests that add, resume, run and list schedules.
 
-Nothing fires here; the leader's timers do that.
+A schedule applies its effects at each *slot*, which is a time that its cron expression or interval
+selects. Computing slots needs time zone data, which may differ between nodes, so apply cannot do
+it. The node that gets the request computes them, and proposes them as arguments. Regular firings
+come from the leader's timers, and not from here.
 """
 
 from __future__ import annotations

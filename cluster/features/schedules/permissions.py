@@ -1,4 +1,10 @@
-"""The grants that schedules require, which include those of their effects, and their redaction."""
+"""The grants that schedules require, which include those of their effects, and their redaction.
+
+A schedule's *effects* are the writes that the cluster applies each time it fires, as
+`[name, args]`. A caller who adds or runs a schedule must therefore be allowed to make those writes.
+A caller who may neither read nor write their data sees only the keys, topics and queues that they
+name.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +96,7 @@ def _schedules(page: list[Row], request: Redacting) -> list[Row]:
 
 def _target(effect: str, position: int, argument: Any) -> Any:
     """Keep the key, topic, queue or job name of an effect."""
+    # The name is the first argument. `job.submit` has two: the queue and the job's name.
     name_count = 2 if effect == "job.submit" else 1
     is_name = isinstance(argument, str) and position < name_count
     return argument if is_name else blank(argument)

@@ -1,5 +1,11 @@
 """Evaluate the conditions and schemas of veto rules, and select the code that must be called.
 
+A *veto rule* can refuse a write before it is proposed. It is a condition, a JSON schema, or code.
+gate.py turns a request into *items*, one for each write, and groups those that fail together in a
+`Verdict`. `Rules` shows each item to the rules as the event that it would cause. An objection of an
+enforced rule becomes the verdict's `refusal`, and others become its `notes`. The verdict also lists
+the revisions of the keys that the rules have read, so that apply can see if it is out of date.
+
 The work is written as generators. They yield None after each small step, so that the caller can let
 other tasks run, and they yield each evaluation that is too costly for the event loop; the caller
 runs it before it continues. Pure code, no I/O.

@@ -1,12 +1,16 @@
 """Evaluate veto rules for requests on their way from the client port to the log.
 
-A request is proposed with its verdict (cluster/features/vetoes/operations.py). If a rule rejects
-it, the rejection is proposed in its place. If a rule or a key has changed in the meantime, the
-rules are evaluated again. If the request is a retry of one that was applied, the client gets the
-first result.
+A *veto rule* can refuse a write. The gate splits a request into *items*, one for each write, and
+evaluates the rules for them (evaluation.py). The request is proposed with the result, its
+*verdict*, which names the version of the rules and the revisions of the keys that they read
+(operations.py). If a rule rejects it, the rejection is proposed in its place. If a rule or a key
+has changed in the meantime, the rules are evaluated again in another *round*. If the request is a
+retry of one that was applied, the client gets the first result.
 
 Most requests are evaluated immediately. One that outlasts the time slice, or needs the worker
-process or a rule's code, continues in its own task.
+process or a rule's code, is *delayed*: it continues in its own task. A *series* (`EACH`) is several
+requests of one client in one operation. If one is refused, the result `SPLIT` makes the client port
+submit them singly.
 
 Without rules, the server bypasses the gate (`is_on`).
 """
@@ -111,7 +115,7 @@ class OwnRules:
 
     @property
     def covers_handlers(self) -> bool:
-        """Whether one of these rules does. Then the writes of handlers wait for them too."""
+        """Whether one of these rules also checks handlers' writes, which then wait as well."""
         return False
 
     def note_rules_changed(self) -> None:
@@ -180,7 +184,9 @@ class VetoGate(WriteGate):
         self._contain_fault = contain
         self._rules: Rules | None = None
         self._calling = 0  # requests that wait for the code of rules
-        self._free_slots = VETO_SLOTS  # for those of them that have left the write window
+        # While such a request holds slots, it does not count toward the node's limit on writes in
+        # flight (the write window).
+        self._free_slots = VETO_SLOTS
         self._delayed = 0  # requests that have a task
         self._order = WriteOrder()
         # Two slices, so that delayed requests cannot use up the time of new ones.
@@ -206,7 +212,7 @@ class VetoGate(WriteGate):
 
     @property
     def covers_handlers(self) -> bool:
-        """Whether an active rule does, or one that this node is about to declare."""
+        """Whether a rule that is active, or about to be declared, checks the writes of handlers."""
         active = self._node.machine.states[RuleCache].active
         is_pending = self.own.has_undeclared and self.own.covers_handlers
         return is_pending or (active is not None and active.for_handlers is not None)
@@ -533,6 +539,7 @@ def _with_verdict(pending: _PendingRequest) -> bytes:
 
 
 def _wrapped(request: _Request, args: list[Any]) -> bytes:
+    """Pack `veto.judged [rules version, key revisions, warnings, name, args]` for a request."""
     return pack(request.client_id, request.seq, WITH_VERDICT, args, request.actor, request.meta)
 
 

@@ -1,8 +1,13 @@
 """Work out the values that the increments of a request write, so that veto rules see them.
 
-A sum is known if it follows from the stored value, to whose revision the verdict is then tied, and
-from earlier writes that are certain to be applied with it. The same holds for the expiry that
-an increment or a put with `keep_ttl` keeps. Pure code, no I/O.
+A veto rule checks a write before it is applied, but an increment names only an amount. `sums` walks
+through the writes (*items*) of a request, tracks the content of each key, and turns each increment
+into the equivalent put. It does the same for a put with `keep_ttl`, whose expiry is the stored one.
+
+The result is known if it follows from the stored value, and from earlier writes that are certain to
+be applied with it. Apply later verifies that the stored value is unchanged. An item inside a
+transaction has `branch = (transaction, number of the branch)`. After the transaction, the keys that
+it may have written are `Unknown`. Pure code, no I/O.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """The state of the keys of one request, as veto rules see it.
 
-Each key is read once, so that all rules see the revision that the verdict names, however long they
-take. A write also sees the earlier writes of its request. Pure code, no I/O.
+A veto rule checks a write (an *item*) before it is applied, and may ask whether its key exists or
+which version it has. Each key is read once, so that all rules see the same revision, however long
+they take. A write also sees the earlier writes of its request. An item inside a transaction has
+`branch = (transaction, number of the branch)`. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ class KeyStates:
         self._machine = machine
         self._stored: dict[str, KeyState] = {}
         self._contents: dict[str, Content] = {}
-        self._kept: dict[str, Item] = {}  # the last change by the effects of earlier events
-        self._changed: dict[str, Item] = {}  # the last change by the items that were ordered last
+        self._kept: dict[str, Item] = {}  # each key's last change among the accepted items
+        self._changed: dict[str, Item] = {}  # the same for the items being evaluated
 
     def stored(self, key: str) -> KeyState:
         """Return the applied state of a key, as it was when the request first read it."""
@@ -74,7 +76,7 @@ class KeyStates:
             changed |= _puts(in_branch)
 
     def accept_changes(self) -> None:
-        """Make the items that were ordered last visible to later ones. No rule rejected them."""
+        """Make the items of the last `link_earlier_changes` visible to later ones: they passed."""
         self._kept |= self._changed
 
     def _after(self, item: Item) -> KeyState:

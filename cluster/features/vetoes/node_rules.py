@@ -1,5 +1,9 @@
 """Declare the veto rules of a node's configuration file to the cluster, and run their code.
 
+A *veto rule* can refuse a write. Rules are replicated, so that every node enforces them. To
+*declare* them is to propose this file's list with `veto.declare`, at the start and after each
+reload.
+
 Until the cluster has the rules, this node accepts no writes (`has_undeclared`), so a rule in a file
 applies from the first write on.
 """

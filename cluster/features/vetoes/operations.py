@@ -1,9 +1,9 @@
 """The state machine's side of veto rules: check the verdict that comes with a request.
 
-A node evaluates the rules for its client's request and proposes it as `veto.judged [version, seen,
-notes, name, args]`. This carries the version of the rules, the revisions of the keys that they
-read, and the objections of rules in warn or audit mode. A rejection (`veto.refuse`) is wrapped in
-the same way.
+A *veto rule* can refuse a write, and a *verdict* is the result of evaluating the rules. A node
+evaluates them for its client's request and proposes it as `veto.judged [version, seen, notes, name,
+args]`. This carries the version of the rules, the revisions of the keys that they read, and the
+objections of rules in warn or audit mode. A rejection (`veto.refuse`) is wrapped in the same way.
 
 Where the state decides which keys a request deletes, `seen` also has the item `ANY_NEW_KEY`: with
 the revision at which a range was listed, or with a digest of a lease's keys.
@@ -126,7 +126,10 @@ def override(apply: ApplyContext, reason: Any, name: Any, args: Any) -> Any:
 
 
 def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted | Rejection:
-    """Return the operation to apply, or a rejection if the rules must be evaluated first."""
+    """Return the operation to apply, or a rejection if the rules must be evaluated first.
+
+    The operation is `(name, args, a function to call first unless the request is a retry)`.
+    """
     active = apply.states[RuleCache].active
     assert active is not None, "there were rules once"
     if name == WITH_VERDICT:

@@ -1,7 +1,12 @@
 """Keep a session's writes to one key, topic or queue in order while veto rules delay one of them.
 
-Other writes pass a delayed one: all anonymous HTTP callers share a session. A retry names the same
-keys as its first attempt, so it waits for that attempt and is not evaluated beside it.
+Evaluating rules can take a while, and a later write must not overtake an earlier one to the same
+target (`item.about`). So each delayed request gets a `Ticket`, and waits for the previous ticket of
+each of its targets.
+
+Writes to other targets do not wait, because all anonymous HTTP callers share one session. A retry
+names the same keys as its first attempt, so it waits for that attempt and is not evaluated beside
+it.
 """
 
 from __future__ import annotations
@@ -55,8 +60,12 @@ class WriteOrder:
         return Ticket(self.last, client_id, items)
 
     async def in_place(self, finish: Callable[[], None]) -> None:
-        """Call `finish` for a request that still holds its ticket. If that splits a series, the
-        single requests take its position, and this waits for them."""
+        """Call `finish` for a request that still holds its ticket.
+
+        `finish` may split a batch of requests and submit them singly. Those must not queue behind
+        the requests that wait for this ticket. So they get an empty order of their own, and this
+        waits for them.
+        """
         later, self.last = self.last, {}
         try:
             finish()

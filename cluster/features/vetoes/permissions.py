@@ -1,4 +1,10 @@
-"""The grants that veto rules require, and the redaction of what their objections quote."""
+"""The grants that veto rules require, and the redaction of what their objections quote.
+
+A *veto rule* sees writes before they are applied, and can refuse them. That could reveal data in
+two ways. A rule with `ask` publishes each write to a topic, so its author must be allowed to read
+those writes. And the reason of an objection may quote a value, so only readers of that value see
+it. The request table refers to the functions in `RULES` by name.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """Represent the changes that a request would make as events for veto rules to evaluate.
 
+A *veto rule* can refuse or rewrite a write before it is proposed. `items_of` splits any request
+into one `Item` for each put, delete, publish, reply or job. `delivery_of` then builds an item's
+event. An item keeps a reference into the request (`holder`), so that a rule can replace the value
+in place. The arguments of a put are `[key, value, ttl_ms, expected_revision, lease, keep_ttl]`.
+
 A rule sees what a handler would get if the request were applied: the same topics, payloads and
 fields (docs/reference/events.md), but before the event exists. Pure code, no I/O.
 """
@@ -99,7 +104,8 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
     """Yield every change that a request could make, in any branch. Hot path.
 
     Raises Malformed for arguments that the state machine would reject, so that nothing bypasses the
-    rules by being misparsed. Raises NotYetHere for a reply whose topic `machine` does not know yet.
+    rules by being misparsed. Raises RequestNotApplied for a reply whose topic `machine` does not
+    know yet.
     """
     try:
         if name == EACH:

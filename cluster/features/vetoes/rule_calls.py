@@ -1,5 +1,10 @@
 """Call the code of veto rules within their time limits.
 
+A *veto rule* can refuse a write. Its code runs like a handler, with one attempt for each write
+(*item*) of the request. Success allows the write, and a final failure is an *objection*. Any other
+outcome is a *failure* of the rule, which its `on_failure` decides. The `Verdict` collects these
+results.
+
 Each rule has its own timeout, and all rules of a request share a budget. When time runs out, the
 caller gets a response whatever the code is doing, so a hung process blocks no request. The time in
 which the handler host replaces an interrupted process does not count.

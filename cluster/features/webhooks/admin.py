@@ -2,6 +2,11 @@
 
 The node generates secrets, validates definitions and verifies receivers. A secret is returned only
 once, to the client that created it.
+
+A stored webhook has a `definition`, with the settings of a handler, and `contents`, with the
+secrets and templates that a configured handler would read from files. Each content is a list of
+`[text, expiry in ms or nil]`, newest first, because two secrets are valid during a rotation.
+`is_verified` is None if the receiver need not be verified.
 """
 
 from __future__ import annotations

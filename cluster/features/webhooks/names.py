@@ -3,8 +3,8 @@
 The client port replaces the name before it authorizes the request, so the permission check, the
 log and the audit trail see only ids. A handler that has exactly the given name takes precedence.
 
-For an owner, a name is one of its own (`ep_acme--shop`), and its owner is the default of requests
-that take one.
+An *owner* is a tenant with a grant such as `webhooks.manage:acme`. For that caller, `shop` means
+`ep_acme--shop`, and requests that list or create webhooks default to the owner `acme`.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ def _complete_for_owner(
     elif row.for_deployer and first in own_handlers(grants, connection):
         return
     elif isinstance(first, str) and not first.startswith(WEBHOOK_PREFIX):
+        # The name may already include its owner. Prefer an id that exists and is the caller's own.
         names = [first, *(owners.qualified(owner, first) for owner in own)]
         ids = [WEBHOOK_PREFIX + name for name in names]
         existing = (each for each in ids if owners.find(connection, each) in own)

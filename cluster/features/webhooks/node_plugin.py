@@ -34,9 +34,11 @@ _METRICS: Final = {
 
 
 def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iterator[Sample]:
-    """Beyond the first ones, those that are disabled or have failed longest keep their series.
+    """Yield the metrics of webhooks, with a bounded number of series.
 
-    A webhook from a file is not registered as one, so it is known by its delivery attempts.
+    The first webhooks by name get a series each. Of the rest, only those that are disabled or have
+    failed longest do, and the others share one. A webhook from a configuration file has no row in
+    `endpoints`, so it is recognized by its delivery attempts.
     """
     rows: list[Any] = connection.execute(
         "SELECT h.name, NOT enabled, max(0, ?1 - coalesce(since_ms, ?1)) / 1000.0 FROM hooks AS h"

@@ -3,6 +3,10 @@
 The column `for_owner` of tremula/requests/ names a rule in this file. It applies only to a caller
 that lacks the request's usual permission. A request about any other webhook is refused for that
 permission, whether or not the webhook exists.
+
+A rule is a pair of functions. The first returns the owners of the webhooks that the request is
+about. The second lists the permissions (*needs*) for the events that the request would send or
+show.
 """
 
 from __future__ import annotations

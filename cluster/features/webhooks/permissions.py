@@ -1,4 +1,10 @@
-"""The grants that operators need for webhooks, and the redaction of deliveries."""
+"""The grants that operators need for webhooks, and the redaction of deliveries.
+
+The request table refers to the functions in `RULES` by name. Those in `needs` list the permissions
+that a request requires, and those in `redactions` hide parts of its result. A receiver may echo an
+event in its response, so errors and headers are shown only to callers who may read that event.
+owner_permissions.py has the rules for tenants, who manage only their own webhooks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""The leader's timer for workflows: timeouts, and all work that grows with the size of a run."""
+"""The leader's timer for workflows: timeouts, and all work that grows with the size of a run.
+
+A *run* is a job that executes a workflow, and its *entries* record its steps, waits and children.
+One apply must be short, so an operation that concerns many entries or children only adds a row to
+`workflow_tasks`. While `next_due` finds work, the leader proposes `workflow.due`. That does a
+bounded amount of three things: it delivers matched events to their waits, ends the entries whose
+time has come, and advances the tasks. A task is `(kind, run, number, last child handled)`; see
+`table.Task`.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +69,7 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
     ).fetchall()
     for entry in (Entry(*row) for row in rows):
         entry.revision = apply.base_revision if entry.kind == "wait" else None
+        # After a long wait, the run's earlier writes no longer count toward the loop limit.
         if apply.wall_ms - entry.started_ms >= NEW_CHAIN_DELAY_MS_MIN:
             chains.restart_job(apply, entry.run)
         journal.resolve(apply, entry, _STATE_WHEN_DUE[entry.kind])

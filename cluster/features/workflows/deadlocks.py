@@ -1,4 +1,14 @@
-"""Detect a child that could never start, because the holder of its key waits for it."""
+"""Detect a child that could never start, because the holder of its key waits for it.
+
+Jobs with the same order key run one at a time, and the one that *holds* the key has `leads = 1`. A
+workflow run keeps its key while it waits for its children, so a child with that key would wait
+forever.
+
+Before children are submitted, `would_deadlock` searches the wait-for graph. It starts at the
+holders of their keys, and follows what each of those waits for. There is a cycle if it reaches the
+submitting run, or an ancestor that waits for that run. The search is bounded, so it can miss a
+large cycle.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,14 @@
 """The details that a worker records besides outcomes, so that a replay sees the same history.
 
+A workflow function is resumed by *replaying* it against its journal, which has an *entry* for each
+step or wait. The details of an entry are:
+
+- `fingerprint`: a checksum of the call's arguments.
+- `is_in_branch`: a concurrent task of the function has made the call.
+- `is_cleanup`: the call runs even in a cancelled run, as it does while an exception is handled.
+- `position`: the order in which the function received the outcomes. It is known only afterwards, so
+  a later request brings it as a *receipt*, `[name of the entry, position]`.
+
 These are tables of their own, because the tables of entry version 11 cannot be altered.
 """
 

@@ -1,4 +1,17 @@
-"""Add entries to a run's journal, end them, and wake the run."""
+"""Add entries to a run's journal, end them, and wake the run.
+
+A *run* is a job that executes a workflow function. Its *journal* has a named *entry* for each step,
+sleep, wait or set of children, so that a later attempt can replay the function. Only the worker
+that holds the job's lease may write to it (`under_lease`).
+
+An operation calls `open_entry`, fills the entry in, and calls `save`. An entry is READY while the
+worker has to run it, and WAITING while it waits for a time, an event or children. A run that only
+waits is *suspended*, and needs no worker. `resolve` ends an entry's wait, and queues the job again.
+
+A cancellation is first REQUESTED. It is DELIVERED once it has cancelled an entry, so that the
+function's later calls can clean up. A *timer* is an entry for a timeout of the function's event
+loop.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""What the suspension, cancellation and end of a job mean for a run and for a child's parent."""
+"""What the suspension, cancellation and end of a job mean for a run and for a child's parent.
+
+A *run* is a job that executes a workflow function, and records its progress in a *journal*. The job
+queues (pubsub/jobs) know nothing about workflows, and call `Runs` at each point where a run differs
+from an ordinary job.
+
+A run may start jobs as its *children*. One journal entry, the *join*, counts them and ends when all
+of them have ended.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +31,7 @@ from tremula.workflows import entries
 
 
 class Runs(JobExtension):
-    """See `JobExtension`."""
+    """The callbacks through which job queues handle runs. `JobExtension` describes each."""
 
     def __init__(self, apply: ApplyContext) -> None:
         self._apply = apply
@@ -38,7 +46,10 @@ class Runs(JobExtension):
         return origins.published_error(self._apply, job_id, error)
 
     def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
-        """Save the commit of `workflow.begin` if this handler's last job has used its journal."""
+        """Begin the attempt with the fetch if the job is probably a run, which saves a commit.
+
+        It probably is one if this worker's last run of the same name has written to its journal.
+        """
         run = journal.leased_run(self._apply, group, job_id, token)
         query = "SELECT next_number > 1 FROM workflow_runs WHERE handler = ? ORDER BY id DESC"
         if run and self._apply.execute(f"{query} LIMIT 1", (run.handler,)).get:
@@ -46,6 +57,10 @@ class Runs(JobExtension):
         return []
 
     def delay_ms(self, job_id: int, requested_ms: int) -> int | None:
+        """Return how long a job that its worker gives back is delayed, or None until it is woken.
+
+        A worker suspends a run by requesting the longest possible delay.
+        """
         connection = self._apply.connection
         is_suspension = requested_ms == REDELIVERY_DELAY_MS_MAX
         run = table.find_run(connection, job_id) if is_suspension else None

@@ -1,6 +1,11 @@
 """Find the events and signals that have arrived before a wait.
 
-Apply scans only a short stretch of the log: the worker searches the rest through the event index.
+A workflow may send a request in one step and wait for the reply in the next, and the reply may come
+first. So a new wait *looks back*: at the log for events, and at the run's buffer for signals.
+
+A wait has *sources*, each `[kind, name, key, after, searched_to]`. `kind` is "event" or "signal".
+Events after the revision `after` count, and nil means no look-back. Apply scans only a short
+stretch of the log: the worker searches up to `searched_to` through the event index.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Match the events of each log entry against the waits, and copy them into the journals."""
+"""Match the events of each log entry against the waits, and copy them into the journals.
+
+A workflow run can wait for an event with a topic pattern and a key. `WaitIndex` keeps those pairs
+in memory, so that other events cost no query. One event may end very many waits, so a match is
+first stored in `workflow_matches`. `deliver_matches` then ends a bounded number of waits, and the
+leader's timer (background.py) continues with the rest. Each run gets a copy of the event in its
+journal, because retention may remove the original before the run is replayed.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +43,7 @@ def match_events(apply: ApplyContext, batch: log.Batch) -> None:
         index.prune(apply.connection)
     if not index.keys:
         return
+    # If all events of the entry have the same topic and key, the batch need not be decoded.
     terms = apply.shared_terms
     events = [terms] if terms else msgpack.unpackb(batch.blob, use_list=False, strict_map_key=False)
     matches = [

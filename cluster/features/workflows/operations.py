@@ -1,4 +1,13 @@
-"""The operations with which a worker advances a run. Each needs the job's fencing token."""
+"""The operations with which a worker advances a run. Each needs the job's fencing token.
+
+A *run* is a job that executes a workflow function. Its *journal* has a named *entry* for each step,
+so that a later attempt can replay the function without repeating the steps. Most operations here
+open an entry, decide its state, and return `[entry number, state]`. An entry that has ended is
+returned unchanged, so a repeated request is harmless.
+
+`effects` is empty or has one *unit*, `[run, [[operation, args], ...], traceparent?]`. These are the
+writes that commit together with the entry. `call` has the details for replays (details.py).
+"""
 
 from __future__ import annotations
 
@@ -45,7 +54,7 @@ _VETO_REFUSAL: Final = "veto.refuse"  # accepting another internal effect needs 
 
 
 def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
-    """Apply `workflow.begin`."""
+    """Apply `workflow.begin`, and return what the worker needs before it calls the function."""
     if run.has_died:
         retries.reopen_fatal_entries(apply, run)
     run.is_woken = run.has_died = False
@@ -62,6 +71,7 @@ def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
         origin = origins.origin_of(apply.connection, run.id) if has_cause else NO_ORIGIN
         begun.append(origin.start_revision)
     if apply.version >= details.TIMERS_SINCE:
+        # `has_timers`: the cluster can record the timers of the function's event loop.
         begun.append(True)
     return begun
 
@@ -82,7 +92,7 @@ def step(
     retry_ms: Any = None,
     call: Any = None,
 ) -> list[Any] | Rejection:
-    """Apply `workflow.step`. Hot path."""
+    """Apply `workflow.step`: record one attempt of a step, and commit its effects. Hot path."""
     if not (_is_duration(took_ms) and (retry_ms is None or _is_duration(retry_ms))):
         return malformed(f"workflow.step: a duration is at most {DELAY_MS_MAX} ms")
     bytes_max = job_tables.result_bytes_max(apply.version)
@@ -130,7 +140,10 @@ def spawn(
     total: Any,
     call: Any = None,
 ) -> list[Any] | Rejection:
-    """Apply `workflow.spawn`."""
+    """Apply `workflow.spawn`: submit child jobs, and make an entry wait for them.
+
+    The `total` children may come in several requests. `first` is how many the earlier ones had.
+    """
     if not (is_count(total, 1) and total <= CHILDREN_MAX):
         return malformed(f"one map or gather has at most {CHILDREN_MAX} children: split it")
     call = details.parse(call)
@@ -220,7 +233,7 @@ def note(
     status: Any = None,
     deadline_ms: Any = None,
 ) -> bool | Rejection:
-    """Apply `workflow.note`."""
+    """Apply `workflow.note`: store details of entries, and the run's status and deadline."""
     if not details.is_list_by_name(receipts, is_count):
         return malformed(f"receipts: expected at most {RECEIPTS_MAX} of [name, position]")
     if not details.is_list_by_name(warnings, lambda text: is_text(text, WARNING_BYTES_MAX)):

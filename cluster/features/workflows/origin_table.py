@@ -1,4 +1,12 @@
-"""The table that says which event or run a job came from (docs/adr/0069-run-origins.md)."""
+"""The table that says which event or run a job came from (docs/adr/0069-run-origins.md).
+
+A workflow *run* is a job that an event can start, and that can start child jobs. All of them may
+contain data of that event. So reading them requires the grant for the event, and *erasing* the
+event (removing its data from the cluster) must erase them too. Both use this table.
+
+An erasure walks from parents to children. So the row of a deleted job stays for as long as another
+row names it as its parent.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +49,8 @@ class Origin(NamedTuple):
     revision: int | None = None
     topic: str | None = None  # None if retention had already removed the event
     key: str | None = None
-    is_presumed: bool = False  # release 0.4 has left no proof that `on=` started the run
+    # The event is a guess, for a run of release 0.4, which stored no origins (released_origins.py).
+    is_presumed: bool = False
 
     @property
     def start_revision(self) -> int | None:
@@ -53,7 +62,12 @@ NO_ORIGIN: Final = Origin()
 
 
 def of_event(delivered: Event, read: Read) -> Origin:
-    """Return the origin for an event, which may stand for another one."""
+    """Return the origin of a run that this event has started.
+
+    If the event only passes on another one, as a replay or the notice of a key's change does, the
+    origin is that original. `read` returns the event at a revision, unless retention has removed
+    it.
+    """
     resolved = resolve(delivered, read)
     if resolved is None:
         return Origin(revision=original_revision(delivered), key=delivered.key)
@@ -80,7 +94,7 @@ def store(connection: apsw.Connection, job_id: int, origin: Origin) -> None:
 
 
 def forget(connection: apsw.Connection, job_id: int) -> None:
-    """Delete the origin of a deleted job, unless erasure needs it to reach a descendant."""
+    """Delete the origin of a deleted job that has no children left, and check its parent next."""
     parent = connection.execute(
         "DELETE FROM workflow_origins WHERE id = ?1"
         " AND NOT EXISTS(SELECT 1 FROM jobs WHERE id = ?1)"

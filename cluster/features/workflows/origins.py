@@ -1,4 +1,10 @@
-"""Record where jobs come from, and report it to their workers."""
+"""Record where jobs come from, and report it to their workers.
+
+A job's *origin* is the event that started it as a workflow run, or the run that started it as a
+child. It decides who may read the job, and whether erasing the event erases the job
+(origin_table.py). Any client can set headers, so the origin comes from what apply itself knows.
+Workers get it in the headers EVENT_HEADER (`REVISION` or `REVISION KEY`) and PARENT_HEADER.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,7 @@ def origin_of(connection: apsw.Connection, job_id: int) -> Origin:
 
 
 def record_start(apply: Apply, job_id: int, headers: dict[str, str]) -> None:
-    """Record the event whose effect has submitted a run. The header only asks for that."""
+    """If a handler submits a job with EVENT_HEADER, record the handled event as its origin."""
     revision = apply.handled_revision
     if apply.version < SINCE or revision is None or EVENT_HEADER not in headers:
         return

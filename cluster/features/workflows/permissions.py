@@ -1,4 +1,11 @@
-"""The grants for what a run has from elsewhere: events, and the outcomes of children."""
+"""The grants that workflows require, and the redaction of their journals.
+
+A run's journal copies data that the grant for its queue does not cover: the event that started the
+run (its *origin*), the events that it waited for, and the outcomes of children in other queues. So
+a worker must be allowed to read what it waits for, and a reader sees only the copies whose
+originals it may read. A wait's *sources* are `[kind, pattern or signal name, key, after,
+searched_to]`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Requests that read a run's journal."""
+"""Requests that read a run's journal.
+
+A *run* is a job that executes a workflow function. Its *journal* has a numbered entry for each
+step, wait or set of children. Workers read it to replay the function, and users to see its
+progress.
+"""
 
 from __future__ import annotations
 

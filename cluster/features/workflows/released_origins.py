@@ -1,7 +1,17 @@
 """Reconstruct the origins of jobs from before entry version 12.
 
-Those have only headers, which a restart drops, and the revision that caused their submission. After
-the upgrade, a task stores the result for each job, before retention removes more of the evidence.
+A job's *origin* is the event or the parent run that started it (origin_table.py). Release 0.4 did
+not store it, so it is inferred from this evidence, best first:
+
+- The parent's journal lists the job as a child.
+- A header names the parent or the event. Any client can set headers, so the job's *cause* (the
+  revision whose handler submitted it) must confirm it.
+- The cause alone, for a run that has lost its headers in `run.restart`, or was deleted. Such an
+  origin is only *presumed*.
+
+A job's id is the revision of its submission, so a cause may be an event or a job. After the
+upgrade, a background task stores the result for each job, before retention removes more of the
+evidence.
 """
 
 from __future__ import annotations
@@ -146,7 +156,10 @@ def _of_deleted_run(connection: apsw.Connection, run_id: int, correlation: int |
 
 
 def _presumed(connection: apsw.Connection, cause: int, hops: int) -> Origin:
-    """Take a cause for the event, or for the parent if it is a job, whose effects add no hop."""
+    """Guess whether a cause is the job's parent or its event.
+
+    `hops` counts the event handlers in the chain of causes. Without any, the cause is a job.
+    """
     origin = _of_revision(connection, cause)
     if not hops or origin.topic == SYSTEM_TOPICS[JOB_SUBMITTED] or _exists(connection, cause):
         return Origin(cause)

@@ -1,7 +1,12 @@
 """Mark the failures that end a run, and repeat them when the dead run is retried.
 
-A failure that the function has compensated is repeated only by force. Otherwise the run would go
-on from a state that it has undone, and ship an order that it has refunded.
+A workflow run is replayed from its journal, so a plain retry would get the same recorded failure
+again. The worker therefore names the entries whose failure has ended the function (`abort`). When
+the dead job is retried, `reopen_fatal_entries` resets these *fatal* entries, and they run again.
+
+A failure that the function has *compensated*, by undoing its earlier steps, is repeated only by
+force. Otherwise the run would go on from a state that it has undone, and ship an order that it has
+refunded.
 """
 
 from __future__ import annotations
@@ -20,6 +25,8 @@ from tremula.values.arguments import malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import COMPLETED, FAILED, READY, TIMER_PREFIX, WAITING
 
+# A timer is an entry for a timeout of the function's event loop. `position` is the order in which
+# the function received the outcomes of its entries.
 _FATAL_TIMERS: Final = f"""
 WITH journal AS (
     SELECT number, state, started_ms, ended_ms, position,
@@ -47,7 +54,7 @@ SELECT * FROM workflow_entries WHERE run = ?1 AND due_ms IS NULL AND number IN (
 def abort(
     apply: ApplyContext, run: Run, names: Any, is_compensated: Any = None
 ) -> bool | Rejection:
-    """Apply `workflow.abort`."""
+    """Apply `workflow.abort`: mark the named entries as fatal. No names mean a cancelled run."""
     is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
     if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
         return malformed(f"workflow.abort: expected at most {ENTRIES_WAITING_MAX} names")

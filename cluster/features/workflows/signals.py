@@ -1,4 +1,9 @@
-"""Deliver signals to the waits of a run, or buffer them until it waits."""
+"""Deliver signals to the waits of a run, or buffer them until it waits.
+
+A *signal* is a named message to one workflow run. It has the form of an event, but is not in the
+event log. Each signal ends one wait, which stores it in its journal entry. A wait for a signal is
+registered with an empty pattern and the key `RUN/NAME`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""The tables of workflows, and their rows."""
+"""The tables of workflows, and their rows.
+
+A *run* is a job that executes a workflow function. Its *journal* has an *entry* for each step,
+sleep, wait or set of child jobs, so that a later attempt can replay the function. A *restart*
+begins an empty journal in the same job. Besides runs and entries, the tables hold:
+
+- `workflow_waits`: each event or signal (*source*) that an entry waits for;
+- `workflow_matches`: events that must still be delivered to such waits;
+- `workflow_signals`: messages to a run that it has not waited for yet;
+- `workflow_children`: the child jobs of an entry, with their outcomes;
+- `workflow_tasks`: work that the leader's timer does in slices (background.py).
+"""
 
 from __future__ import annotations
 

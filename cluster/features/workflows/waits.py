@@ -1,6 +1,12 @@
 """Record a sleep, or a wait for events and signals.
 
-A wait looks back and registers in one apply, so it misses nothing in between.
+A workflow run records each wait as an entry in its journal. The wait has *sources*, each `["event"
+or "signal", name, key, after, searched_to]`, and a sleep has none. `wait` first looks for a match
+that has already arrived (look_back.py), and otherwise registers the sources. Both happen in one
+apply, so nothing is missed in between.
+
+A *gap* means that retention has removed events which the wait should have seen. A gap after the
+run's last step fails the wait, and an older one only adds a warning.
 """
 
 from __future__ import annotations

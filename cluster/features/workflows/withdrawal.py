@@ -1,4 +1,9 @@
-"""Handle entries that have lost their call: its task was cancelled, or a deploy has removed it."""
+"""Handle the journal entries of a workflow run that its function no longer awaits.
+
+Each entry records one call of the function, such as a step or a wait. The function may cancel the
+task that awaits the call, as a timeout does. Or newly deployed code may no longer make the call. In
+both cases the entry must stop waiting, and give back any signal that it has taken.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,11 @@ from tremula.workflows.entries import COMPLETED, FAILED, INTERRUPTED_ERROR, READ
 def interrupt(
     apply: ApplyContext, run: Run, name: Any, kind: Any, took_ms: Any, after_ms: Any, call: Any
 ) -> list[Any] | Rejection:
-    """Apply `workflow.interrupt`."""
+    """Apply `workflow.interrupt`: record that a call's task was cancelled, as a failure.
+
+    `took_ms` is the duration of a step's interrupted attempt, if any. `after_ms` is counted from
+    the start of the job's attempt.
+    """
     if kind not in ("step", "sleep", "wait", "children"):
         return malformed("workflow.interrupt: expected the kind step, sleep, wait or children")
     durations = (after_ms, 0 if took_ms is None else took_ms)
@@ -46,7 +55,7 @@ def interrupt(
 
 @journal.under_lease
 def withdraw(apply: ApplyContext, run: Run, name: Any) -> bool | Rejection:
-    """Apply `workflow.withdraw`."""
+    """Apply `workflow.withdraw`: reset a wait, as if it had not begun."""
     if not is_text(name, NAME_BYTES_MAX):
         return malformed("workflow.withdraw: expected the name of a wait")
     entry = table.entry_named(apply.connection, run, name)
@@ -61,7 +70,7 @@ def withdraw(apply: ApplyContext, run: Run, name: Any) -> bool | Rejection:
 
 @journal.under_lease
 def rename(apply: ApplyContext, run: Run, name: Any, new_name: Any) -> bool | Rejection:
-    """Apply `workflow.rename`."""
+    """Apply `workflow.rename`: let a call with another name continue a recorded wait."""
     if not all(each and is_text(each, NAME_BYTES_MAX) for each in (name, new_name)):
         return malformed(f"workflow.rename: expected two names of 1 to {NAME_BYTES_MAX} bytes")
     entry = table.entry_named(apply.connection, run, name)

@@ -40,7 +40,9 @@ class Need(NamedTuple):
     end: str | None = None  # exclusive end of a key range; "" for unbounded, None for one key
     is_concealed: bool = False  # the scope comes from the state, and the caller must not learn it
     alternative: str = ""  # another action that also satisfies it
-    resource: int = 0  # the id of what decides the required grants (`AccessRules.resolvers`)
+    # The id of an object, such as a lease, whose state decides which grants are required. A
+    # function in `AccessRules.resolvers` replaces such a need with ordinary ones.
+    resource: int = 0
 
     def __str__(self) -> str:
         """Return the grant that would satisfy this need."""
@@ -99,8 +101,11 @@ def parse(text: object) -> Grant:
 
 @dataclass(frozen=True)
 class _Union:
-    """The grants of several lists, merged on first use. Every change of the access state compares
-    the grants of each connection, which takes one step for each list instead of each grant."""
+    """The grants of several lists, merged on first use.
+
+    After every change of the access state, the node compares each connection's old and new grants.
+    Keeping the lists apart makes that one comparison for each list instead of one for each grant.
+    """
 
     lists: tuple[tuple[Grant, ...], ...]
 

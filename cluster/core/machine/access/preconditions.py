@@ -1,9 +1,14 @@
-"""Verify at apply that the state behind a request's names is still the one that was checked.
+"""Verify at apply that the state which a permission check has read is unchanged.
 
-A precondition is `[view, arguments, allowed]`. A view reads the state that decides the required
-grants, and apply refuses the operation if it returns a value that is not in `allowed`. A value that
-has disappeared needs no grant, so it does not count. The client repeats a refused request, and the
-node checks it again. targets.py selects the views for each request.
+Some requests name an object whose state decides the required grants. For example, consuming from a
+group needs the grant for that group's pattern. The pattern may change between the check on one node
+and the apply of the request, so the logged operation carries preconditions.
+
+A precondition is `[view, arguments, allowed]`. A *view* is a named query of the state, and
+`allowed` is what it returned during the check. Apply refuses the operation if the view now returns
+any other value. A value that has disappeared needs no grant, so it does not count. The client
+repeats a refused request, and the node checks it again. cluster/core/access/targets.py selects the
+views for each request.
 
 What a view returns is part of the entry format: add a view instead of changing one. Pure code.
 """
@@ -60,8 +65,11 @@ def _member(connection: apsw.Connection, member: str) -> Values:
 
 
 def dead_letters(connection: apsw.Connection, name: str, revisions: list[int] | None) -> Values:
-    """Return the group, and those of its dead letters that its pattern does not match: the given
-    ones by revision, or else all of them by topic."""
+    """Return a group's definition, and its dead letters that need a grant of their own.
+
+    Those are the ones whose topic the group's current pattern does not match. With `revisions`,
+    they are returned as revisions. Otherwise the topics of all such dead letters are returned.
+    """
     if (group := load_group(connection, name)) is None or job_tables.is_queue(connection, name):
         return ()
     rows: Iterable[Any]

@@ -1,4 +1,9 @@
-"""The operations that create or change a token together with its quota."""
+"""The operations that create or change a token together with its quota.
+
+A quota limits the bytes that a token or a certificate may write in a day. It is an optional last
+argument of `access.create` and `access.change`. The functions here split it off, pass the other
+arguments to state.py, and store it. `identity` is the id inside a token, or None for a certificate.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +21,26 @@ _RESERVED: Final = ("token:", "jwt:", "hooks@", "operator@")
 
 
 def create(apply: ApplyContext, name: Any, identity: Any, *rest: Any) -> bool | Rejection:
-    """Apply `access.create`."""
+    """Apply `access.create`.
+
+    `rest` is `secret_hash, grants, roles, lifetime_ms`, and optionally `quota_bytes`.
+    """
     arguments, quota_bytes = rest[:4], next(iter(rest[4:]), None)
     if problem := _problem(apply, name, identity, rest[4:]):
         return problem
     result = access_state.create(apply, name, identity, *arguments)
     if not isinstance(result, Rejection):
-        if identity is not None:  # a certificate with a new entry is still the same certificate
+        if identity is not None:  # a new token must not inherit from an earlier one of its name
             former_tokens.separate(apply, name)
         _store(apply, name, identity, quota_bytes or 0)
     return result
 
 
 def change(apply: ApplyContext, name: Any, *rest: Any) -> bool | Rejection:
-    """Apply `access.change`. A nil quota stays as it is, and 0 removes it."""
+    """Apply `access.change`. A nil quota stays as it is, and 0 removes it.
+
+    `rest` is `grants, roles, lifetime_ms, quota_bytes`, all of which are optional.
+    """
     arguments, quota_bytes = rest[:3], next(iter(rest[3:]), None)
     row = access_state.find(apply.connection, name)
     identity = row.identity if row else ""

@@ -1,7 +1,9 @@
 """The daily write quotas of tokens and certificates, and how much of them is used.
 
-A row belongs to a principal, so a rotation does not affect it. It outlives its token for as long
-as the cluster writes in that name. A day ends at 00:00 UTC on the cluster's clock.
+A row belongs to a principal, which is the name under which a caller writes, such as `token:ci`. So
+giving a token a new secret does not reset its usage. The row outlives its token for as long as the
+cluster still writes in that name, as it does for a schedule. A day ends at 00:00 UTC on the
+cluster's clock.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ def store(
 ) -> None:
     """Set a quota without changing how much is used, or remove it with 0.
 
-    Also delete the quotas of principals that have no token, and are in no column of `payers`.
+    Also delete unused quotas: those whose principal has no token and appears in none of `payers`.
+    These are the `(table, column)` pairs that record in whose name the cluster writes.
     """
     if not quota_bytes:
         connection.execute("DELETE FROM access_quotas WHERE principal = ?", (principal,))

@@ -1,5 +1,10 @@
 """Charge the operations of principals that have a daily write quota.
 
+For such a caller, the state machine runs each operation through `run_metered`. That computes the
+size of the write from its arguments, runs it, and charges the quota only if it has written
+something. A request that contains other operations pays once for all of them: while it runs,
+`apply.payer` names who pays, and `apply.is_prepaid` keeps the inner operations from paying again.
+
 Quotas are part of the replicated state, so they hold across nodes, failovers and restarts. A retry
 that gets its session's stored result never comes here.
 """
@@ -27,7 +32,7 @@ def run_metered(apply: ApplyContext, name: str, operation: Operation, args: list
     row, payer = REQUESTS[name], apply.payer or apply.actor or ""
     if operation.changes_access:
         return _access_refusal(payer, name, args) or run()
-    # An override runs its operation like any other, which is charged then.
+    # A request that wraps another (`veto.override`) is free: the inner one is charged when it runs.
     size = 0 if apply.is_prepaid or row.nests == "request" else _size(apply, name, args)
     account = quota_table.find(apply.connection, payer, apply.wall_ms) if size else None
     if account is None:
@@ -36,7 +41,8 @@ def run_metered(apply: ApplyContext, name: str, operation: Operation, args: list
     refusal = account.refusal(size)
     if refusal is None:
         return charged()
-    # It may turn out to add nothing, like a repeated message id. That takes a savepoint to see.
+    # The quota is too small, but the request may write less than its size or nothing, as when its
+    # message id is a duplicate. If a savepoint can undo it, run it to find out.
     return apply.atomically(charged) if row.effect or nesting_of(row).is_atomic else refusal
 
 
@@ -53,6 +59,7 @@ def _run_and_charge(
     args: list[Any],
     run: Callable[[], Any],
 ) -> Any:
+    """Run an operation and charge what it wrote. If that exceeds the quota, return a rejection."""
     row, connection = REQUESTS[name], apply.connection
     changes, first_event = apply.count_written_rows(), len(apply.packed_events)
     outer = apply.payer, apply.is_prepaid
@@ -68,7 +75,8 @@ def _run_and_charge(
         return result
     if refusal := account.refusal(size):
         return refusal
-    # Events can be larger than their request, as for a redrive. What its effects paid counts too.
+    # Events can be larger than their request, as for a redrive, so charge the larger size. What
+    # inner operations have already paid is subtracted from the size of the events.
     now = quota_table.find(connection, account.principal, apply.wall_ms) or account
     quota_table.charge(connection, now, max(size, emitted - now.used_bytes + account.used_bytes))
     return result

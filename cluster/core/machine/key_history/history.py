@@ -1,5 +1,8 @@
 """The replicated history of keys, and the revisions that etcd's clients see.
 
+It serves etcd's watches, and reads at past revisions. `Recorder` adds a row for each put or delete
+during apply, and `read` returns the changes for a watch.
+
 Each change of a key is one event with its own *native* revision. etcd's clients see the *shared*
 revision: the first one of the etcd transaction or the lease expiry that made the change. For other
 changes the two are equal. Rows store native revisions, which `shared` translates in a query.
@@ -185,10 +188,12 @@ class Recorder:
         if value and size > _SMALL_VALUE_BYTES:
             apply.copied_bytes += size
             if apply.copied_bytes > REPLACED_BYTES_MAX and (modified or 0) < head:
-                # Many small requests replace large values. Copying them all would stall the node.
-                # A value that this transaction wrote is needed, because its put stays readable.
+                # Many small requests replace large values. Copying them all would stall the node,
+                # so the history is compacted up to this change instead. A value that this
+                # transaction wrote is needed, because its put stays readable.
                 value, size, self.floor, self.intact_from = None, 0, head, head
                 restart(self._connection, head)
+            # Store the row without its value for now. deferred.py adds it before the commit.
             elif apply.copied_bytes > SLICE_BYTES:
                 apply.deferred.by_revision[revision], value = value, None
         self._total_bytes = total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + size

@@ -1,4 +1,10 @@
-"""Connect the hook service to its node. Its operations go through the node's local client."""
+"""Connect the hook service to its node.
+
+The package `hooks` runs handlers, and knows the cluster only through the protocol `ClusterPort`.
+`HookPort` implements that: it reads from this node's replica, and writes through the node's
+in-process client. It also owns the handlers' life cycle: `run` loads their code, `serve` starts
+them once the node has a state, and `stop` lets running attempts finish.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ A reload happens on SIGHUP, and when the configuration file, a file in the hooks
 module or a template changes. Hooks that cannot be loaded change nothing, and neither do unchanged
 files. Changes to other sections are only reported as needing a restart. Each reload is logged and
 published as an event.
+
+Files are polled by their *stamp*, which is metadata from `stat`. Only if a stamp differs are the
+digests of their contents compared.
 """
 
 from __future__ import annotations

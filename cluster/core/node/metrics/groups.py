@@ -1,8 +1,12 @@
 """Metrics of the consumer groups, from this node's applied state.
 
-One pass over all groups serves all metrics of a scrape. To bound the labels, groups after the first
-`GROUPS_SHOWN_MAX` are combined into one series, `(others)`. Webhooks that can sleep come last. The
-handlers with the most dead letters and the oldest events keep those two series, for alerts.
+One pass over the groups serves all metrics of a scrape. To bound the labels, only the first
+`GROUPS_SHOWN_MAX` groups get series of their own, and the rest are combined into `(others)`. So
+that alerts can still name them, the handlers with the most dead letters or the oldest events keep
+their own series of those two metrics.
+
+There may be thousands of webhooks, whose groups *sleep* while they have no events. They are listed
+after all other groups, which are called *resident*. A *floor* is a group's position in the log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""The map of an application. Definitions give the inputs of hooks, and events their outputs."""
+"""Build the map of an application: a graph of its topics, key prefixes, hooks and queues.
+
+The definitions of hooks say what each one reads. Nothing declares what a hook writes, so that comes
+from the newest events of the log (the *window*): each event records the hook or job that wrote it
+as its *source*. The same events give the counts and rates. The `Viewer` hides what the caller may
+not read.
+
+Calls, timers and the changes for hooks on keys are *addressed* events. They go to one handler,
+whose consumer group is the first item of their data.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +53,7 @@ if TYPE_CHECKING:
 Row = dict[str, Any]
 
 _RATE_MS: Final = 60_000
+# A key up to and including its first separator, not counting one at its very start.
 _FIRST_SEGMENT: Final = re.compile(r"(?s).[^/#:]*.?")
 _ADDRESSED_KINDS: Final = {
     addressing.CALLED: "call", addressing.TIMER_FIRED: "timer", KEY_CHANGED: "change",
@@ -79,6 +89,7 @@ def _build(
     builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)
+    # A failure's data has the handler at position 0, and what became of the event at position 7.
     skipped = Counter(
         event.data[0]
         for event, _ in window
@@ -143,8 +154,8 @@ class _Flow(NamedTuple):
     writer: Vertex | None
     targets: tuple[Vertex, ...]
     job: str | None = None  # the name of a submitted job
-    kind: str | None = None  # only if the event is addressed,
-    recipient: str | None = None  # to this handler
+    kind: str | None = None  # "call", "timer" or "change", for an addressed event
+    recipient: str | None = None  # the handler to which it is addressed
 
 
 class _Builder:

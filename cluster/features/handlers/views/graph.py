@@ -1,4 +1,8 @@
-"""The graph of a map: its counts, its size limits, and its Mermaid text. Pure code, no I/O."""
+"""The graph of a map: its counts, its size limits, and its Mermaid text. Pure code, no I/O.
+
+The map shows how events flow through an application (application_map.py). A vertex is a topic, a
+key prefix, a hook or a queue. A `Tally` counts the events that have passed a vertex or an edge.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,12 @@ class Graph:
         self.edges[edge] = Tally()
 
     def select(self, handler: str | None) -> tuple[list[Vertex], list[Edge], int]:
-        """Return what to show, of everything or around a handler, and how many vertices not."""
+        """Return the vertices and the edges to show, and the number of omitted vertices.
+
+        With `handler`, only its own edges are shown. Declared vertices are preferred, and then
+        those of the busiest edges. An edge without events is dropped if another between the same
+        vertices has some.
+        """
         used = {edge[:2] for edge, tally in self.edges.items() if tally.total}
         edges = [each for each in self.edges if self.edges[each].total or each[:2] not in used]
         if handler is not None:

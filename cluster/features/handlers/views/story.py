@@ -1,4 +1,14 @@
-"""The story of one key: its events, the hooks that handled each, their writes, and its timers."""
+"""The story of one key: its events, the hooks that handled each, their writes, and its timers.
+
+No table records this, so it is reconstructed. The event index finds the key's events. For each of
+them, a second query finds the events that name it as their cause: the writes of hooks, and reports
+of failures. Each handler's consumer groups then show whether the event is pending, dead-lettered or
+done. The state `ended` means that the group has passed the event, but the hook may not have run for
+it.
+
+An *addressed* event, such as a call or a redelivery, goes to one group only. The `Viewer` hides
+what the caller may not read.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +128,8 @@ class _Reader:
         )
 
     def _load_first_revisions(self, oldest: Event) -> None:
+        """Find the handlers that were registered after an event, and so never got older ones."""
+        # The data of such an event is [handler, version, node, kind of change].
         wanted = Filter(compiled(REGISTERED), accepts=lambda each: each.data[3] == "registered")
         for event in self._following(oldest, wanted).events:
             definition = self._definitions.get(event.data[0])
