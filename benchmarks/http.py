@@ -30,7 +30,7 @@ from benchmarks.peers.peer_cluster import PeerNotInstalled, free_ports
 from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.rows import Measured, describe_fsync_cost
 from benchmarks.peers.targets import Target, at_least, at_most
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cleanup import scratch_folder
 from tests.gateway.gateways import gateway_process
 from tests.real.processes import RealCluster

@@ -19,7 +19,7 @@ import pytest
 import tremula.outbox
 import tremula.testing
 from cluster import __version__
-from cluster.gateway.manual import render
+from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
 from tests.cluster.cli_node import run
 from tests.waiting import TIMEOUT_S

@@ -22,7 +22,7 @@ FUNCTION_LINES_MAX = 70
 # Every module outside the simulator is pure, except these and those in IO_FOLDERS.
 IO_MODULES = {
     "cluster/cli/deployment": "files systemd",
-    "cluster/cli/import_export": "importer progress",
+    "cluster/cli/import_export": "import_etcd importer importing progress transfer",
     "cluster/cli/import_export/etcd": "channel writer",
     "cluster/core/access": "identity_provider jwt_keys",
     "cluster/core/config": "startup_errors validate",
@@ -54,8 +54,10 @@ IO_MODULES = {
     "hooks/attempts": "runner",
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
-    "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
-    " runtime service session",
+    "hooks/execution": "file_watch generation runtime service",
+    "hooks/execution/membership": "checkpoints lanes registration session",
+    "hooks/execution/reading": "filters",
+    "hooks/execution/running": "attempts",
     "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"
     " inprocess managed_file orphans output_capture shell",
     "hooks/jobs": "attempts executor workers",

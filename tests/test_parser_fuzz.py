@@ -20,8 +20,8 @@ from cronsim import CronSim
 from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
-from cluster.cli import quantities
-from cluster.cli.times import parse_time
+from cluster.cli.console import quantities
+from cluster.cli.console.times import parse_time
 from hooks.configuration.terms import parse_rate
 from hooks.crontabs.crontab import read_crontab
 from hooks.crontabs.crontab_handlers import handlers_text, is_handler_of

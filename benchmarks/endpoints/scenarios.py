@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import trio
 
 from benchmarks.endpoints.site import TIMEOUT_S, Site, children_of
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cleanup import kill_at_exit
 from tests.gateway.gateways import gateway_process
 from tests.real.endpoints import for_each, loopback_socket

@@ -9,11 +9,11 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
-from cluster.cli import coercion
-from cluster.cli.lazy_commands import LazyGroup
-from cluster.cli.outcome import Exit, Failure, report
-from cluster.cli.output import Output
-from cluster.cli.quantities import with_units
+from cluster.cli.console.outcome import Exit, Failure, report
+from cluster.cli.console.output import Output
+from cluster.cli.console.quantities import with_units
+from cluster.cli.framework import coercion
+from cluster.cli.framework.lazy_commands import LazyGroup
 from cluster.core.system.terminal import protect_streams
 
 
@@ -21,50 +21,56 @@ class _Commands(LazyGroup):
     """The top-level commands. With `--json`, usage errors are printed as JSON too."""
 
     lazy_commands: ClassVar = {
-        "dev": ("dev", "Run a local three-node cluster for development."),
-        "init": ("init", "Write the files of a production cluster."),
-        "status": ("members", "Show the status of each node."),
-        "kv": ("kv", "Read, write and watch keys."),
+        "dev": ("dev.command", "Run a local three-node cluster for development."),
+        "init": ("deployment.init", "Write the files of a production cluster."),
+        "status": ("members.commands", "Show the status of each node."),
+        "kv": ("keys.kv", "Read, write and watch keys."),
         "lease": ("leases", "Manage leases, which keep keys alive."),
-        "lock": ("locks", "Run a command while holding a lock."),
-        "elect": ("locks", "Campaign in an election, or observe it."),
-        "locks": ("locks", "List locks, or the holders and waiters of one."),
-        "pub": ("publish", "Publish an event, now or after a delay."),
-        "sub": ("topics", "Print matching events as they arrive, until Ctrl-C."),
-        "topic": ("topics", "List topics."),
-        "request": ("replies", "Send requests and reply to them."),
-        "delayed": ("delayed", "List and cancel delayed events."),
+        "lock": ("leases.locks", "Run a command while holding a lock."),
+        "elect": ("leases.locks", "Campaign in an election, or observe it."),
+        "locks": ("leases.locks", "List locks, or the holders and waiters of one."),
+        "pub": ("events.publish", "Publish an event, now or after a delay."),
+        "sub": ("events.topics", "Print matching events as they arrive, until Ctrl-C."),
+        "topic": ("events.topics", "List topics."),
+        "request": ("events.replies", "Send requests and reply to them."),
+        "delayed": ("events.delayed", "List and cancel delayed events."),
         "job": ("jobs", "Submit, inspect and run jobs."),
         "queue": ("jobs.queues", "Manage job queues."),
         "workflow": ("jobs.workflows", "Start, inspect and signal workflow runs."),
         "schedule": ("schedules", "Manage schedules, which fire once per cluster."),
-        "outbox": ("outbox", "Relay effects from SQL transactions."),
+        "outbox": ("integrations.outbox", "Relay effects from SQL transactions."),
         "hook": ("hooks", "Inspect and control event handlers."),
-        "template": ("templates", "Render files from keys and members."),
-        "webhook": ("webhooks", "Manage outgoing webhooks."),
-        "veto": ("vetoes", "Manage veto rules, which can reject writes."),
-        "group": ("groups", "Manage consumer groups."),
-        "dlq": ("dead_letters", "Inspect, redrive and purge dead letters."),
-        "event": ("event_store", "Query, export, import and replay the event log."),
-        "retention": ("retention", "Manage retention of the event log."),
+        "template": ("templates.commands", "Render files from keys and members."),
+        "webhook": ("integrations.webhooks", "Manage outgoing webhooks."),
+        "veto": ("security.vetoes", "Manage veto rules, which can reject writes."),
+        "group": ("groups.commands", "Manage consumer groups."),
+        "dlq": ("groups.dead_letters", "Inspect, redrive and purge dead letters."),
+        "event": ("events.event_store", "Query, export, import and replay the event log."),
+        "retention": ("events.retention", "Manage retention of the event log."),
         "backup": ("backup", "Create, verify and restore backups."),
-        "import": ("import_etcd", "Copy the keys and leases of a running etcd."),
-        "usage": ("space", "Show what takes the disk space."),
-        "defrag": ("space", "Return free space to the file system."),
-        "erase": ("erasure", "Erase past values from all nodes."),
-        "node": ("node", "Start, verify or recover a node."),
-        "gateway": ("gateway", "Serve the HTTP API and the dashboard."),
-        "config": ("configuration", "Validate configuration files."),
-        "member": ("members", "Manage cluster membership."),
-        "leader": ("members", "Transfer leadership."),
-        "upgrade": ("upgrade", "Show and confirm an upgrade's data format."),
-        "token": ("tokens", "Manage access tokens and certificate permissions."),
-        "role": ("tokens", "Manage roles, which are named sets of grants."),
-        "certs": ("certs", "Create, renew and revoke TLS certificates."),
-        "doctor": ("doctor", "Diagnose problems with the installation and the cluster."),
-        "docs": ("docs", "Print a runbook or another page of the manual."),
-        "support-bundle": ("support_bundle", "Collect diagnostics of all nodes, without secrets."),
-        "bench": ("bench", "Measure throughput and latency."),
+        "import": ("import_export.import_etcd", "Copy the keys and leases of a running etcd."),
+        "usage": ("maintenance.space", "Show what takes the disk space."),
+        "defrag": ("maintenance.space", "Return free space to the file system."),
+        "erase": ("maintenance.erasure", "Erase past values from all nodes."),
+        "node": ("nodes.commands", "Start, verify or recover a node."),
+        "gateway": ("nodes.gateway", "Serve the HTTP API and the dashboard."),
+        "config": ("nodes.configuration", "Validate configuration files."),
+        "member": ("members.commands", "Manage cluster membership."),
+        "leader": ("members.commands", "Transfer leadership."),
+        "upgrade": ("members.upgrade", "Show and confirm an upgrade's data format."),
+        "token": ("security.tokens", "Manage access tokens and certificate permissions."),
+        "role": ("security.tokens", "Manage roles, which are named sets of grants."),
+        "certs": ("security.certs", "Create, renew and revoke TLS certificates."),
+        "doctor": (
+            "maintenance.doctor",
+            "Diagnose problems with the installation and the cluster.",
+        ),
+        "docs": ("maintenance.docs", "Print a runbook or another page of the manual."),
+        "support-bundle": (
+            "maintenance.support_bundle",
+            "Collect diagnostics of all nodes, without secrets.",
+        ),
+        "bench": ("maintenance.bench", "Measure throughput and latency."),
     }
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:

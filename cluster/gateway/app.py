@@ -15,18 +15,19 @@ from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
-from cluster.gateway import openapi, pages, problems, reference
-from cluster.gateway.arguments import arguments_of
-from cluster.gateway.call import PREFIX, STREAM_PATH, Call, json_response
-from cluster.gateway.checking import RouteValidator
-from cluster.gateway.headers import header
-from cluster.gateway.idempotency import respond_once
-from cluster.gateway.middleware import Middleware
-from cluster.gateway.nodes import Nodes
-from cluster.gateway.routes import ROUTES, Route
-from cluster.gateway.service import Service
-from cluster.gateway.serving import hosting_clients
-from cluster.gateway.sockets import Socket
+from cluster.gateway.backend.service import Service
+from cluster.gateway.listener.serving import hosting_clients
+from cluster.gateway.pages import dashboard, openapi, reference
+from cluster.gateway.pipeline.idempotency import respond_once
+from cluster.gateway.pipeline.middleware import Middleware
+from cluster.gateway.pipeline.validation import RouteValidator
+from cluster.gateway.protocol import problems
+from cluster.gateway.protocol.headers import header
+from cluster.gateway.requests.arguments import arguments_of
+from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH, Call, json_response
+from cluster.gateway.routes.nodes import Nodes
+from cluster.gateway.routes.sockets import Socket
+from cluster.gateway.routes.table import ROUTES, Route
 from cluster.gateway.webhooks.incoming import Receiver
 from tremula.client.api.requesting import join_pages
 from tremula.errors import ConnectionLost, TremulaError
@@ -62,9 +63,9 @@ def make_app(service: Service, nodes: Nodes) -> Middleware:
                 PathRoute(each.path, Receiver(each, service).receive, methods=["POST"])
                 for each in service.settings.incoming
             ),
-            PathRoute("/", pages.redirect_to_dashboard),
-            PathRoute(pages.DASHBOARD_PATH.rstrip("/"), pages.redirect_to_dashboard),
-            PathRoute(f"{pages.DASHBOARD_PATH}{{name:path}}", pages.serve),
+            PathRoute("/", dashboard.redirect_to_dashboard),
+            PathRoute(dashboard.DASHBOARD_PATH.rstrip("/"), dashboard.redirect_to_dashboard),
+            PathRoute(f"{dashboard.DASHBOARD_PATH}{{name:path}}", dashboard.serve),
         ],
         lifespan=lambda _: hosting_clients(service, nodes),
     )

@@ -9,12 +9,12 @@ import trio
 
 from cluster.core.config.gateway import Settings
 from cluster.gateway.app import make_app
-from cluster.gateway.callers import Callers
-from cluster.gateway.certificate import ReloadingCertificate
-from cluster.gateway.connections import ConnectionSlots, protocols
-from cluster.gateway.nodes import Nodes
-from cluster.gateway.service import Service
-from cluster.gateway.serving import Heartbeat, run_server
+from cluster.gateway.backend.callers import Callers
+from cluster.gateway.backend.service import Service
+from cluster.gateway.listener.certificate import ReloadingCertificate
+from cluster.gateway.listener.connections import ConnectionSlots, protocols
+from cluster.gateway.listener.serving import Heartbeat, run_server
+from cluster.gateway.routes.nodes import Nodes
 from tremula.net.reloading import Reloader
 
 

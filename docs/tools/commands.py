@@ -8,7 +8,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup
 
 from cluster.cli.app import app
-from cluster.cli.lazy_commands import LazyCommand
+from cluster.cli.framework.lazy_commands import LazyCommand
 from docs.tools.tables import code_list, escape, table
 
 # Most commands have these options, so the page describes them once.

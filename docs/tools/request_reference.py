@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from cluster.core.api.schema import Schema, description_of, schemas_of, type_name
-from cluster.gateway.grant_text import grant_of, owner_grant_of
+from cluster.gateway.pages.grant_text import grant_of, owner_grant_of
 from tremula.requests import FEATURES, Argument, Kind, Request
 from tremula.requests.types.base import Level
 

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cluster.gateway.bodies import JSON
-from cluster.gateway.openapi import document
+from cluster.gateway.pages.openapi import document
+from cluster.gateway.protocol.bodies import JSON
 
 TARGET = Path(__file__).parents[2] / "clients" / "typescript" / "src" / "api.generated.ts"
 HEAD = """// Generated from the OpenAPI document by `./dev docs --generate`. Do not edit.

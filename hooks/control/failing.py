@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from hooks.execution.partition import Item
+from hooks.execution.events.partition import Item
 from hooks.execution.service import HookService
 
 FAILURES_MIN: Final = 5

@@ -8,9 +8,9 @@ read and not yet committed. This module does no I/O.
 from collections.abc import Iterable
 
 from hooks.control.stage import InFlight, Stage
-from hooks.execution.partition import HoldReason, Item, PartitionWork, State
-from hooks.execution.stalls import STALLED, is_stalled
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.stalls import STALLED, is_stalled
 from tremula.runtime.api.delivery import Delivery
 
 _HOLD_REASONS = {

@@ -37,7 +37,7 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
-from hooks.execution.partition import Item, State
+from hooks.execution.events.partition import Item, State
 from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
 from tremula.runtime.api.delivery import Delivery

@@ -26,22 +26,22 @@ from hooks.attempts.runner import Runner, problems_of
 from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
-from hooks.execution import guards
-from hooks.execution.attempts import Attempts
-from hooks.execution.checkpoints import Checkpoints
-from hooks.execution.filters import Filters, Router
-from hooks.execution.lane import Lane
-from hooks.execution.lanes import Lanes
-from hooks.execution.on_demand import OnDemandLanes
-from hooks.execution.partition import Item
-from hooks.execution.predecessors import Predecessors
-from hooks.execution.reader import EventReader
-from hooks.execution.registration import Registrar
-from hooks.execution.roster import ActiveConfig, NodeInfo, missing_types
-from hooks.execution.session import MemberSession
-from hooks.execution.stalls import STALLED, has_stall
-from hooks.execution.start_queue import Blocked
-from hooks.execution.work import HandlerWork
+from hooks.execution.events import guards
+from hooks.execution.events.partition import Item
+from hooks.execution.membership.checkpoints import Checkpoints
+from hooks.execution.membership.lane import Lane
+from hooks.execution.membership.lanes import Lanes
+from hooks.execution.membership.on_demand import OnDemandLanes
+from hooks.execution.membership.registration import Registrar
+from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
+from hooks.execution.membership.session import MemberSession
+from hooks.execution.reading.filters import Filters, Router
+from hooks.execution.reading.reader import EventReader
+from hooks.execution.running.attempts import Attempts
+from hooks.execution.running.predecessors import Predecessors
+from hooks.execution.scheduling.start_queue import Blocked
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.stalls import STALLED, has_stall
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort, Unavailable

@@ -19,7 +19,7 @@ import trio
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
-from hooks.execution.series import SERIES_EVENTS_MAX
+from hooks.execution.scheduling.series import SERIES_EVENTS_MAX
 from hooks.limits import HookLimits
 from tremula.groups.worker_session import GAVE_UP
 from tremula.runtime.api.context import DRY_RUN_TOKEN

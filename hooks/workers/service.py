@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.execution.registration import Registrar
+from hooks.execution.membership.registration import Registrar
 from hooks.execution.service import HookService
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX
 from hooks.ports import ClusterPort

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster.cli.groups import summary
+from cluster.cli.groups.commands import summary
 from proofs.groups.consumer import HandledEvent
 from proofs.groups.faults import Faults
 from proofs.groups.lines import TOPIC, InputSummary, write_lines

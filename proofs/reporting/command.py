@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from cluster.cli.session import unwrap_error
+from cluster.cli.framework.session import unwrap_error
 from proofs.reporting.bars import Bars, open_bars
 from proofs.reporting.outcome import MissingInput, Outcome
 from tremula.errors import TremulaError

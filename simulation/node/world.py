@@ -150,7 +150,7 @@ NEEDED_DEFAULTS = {
         "limits.hooks.attempts_in_flight_max",
         "limits.hooks.completed_ahead_max",
         "limits.hooks.partition_events_max",
-        "hooks.execution.agenda:TURN_LANES_MAX",
+        "hooks.execution.membership.agenda:TURN_LANES_MAX",
     ),
 }
 """The limits that no seed shrinks in a run with this workload."""

@@ -26,7 +26,7 @@ from cluster.core.system.logs import NodeLog
 from cluster.features.workflows import background as workflows
 from hooks.configuration.definition import HandlerDefinition
 from hooks.control import key_progress
-from hooks.execution.roster import NodeInfo, is_in_scope
+from hooks.execution.membership.roster import NodeInfo, is_in_scope
 from pubsub import groups
 from pubsub.jobs import queues
 from simulation.faults import ScheduledFault, draw_fault_schedule

@@ -19,8 +19,8 @@ from typer.testing import CliRunner
 
 from cluster.cli.app import app
 from cluster.cli.daemon import RealPorts
-from cluster.cli.lazy_commands import LazyCommand
-from cluster.cli.session import Cli
+from cluster.cli.framework.lazy_commands import LazyCommand
+from cluster.cli.framework.session import Cli
 from cluster.core.config import NodeConfig, load
 from cluster.core.node.node import Node
 from cluster.core.system.logs import NodeLog

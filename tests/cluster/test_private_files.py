@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.dev_file import DevCluster, write_dev_file
-from cluster.cli.dev_nodes import prepare
+from cluster.cli.dev.nodes import prepare
+from cluster.cli.framework.dev_file import DevCluster, write_dev_file
 from cluster.core.machine import state
 from cluster.core.storage.datadir import DataDir
 from tests.cluster.cli_node import run, running_node

@@ -20,8 +20,12 @@ PUBLIC_MODULES: Final = (
     "tremula.outbox", "tremula.outbox.inbox", "tremula.testing", "cluster.client", "cluster.errors",
     "hooks", "hooks.effects",
 )  # fmt: skip
-DOCUMENTED_VALUES: Final = ("cluster.gateway.call.PREFIX",)
+DOCUMENTED_VALUES: Final = ("cluster.gateway.requests.route_call.PREFIX",)
 """Internal constants that stand for something public, and that many tests use."""
+MOVED_VALUES: Final = {
+    ("cluster.gateway.call", "PREFIX"): ("cluster.gateway.requests.route_call", "PREFIX"),
+}
+"""The module and name of such a constant in a release, and today."""
 PRIVATE_ATTRIBUTE: Final = re.compile(r"_(?!_|asdict$|exit$|fields$|replace$)")
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -32,7 +36,7 @@ class Pruner:
     def __init__(self, root: Path, harness: Collection[str]) -> None:
         self._root = root
         self._removed: dict[Path, set[str]] = {root / name: set() for name in harness}
-        self._exports = dict(self._find_exports())
+        self._exports = dict(self._find_exports()) | MOVED_VALUES
 
     def prune(self, file: Path) -> set[str]:
         """Prune a module and the helpers that it imports. Return the names that it has lost."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from cluster.gateway.routes import ROUTES, Route
+from cluster.gateway.routes.table import ROUTES, Route
 from tests.waiting import TIMEOUT_S, until_sync
 
 METHODS: Final = ("PUT", "GET", "POST", "DELETE")

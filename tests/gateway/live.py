@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cluster.core.node.node import Node
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S
 from tests.gateway.test_api import Api, HttpResponse

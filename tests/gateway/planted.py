@@ -6,7 +6,7 @@ import sys
 from typing import Any
 
 from cluster.cli import main
-from cluster.gateway import sockets, streams
+from cluster.gateway.routes import sockets, streams
 from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 
 PLANTED_BUGS = ("skips one on resume", "tells the place before the event")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from websockets.sync.client import connect
 
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 
 TIMEOUT_S: Final = 30
 KINDS: Final = ("sse", "ndjson", "websocket")

@@ -16,7 +16,7 @@ from websockets.typing import Subprotocol
 
 from cluster.core.access.operator_token import FILE
 from cluster.core.security.certs import create_ca, issue
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers

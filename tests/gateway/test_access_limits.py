@@ -16,10 +16,10 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from cluster.cli.outcome import Exit
+from cluster.cli.console.outcome import Exit
 from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.core.security.certs import create_ca, issue
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers

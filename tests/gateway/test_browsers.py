@@ -13,7 +13,7 @@ import pytest
 from websockets.sync.client import connect
 
 from cluster.core.config.gateway import browser_origin
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.access.providers import ISSUER, PUBLIC, signed_token
 from tests.cluster.cli_node import running_node
 from tests.gateway.browser import Page

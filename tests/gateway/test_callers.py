@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from starlette.requests import HTTPConnection
 
-from cluster.gateway.callers import VERIFICATIONS_MAX, Callers, token_of
+from cluster.gateway.backend.callers import VERIFICATIONS_MAX, Callers, token_of
 from tremula.client.asyncio import AsyncioClient
 from tremula.errors import Overloaded, Unauthorized
 
@@ -97,7 +97,7 @@ def test_streams_keep_their_client_and_an_idle_one_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If all clients stay in use, the next caller must retry."""
-    monkeypatch.setattr("cluster.gateway.callers.CAPACITY_WAIT_S", 0.01)
+    monkeypatch.setattr("cluster.gateway.backend.callers.CAPACITY_WAIT_S", 0.01)
 
     async def main() -> None:
         nodes = Nodes()
@@ -119,8 +119,8 @@ def test_streams_keep_their_client_and_an_idle_one_is_evicted(
 
 def test_more_tenants_than_clients_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """None is refused, and none loses its client before it has used it."""
-    monkeypatch.setattr("cluster.gateway.callers.CAPACITY_WAIT_S", 60)
-    monkeypatch.setattr("cluster.gateway.callers.VERIFY_TIMEOUT_MS", 60_000)
+    monkeypatch.setattr("cluster.gateway.backend.callers.CAPACITY_WAIT_S", 60)
+    monkeypatch.setattr("cluster.gateway.backend.callers.VERIFY_TIMEOUT_MS", 60_000)
 
     async def main() -> None:
         nodes = Nodes()
@@ -139,8 +139,10 @@ def test_more_tenants_than_clients_take_turns(monkeypatch: pytest.MonkeyPatch) -
 
 def test_concurrent_requests_share_one_authentication(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only some tokens are verified at a time. A limited number of others wait for their turn."""
-    monkeypatch.setattr("cluster.gateway.callers.VERIFICATIONS_WAITING_MAX", VERIFICATIONS_MAX)
-    monkeypatch.setattr("cluster.gateway.callers.VERIFICATIONS_MAX", 2)
+    monkeypatch.setattr(
+        "cluster.gateway.backend.callers.VERIFICATIONS_WAITING_MAX", VERIFICATIONS_MAX
+    )
+    monkeypatch.setattr("cluster.gateway.backend.callers.VERIFICATIONS_MAX", 2)
 
     async def main() -> None:
         nodes = Nodes()

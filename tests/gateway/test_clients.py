@@ -20,7 +20,7 @@ import httpx
 import pytest
 import requests
 
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.gateway.live import LiveGateway
 from tremula.limits.keys import VALUE_BYTES_MAX
 

@@ -7,7 +7,7 @@ from base64 import b64encode
 
 import pytest
 
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.routes.table import ROUTES
 from tests.gateway.examples import parse_example
 from tests.gateway.live import INCOMING, LiveGateway, chunked, request, signature
 

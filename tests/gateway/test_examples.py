@@ -11,8 +11,8 @@ import pytest
 from trio.to_thread import run_sync as in_thread
 
 from cluster.core.security.certs import issue
-from cluster.gateway.call import PREFIX
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.requests.route_call import PREFIX
+from cluster.gateway.routes.table import ROUTES
 from tests.gateway.examples import ExampleRunner
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers

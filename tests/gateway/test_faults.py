@@ -10,7 +10,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from cluster.gateway.call import STREAM_PATH
+from cluster.gateway.requests.route_call import STREAM_PATH
 from tests.gateway.gateways import TIMEOUT_S
 from tests.gateway.live import LiveGateway, head, live_gateway
 from tests.waiting import until_sync
@@ -20,7 +20,9 @@ import logging
 from pathlib import Path
 from cluster.client.asyncio import AsyncioClient
 from cluster.errors import Overloaded
-from cluster.gateway import call, keys, streams
+from cluster.gateway.requests import route_call as call
+from cluster.gateway.routes import keys
+from cluster.gateway.routes import streams
 
 def bug(*arguments):
     raise ZeroDivisionError("planted")

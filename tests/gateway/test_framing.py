@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.routes.table import ROUTES
 from tests.gateway.examples import parse_example
 from tests.gateway.live import INCOMING, LiveGateway, chunked, head, request, signature
 

@@ -27,8 +27,8 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from cluster.core.api.validation import without_null
-from cluster.gateway.call import PREFIX, STREAM_PATH
-from cluster.gateway.routes import ROUTES, Route
+from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH
+from cluster.gateway.routes.table import ROUTES, Route
 from hooks.configuration import keys
 from hooks.configuration import vetoes as veto_config
 from tests.gateway.examples import METHODS, RECEIVER, Example, ExampleRunner, parse_example

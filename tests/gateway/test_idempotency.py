@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from trio.to_thread import run_sync as in_thread
 
-from cluster.gateway import openapi
-from cluster.gateway.call import PREFIX
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.pages import openapi
+from cluster.gateway.requests.route_call import PREFIX
+from cluster.gateway.routes.table import ROUTES
 from tests.gateway.examples import METHODS, ExampleRunner, parse_example
 from tests.gateway.gateways import gateway_process
 from tests.gateway.live import INCOMING, LiveGateway, live_gateway, request, signature

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from openapi_spec_validator import validate
 
-from cluster.gateway.openapi import document
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.pages.openapi import document
+from cluster.gateway.routes.table import ROUTES
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import gateway_process
 from tests.gateway.test_api import Api

@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.core.system import manual
-from cluster.gateway import openapi, pages, reference
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.pages import dashboard, openapi, reference
+from cluster.gateway.routes.table import ROUTES
 
 # Ways to turn strings into DOM nodes or code, and what the content security policy blocks anyway.
 FORBIDDEN = (
@@ -25,7 +25,7 @@ FORBIDDEN = (
 async def request_page(name: str, **headers: str) -> Response:
     sent = [(key.replace("_", "-").encode(), value.encode()) for key, value in headers.items()]
     scope: dict[str, Any] = {"type": "http", "path_params": {"name": name}, "headers": sent}
-    return await pages.serve(Request(scope))
+    return await dashboard.serve(Request(scope))
 
 
 async def test_a_file_is_sent_once_and_then_only_when_it_changed() -> None:
@@ -34,16 +34,16 @@ async def test_a_file_is_sent_once_and_then_only_when_it_changed() -> None:
     assert (first.status_code, first.media_type) == (200, "text/html; charset=utf-8")
     again = await request_page("index.html", if_none_match=first.headers["etag"])
     assert (again.status_code, again.body) == (304, b"")
-    missing = await request_page("../pages.py")
+    missing = await request_page("../app.py")
     assert missing.status_code == 404
     for response in (first, again, missing):
-        assert response.headers["content-security-policy"] == pages.CONTENT_SECURITY_POLICY
+        assert response.headers["content-security-policy"] == dashboard.CONTENT_SECURITY_POLICY
 
 
-@pytest.mark.parametrize("name", sorted(pages.pages()))
+@pytest.mark.parametrize("name", sorted(dashboard.pages()))
 def test_a_file_needs_nothing_from_outside(name: str) -> None:
     """Every file that it references is bundled, and it never builds DOM nodes from strings."""
-    text = pages.pages()[name].content.decode()
+    text = dashboard.pages()[name].content.decode()
     found = [word for word in FORBIDDEN if word in text]
     assert found == []
     folder = name.rpartition("/")[0]
@@ -53,14 +53,14 @@ def test_a_file_needs_nothing_from_outside(name: str) -> None:
             while ".." in parts:
                 position = parts.index("..")
                 del parts[position - 1 : position + 1]
-            assert "/".join(part for part in parts if part not in ("", ".")) in pages.pages()
+            assert "/".join(part for part in parts if part not in ("", ".")) in dashboard.pages()
 
 
 def test_the_reference_has_every_route() -> None:
     """Each route appears with its example and required grant, and there is no inline script."""
     scope: dict[str, Any] = {"type": "http", "headers": []}
     response = asyncio.run(reference.serve(Request(scope)))
-    assert response.headers["content-security-policy"] == pages.CONTENT_SECURITY_POLICY
+    assert response.headers["content-security-policy"] == dashboard.CONTENT_SECURITY_POLICY
     text = bytes(response.body).decode()
     for route in ROUTES:
         assert f'id="{openapi.operation_id(route)}"' in text
@@ -72,4 +72,4 @@ def test_the_reference_has_every_route() -> None:
     for link in re.findall(r'href="#([^"]+)"', text):
         assert f'id="{link}"' in text
     for file in re.findall(r'(?:href|src)="\.\./\.\./ui/([^"]+)"', text):
-        assert file in pages.pages() or manual.find_page(file)
+        assert file in dashboard.pages() or manual.find_page(file)

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster.gateway.bodies import JSON, JSON_DEPTH_MAX, dumps, event_of
+from cluster.gateway.protocol.bodies import JSON, JSON_DEPTH_MAX, dumps, event_of
 from tests.gateway.live import INCOMING, LiveGateway, request, signature
 from tests.gateway.readers import KINDS, Reader
 from tremula.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER

@@ -21,7 +21,7 @@ import pytest
 from websockets.sync.client import connect
 
 from cluster.core.security.certs import create_ca, issue
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers

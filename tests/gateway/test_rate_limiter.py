@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from cluster.core.config.gateway_limits import GatewayLimits
-from cluster.gateway import rate_limiter
-from cluster.gateway.rate_limiter import RateLimiter, TokenBuckets
+from cluster.gateway.backend import rate_limiter
+from cluster.gateway.backend.rate_limiter import RateLimiter, TokenBuckets
 from tremula.errors import Overloaded
 
 

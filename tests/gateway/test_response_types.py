@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from cluster.gateway import schemas
-from cluster.gateway.bodies import JSON
-from cluster.gateway.call import PREFIX
-from cluster.gateway.job_schemas import JobContent, JobSubmission, QueueDefinition
-from cluster.gateway.openapi import document, operation_of
-from cluster.gateway.routes import ROUTES
+from cluster.gateway.pages.openapi import document, operation_of
+from cluster.gateway.protocol.bodies import JSON
+from cluster.gateway.requests.route_call import PREFIX
+from cluster.gateway.routes.table import ROUTES
+from cluster.gateway.schemas.jobs import JobContent, JobSubmission, QueueDefinition
 from tests.gateway.examples import METHODS, ExampleRunner
 from tests.gateway.live import live_gateway
 from tests.gateway.test_examples import HANDLER

@@ -13,8 +13,8 @@ from typing import cast
 
 import pytest
 
-from cluster.gateway.service import Service
-from cluster.gateway.streams import CREDITS, messages
+from cluster.gateway.backend.service import Service
+from cluster.gateway.routes.streams import CREDITS, messages
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import gateway_process
 from tests.gateway.planted import PLANTED_BUGS

@@ -10,7 +10,7 @@ import pytest
 import trio
 import uvloop
 
-from cluster.gateway.trio_guest import guest, receive_on_loop
+from cluster.gateway.backend.trio_guest import guest, receive_on_loop
 from tremula.net.byte_session import PeerIdentity, TcpSession
 
 Scenario = Callable[[TcpSession, socket.socket], Awaitable[None]]

@@ -16,7 +16,7 @@ import trio
 import trio.testing
 from trio.abc import HostnameResolver
 
-from cluster.cli.health_checks import make_probes
+from cluster.cli.processes.health_checks import make_probes
 from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver

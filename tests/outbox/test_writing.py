@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import create_engine
 
-from cluster.gateway.arguments import effects_of
+from cluster.gateway.requests.arguments import effects_of
 from tests.outbox.support import (
     only_postgres,
     only_servers,

@@ -121,7 +121,7 @@ def _connect(name: str) -> socket.socket:
 def _serve() -> tuple[Any, int, int]:
     """Fork for each request, and return it in the child. Exit when the tests have ended."""
     gc.disable()  # as the command line does for its imports
-    for module in ("app", "node", "daemon"):
+    for module in ("app", "nodes.commands", "daemon"):
         import_module(f"cluster.cli.{module}")
     import_module("tremula.requests.features").load_plugins("node_plugin")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children

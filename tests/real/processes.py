@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster.cli.dev_nodes import is_ready
+from cluster.cli.dev.nodes import is_ready
 from cluster.core.security.certs import create_ca, issue
 from tests.cleanup import kill_at_exit
 from tests.real.forking import ForkedNode, can_fork

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.dev_file import DevCluster, dev_file_path, read_dev_file
-from cluster.cli.dev_nodes import prepare
-from cluster.cli.outcome import Failure
+from cluster.cli.console.outcome import Failure
+from cluster.cli.dev.nodes import prepare
+from cluster.cli.framework.dev_file import DevCluster, dev_file_path, read_dev_file
 from tests.real.processes import live_processes
 from tests.waiting import until
 

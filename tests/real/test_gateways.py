@@ -16,7 +16,7 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from cluster.gateway.call import PREFIX
+from cluster.gateway.requests.route_call import PREFIX
 from tests.real.leaders import status_of
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.core.machine import idempotency
 from cluster.core.server.idle_groups import IdleGroups
-from hooks.execution.reader import EventReader
+from hooks.execution.reading.reader import EventReader
 from pubsub import retention
 from pubsub.consumer_groups import competing_leases
 from pubsub.consumer_groups.losses import LossCounter

@@ -8,8 +8,8 @@ import pytest
 
 import cluster.core.storage.storage
 from cluster.features.jobs import waiting
-from hooks.execution import roster
-from hooks.execution.checkpoints import Checkpoints
+from hooks.execution.membership import roster
+from hooks.execution.membership.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.executor import NodeExecutor
 from hooks.jobs.workers import Workers

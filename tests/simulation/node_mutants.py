@@ -32,10 +32,10 @@ from cluster.core.members.address_book import AddressBook
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
 from cluster.core.raft.sqlite_log import SqliteLog
-from hooks.execution.partition import Item, PartitionWork
-from hooks.execution.progress import Checkpoint, Progress
+from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.service import HookService
-from hooks.execution.work import HandlerWork
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Checkpoint, Progress
 from hooks.schedules import state as schedule_state
 from pubsub.apply import Apply
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent

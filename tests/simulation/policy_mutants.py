@@ -5,12 +5,13 @@ from __future__ import annotations
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
-from hooks.execution import batches, coalescing, retry, roster
-from hooks.execution.lanes import Lanes
-from hooks.execution.predecessors import Predecessors
-from hooks.execution.rates import KeyRate, SharedRate
-from hooks.execution.start_queue import StartQueue
-from hooks.execution.work import HandlerWork
+from hooks.execution.membership import roster
+from hooks.execution.membership.lanes import Lanes
+from hooks.execution.running.predecessors import Predecessors
+from hooks.execution.scheduling import batches, coalescing, retry
+from hooks.execution.scheduling.rates import KeyRate, SharedRate
+from hooks.execution.scheduling.start_queue import StartQueue
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.inprocess import InlineRunner
 from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutant import Mutant, edit

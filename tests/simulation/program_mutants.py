@@ -5,11 +5,11 @@ from __future__ import annotations
 from cluster.core.machine import read_sets
 from cluster.core.server.write_delays import WriteDelays
 from cluster.features.handlers import calls, timers
-from hooks.execution import conditional_writes
-from hooks.execution.progress import Progress
-from hooks.execution.transactions import Transactions
-from hooks.execution.uncommitted import Uncommitted
-from hooks.execution.work import HandlerWork
+from hooks.execution.transactions import conditional_writes
+from hooks.execution.transactions.conflicts import Transactions
+from hooks.execution.transactions.uncommitted import Uncommitted
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
 from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.group_state import reservations

@@ -9,9 +9,9 @@ from cluster.gateway.webhooks import incoming as incoming_webhooks
 from cluster.gateway.webhooks import incoming_events
 from cluster.gateway.webhooks.incoming_events import Published
 from hooks.configuration import webhook_settings
-from hooks.execution.reader import EventReader
-from hooks.execution.shaping import Shaping
-from hooks.execution.work import HandlerWork
+from hooks.execution.reading.reader import EventReader
+from hooks.execution.scheduling.shaping import Shaping
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.replicated import abandoned, waking
 from hooks.replicated import attempt_log as history
 from hooks.webhooks import failure_state, formats, incoming_signatures, secret_files, sending

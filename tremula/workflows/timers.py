@@ -62,8 +62,7 @@ class Timers:
         self._is_ticking = False  # no call has begun or ended since a timer fired
 
     def add(self, timer: Timer) -> None:
-        """Name a new timer by its duration, rounded to seconds to hide the error of measuring it.
-        """
+        """Name a new timer by its duration, rounded to seconds to hide the error of measuring it."""
         duration_s = timer.due_at - self._runtime.now()
         if not SHORTEST_S <= duration_s < DELAY_MS_MAX / 1000:
             return

@@ -14,8 +14,8 @@ from cluster.cli.backup.files import (
     name_of,
     open_backup,
 )
-from cluster.cli.files import show_progress
-from cluster.cli.output import Output
+from cluster.cli.console.output import Output
+from cluster.cli.framework.files import show_progress
 from cluster.features.backup import archive
 
 

@@ -19,9 +19,9 @@ from cluster.cli.backup.files import (
     describe,
     load_passphrase,
 )
-from cluster.cli.files import STDIN, output_path, show_progress
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.session import Cli
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.framework.files import STDIN, output_path, show_progress
+from cluster.cli.framework.session import Cli
 from cluster.core.system.blocking import in_thread
 from cluster.core.system.private_files import open_private
 from cluster.features.backup.atomic_file import AtomicFile

@@ -10,9 +10,9 @@ from typing import Annotated, BinaryIO, Final
 
 import typer
 
-from cluster.cli.files import STDIN, open_input
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.times import show_time
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.times import show_time
+from cluster.cli.framework.files import STDIN, open_input
 from cluster.features.backup import archive
 from cluster.features.backup.archive import BackupError, Manifest, PassphraseError
 from tremula.values.units import format_size

@@ -17,11 +17,11 @@ from cluster.cli.backup.files import (
     load_passphrase,
     open_backup,
 )
-from cluster.cli.files import show_progress
-from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
-from cluster.cli.output import Output
-from cluster.cli.session import Cli, Yes
-from cluster.cli.times import show_time
+from cluster.cli.console.outcome import DISK_FULL_ERRNOS, Exit, Failure
+from cluster.cli.console.output import Output
+from cluster.cli.console.times import show_time
+from cluster.cli.framework.files import show_progress
+from cluster.cli.framework.session import Cli, Yes
 from cluster.features.backup import archive
 
 if TYPE_CHECKING:  # The commands import the node's code late, because it is slow to load.

@@ -6,16 +6,16 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import PayloadFile, value_bytes
+from cluster.cli.console.output import cells_of
+from cluster.cli.console.quantities import with_durations
+from cluster.cli.events.publish import content_type_of, json_value
+from cluster.cli.framework.files import PayloadFile, value_bytes
+from cluster.cli.framework.lazy_commands import Lazy
+from cluster.cli.framework.names import HandlerName
+from cluster.cli.framework.own_grants import OBSERVE, has_grant
+from cluster.cli.framework.paging import After, Limit, Search, note_next_page
+from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
-from cluster.cli.lazy_commands import Lazy
-from cluster.cli.names import HandlerName
-from cluster.cli.output import cells_of
-from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.paging import After, Limit, Search, note_next_page
-from cluster.cli.publish import content_type_of, json_value
-from cluster.cli.quantities import with_durations
-from cluster.cli.session import Cli, Wide
 from cluster.features.support.diagnosis import format_load_problem, lacks_worker
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.cli.members import request_all
-from cluster.cli.output import Brief, cells_of
-from cluster.cli.session import Cli
-from cluster.cli.times import show_time
+from cluster.cli.console.output import Brief, cells_of
+from cluster.cli.console.times import show_time
+from cluster.cli.framework.session import Cli
+from cluster.cli.members.commands import request_all
 from tremula.errors import Rejected, TremulaError
 
 # The revision of a batch is that of its newest event.

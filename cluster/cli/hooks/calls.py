@@ -4,14 +4,14 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.files import Payload, PayloadFile, value_bytes
-from cluster.cli.names import HandlerName
-from cluster.cli.outcome import Failure
-from cluster.cli.paging import MaxResults
-from cluster.cli.publish import OrderingKey
-from cluster.cli.session import Cli
-from cluster.cli.times import show_time
-from cluster.cli.topics import LISTED_DEFAULT
+from cluster.cli.console.outcome import Failure
+from cluster.cli.console.times import show_time
+from cluster.cli.events.publish import OrderingKey
+from cluster.cli.events.topics import LISTED_DEFAULT
+from cluster.cli.framework.files import Payload, PayloadFile, value_bytes
+from cluster.cli.framework.names import HandlerName
+from cluster.cli.framework.paging import MaxResults
+from cluster.cli.framework.session import Cli
 from tremula.client.api.results import Timer
 from tremula.events.calls import DECLINED
 from tremula.events.publisher import as_text

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.quantities import show_size, size_option
-from cluster.cli.session import Cli
+from cluster.cli.console.quantities import show_size, size_option
+from cluster.cli.framework.session import Cli
 from hooks.capture import FULL, MODES, TRUNCATED
 from tremula.events.topics import did_you_mean
 

@@ -6,17 +6,17 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.event_store import parse_identifier
-from cluster.cli.events import cluster_id_of
+from cluster.cli.console.output import cells_of
+from cluster.cli.events.event_store import parse_identifier
+from cluster.cli.events.publish import json_value
+from cluster.cli.framework.event_output import cluster_id_of
+from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import (
     attempt_table,
     function_column,
     query_nodes,
     warn_of_missing_nodes,
 )
-from cluster.cli.output import cells_of
-from cluster.cli.publish import json_value
-from cluster.cli.session import Cli
 from cluster.core.system.terminal import escape_line
 from hooks.control.stage import Stage, merge
 from hooks.routing import Verdict

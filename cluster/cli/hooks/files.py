@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import Output
-from cluster.cli.patterns import PatternFilter, check_pattern
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.output import Output
+from cluster.cli.framework.patterns import PatternFilter, check_pattern
 from cluster.core.config.validate import validate_path
 from cluster.core.system.terminal import count_of
 from tremula.events.catalogue import CATALOGUE, document

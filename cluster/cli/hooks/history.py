@@ -8,17 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.hooks.attempts import (
-    attempt_table,
-    function_column,
-    query_nodes,
-    warn_of_missing_nodes,
-)
-from cluster.cli.names import HandlerName
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import cell, cells_of
-from cluster.cli.paging import MaxResults
-from cluster.cli.replays import (
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.output import cell, cells_of
+from cluster.cli.framework.names import HandlerName
+from cluster.cli.framework.paging import MaxResults
+from cluster.cli.framework.session import Cli, Wide
+from cluster.cli.groups.replays import (
     EARLIEST,
     RETENTION_HINT,
     ReplayKey,
@@ -28,7 +23,12 @@ from cluster.cli.replays import (
     revision_at,
     wait_for_replay,
 )
-from cluster.cli.session import Cli, Wide
+from cluster.cli.hooks.attempts import (
+    attempt_table,
+    function_column,
+    query_nodes,
+    warn_of_missing_nodes,
+)
 from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
 from hooks.routing import Verdict

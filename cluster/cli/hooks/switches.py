@@ -6,11 +6,11 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.names import HandlerName
-from cluster.cli.outcome import Failure
-from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.session import Cli, Reason
-from cluster.cli.start_position import ResumeAt, parse_start
+from cluster.cli.console.outcome import Failure
+from cluster.cli.framework.names import HandlerName
+from cluster.cli.framework.own_grants import OBSERVE, has_grant
+from cluster.cli.framework.session import Cli, Reason
+from cluster.cli.framework.start_position import ResumeAt, parse_start
 from cluster.features.support.diagnosis import format_load_problem
 from tremula.client import Client
 from tremula.events.catalogue import publish_problem

@@ -6,12 +6,12 @@ from typing import Annotated, Any
 
 import typer
 
+from cluster.cli.console.output import Brief, cell, cells_of
+from cluster.cli.console.times import show_time
+from cluster.cli.framework.names import HandlerName
+from cluster.cli.framework.paging import MaxResults
+from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
-from cluster.cli.names import HandlerName
-from cluster.cli.output import Brief, cell, cells_of
-from cluster.cli.paging import MaxResults
-from cluster.cli.session import Cli
-from cluster.cli.times import show_time
 from cluster.core.system.terminal import count_of, escape_line
 from hooks.attempts.activity import INTERVAL_MS, merge_activity
 

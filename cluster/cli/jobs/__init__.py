@@ -10,18 +10,18 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from cluster.cli.files import Payload, PayloadFile, value_bytes
+from cluster.cli.console.outcome import Exit, Failure, failure_of
+from cluster.cli.console.output import Brief, Output
+from cluster.cli.console.quantities import duration_option, with_durations
+from cluster.cli.console.times import parse_time_option, show_time
+from cluster.cli.events.publish import content_type_of
+from cluster.cli.framework.files import Payload, PayloadFile, value_bytes
+from cluster.cli.framework.own_grants import has_grant
+from cluster.cli.framework.paging import MaxResults
+from cluster.cli.framework.session import BreakGlass, Cli, Wide, Yes, parameter
 from cluster.cli.jobs import worker as job_worker
 from cluster.cli.jobs.exact_values import ExactJobHandle
 from cluster.cli.jobs.option_flags import Command, with_job_options
-from cluster.cli.outcome import Exit, Failure, failure_of
-from cluster.cli.output import Brief, Output
-from cluster.cli.own_grants import has_grant
-from cluster.cli.paging import MaxResults
-from cluster.cli.publish import content_type_of
-from cluster.cli.quantities import duration_option, with_durations
-from cluster.cli.session import BreakGlass, Cli, Wide, Yes, parameter
-from cluster.cli.times import parse_time_option, show_time
 from cluster.core.machine.access.grants import Need
 from cluster.core.system.terminal import count_of
 from tremula.client import Client

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.quantities import duration_option, durations_option
-from cluster.cli.session import Cli, parameter
+from cluster.cli.console.quantities import duration_option, durations_option
+from cluster.cli.framework.session import Cli, parameter
 from tremula.jobs.declaration import DECLARED, OLDEST_FIRST, type_of
 from tremula.values.units import Duration
 

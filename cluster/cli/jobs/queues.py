@@ -6,11 +6,11 @@ from typing import Annotated, Any
 
 import typer
 
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.output import cells_of
+from cluster.cli.console.quantities import duration_option, durations_option, show_size
+from cluster.cli.framework.session import Cli, Wide, Yes
 from cluster.cli.jobs import QueueArgument, format_options
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import cells_of
-from cluster.cli.quantities import duration_option, durations_option, show_size
-from cluster.cli.session import Cli, Wide, Yes
 from cluster.core.system.terminal import count_of
 from tremula.events.topics import did_you_mean
 from tremula.jobs.validation import QUEUE_OPTIONS

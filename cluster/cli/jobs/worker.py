@@ -16,9 +16,9 @@ from typing import Annotated
 import trio
 import typer
 
-from cluster.cli.kept_command import KeptCommand, find_program
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.session import Cli
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.framework.session import Cli
+from cluster.cli.processes.kept_command import KeptCommand, find_program
 from cluster.features.tracing.export import exporting
 from hooks.jobs import commands
 from tremula.client.api.jobs.handle import Job

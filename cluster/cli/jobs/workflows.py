@@ -10,15 +10,15 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli import jobs
-from cluster.cli.files import PayloadFile, value_bytes
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.output import Brief, Output, cell
+from cluster.cli.console.quantities import duration_option
+from cluster.cli.console.times import show_time
+from cluster.cli.events.publish import content_type_of
+from cluster.cli.framework.files import PayloadFile, value_bytes
+from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.jobs import QueueArgument
 from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import Brief, Output, cell
-from cluster.cli.publish import content_type_of
-from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli
-from cluster.cli.times import show_time
 from tremula.client import Client
 from tremula.events.event import Event
 from tremula.values import exact_json

@@ -6,10 +6,10 @@ from typing import Annotated, Any, Final
 import trio
 import typer
 
-from cluster.cli.lazy_commands import Lazy
-from cluster.cli.paging import AllResults, MaxResults
-from cluster.cli.quantities import duration_option
-from cluster.cli.session import BreakGlass, Cli
+from cluster.cli.console.quantities import duration_option
+from cluster.cli.framework.lazy_commands import Lazy
+from cluster.cli.framework.paging import AllResults, MaxResults
+from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.api.leases.lease import UNKNOWN_LEASE, unknown_lease

@@ -7,14 +7,14 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from cluster.cli.files import ValueFile, value_bytes
-from cluster.cli.foreground import CommandLine, ForegroundCommand, dying_from_signals
-from cluster.cli.health_checks import HealthCheck, make_probes
-from cluster.cli.kept_command import find_program
+from cluster.cli.console.output import Output
+from cluster.cli.console.quantities import seconds_option
+from cluster.cli.framework.files import ValueFile, value_bytes
+from cluster.cli.framework.session import Cli
 from cluster.cli.leases import TtlOption, renew_until_gone
-from cluster.cli.output import Output
-from cluster.cli.quantities import seconds_option
-from cluster.cli.session import Cli
+from cluster.cli.processes.foreground import CommandLine, ForegroundCommand, dying_from_signals
+from cluster.cli.processes.health_checks import HealthCheck, make_probes
+from cluster.cli.processes.kept_command import find_program
 from tremula.client import Client
 from tremula.client.api.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
 from tremula.client.api.leases.requests import ttl_of

@@ -8,16 +8,16 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import value_bytes
-from cluster.cli.members import request_all
-from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.paging import After, Limit, Search, note_next_page
-from cluster.cli.publish import content_type_of
-from cluster.cli.quantities import duration_option
+from cluster.cli.console.quantities import duration_option
+from cluster.cli.console.times import parse_time
+from cluster.cli.events.publish import content_type_of
+from cluster.cli.framework.files import value_bytes
+from cluster.cli.framework.own_grants import OBSERVE, has_grant
+from cluster.cli.framework.paging import After, Limit, Search, note_next_page
+from cluster.cli.framework.session import Cli
+from cluster.cli.members.commands import request_all
 from cluster.cli.schedules.crontab import import_crontab
 from cluster.cli.schedules.zones import check_zone
-from cluster.cli.session import Cli
-from cluster.cli.times import parse_time
 from hooks import zone_data
 from hooks.schedules.cron_syntax import step_warning
 from hooks.schedules.firing import LATEST, MISSED

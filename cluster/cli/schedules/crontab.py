@@ -12,13 +12,13 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import STDIN, open_output, output_path, read_file
-from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import cells_of
-from cluster.cli.own_grants import OBSERVE, has_grant
-from cluster.cli.quantities import duration_option
+from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.console.output import cells_of
+from cluster.cli.console.quantities import duration_option
+from cluster.cli.framework.files import STDIN, open_output, output_path, read_file
+from cluster.cli.framework.own_grants import OBSERVE, has_grant
+from cluster.cli.framework.session import Cli
 from cluster.cli.schedules.zones import check_zone, local_zone
-from cluster.cli.session import Cli
 from cluster.core.config import load
 from cluster.core.system.terminal import count_of
 from hooks.crontabs.crontab import QUEUE, Crontab, read_crontab

@@ -41,7 +41,7 @@ from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
 from tremula.values.arguments import is_count
 
 HTTP_SESSION_MS: Final = 600_000
-"""The session TTL of a worker that fetches over HTTP (cluster/gateway/workers.py)."""
+"""The session TTL of a worker that fetches over HTTP (cluster/gateway/routes/workers.py)."""
 PENDING_CHECKED_MAX: Final = 100
 """Pending events that one permission check looks up. Those of an earlier pattern are the oldest."""
 CHECKPOINT_CHECKED_MAX: Final = 2 * CHECKPOINT_EFFECTS_MAX

@@ -34,7 +34,7 @@ from cluster.features.handlers.ownership import affected_names, claim_refusal
 from hooks.configuration import hook_groups
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.python_settings import PythonSettings
-from hooks.execution.session import lease_clock_ms
+from hooks.execution.membership.session import lease_clock_ms
 from hooks.ports import Unavailable
 from hooks.replicated import deploys, policies, registrations, worker_hooks
 from hooks.workers.definitions import parse_declaration, predecessors_first

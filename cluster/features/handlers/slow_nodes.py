@@ -16,8 +16,8 @@ from cluster.core.machine import operations
 from cluster.core.node.node import Node
 from cluster.core.raft.messages import Message
 from cluster.core.system.findings import Finding
-from hooks.execution.lane import SLOW_NODE
-from hooks.execution.slowness import SLOW_FROM_S, Slowness, latency_limit_s
+from hooks.execution.membership.lane import SLOW_NODE
+from hooks.execution.membership.slowness import SLOW_FROM_S, Slowness, latency_limit_s
 from tremula.errors import TremulaError
 
 PROBE_PAUSE_S: Final = 0.5

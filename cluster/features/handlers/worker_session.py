@@ -25,7 +25,7 @@ from cluster.features.handlers.deployer import Deployer
 from cluster.features.handlers.worker_port import WorkerPort
 from hooks.conditions.evaluator import Evaluator
 from hooks.configuration.definition import group_name
-from hooks.execution.session import lease_clock_ms
+from hooks.execution.membership.session import lease_clock_ms
 from hooks.ports import Unavailable
 from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner

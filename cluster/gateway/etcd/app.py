@@ -17,6 +17,8 @@ from starlette.types import Message, Receive, Scope, Send
 
 from cluster.core.node.refusals import Limit
 from cluster.features.etcd.view import ClusterView
+from cluster.gateway.backend.service import Service
+from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call, Peer
@@ -32,11 +34,9 @@ from cluster.gateway.etcd.exchanges import (
 from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.unsupported import unsupported
-from cluster.gateway.headers import ENDS_AT_EOF
-from cluster.gateway.nodes import Nodes
-from cluster.gateway.service import Service
-from cluster.gateway.serving import hosting_clients
-from cluster.gateway.trio_guest import SameThreadClient
+from cluster.gateway.listener.serving import hosting_clients
+from cluster.gateway.protocol.headers import ENDS_AT_EOF
+from cluster.gateway.routes.nodes import Nodes
 from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"

@@ -11,11 +11,11 @@ from time import monotonic
 from typing import Any, Final
 
 from cluster.features.etcd.view import ClusterView
-from cluster.gateway.callers import Caller, CallerLease, Certificate
+from cluster.gateway.backend.callers import Caller, CallerLease, Certificate
+from cluster.gateway.backend.service import Service
+from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.errors import DEADLINE_EXCEEDED, NO_LEADER, STOPPED, Code, EtcdError
-from cluster.gateway.service import Service
-from cluster.gateway.trio_guest import SameThreadClient
 from tremula.client.connection.call import Call as Request
 from tremula.errors import TremulaError
 from tremula.protocol import LOCAL

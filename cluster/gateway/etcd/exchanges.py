@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 from jh2.errors import ErrorCodes
 from starlette.types import Send
 
-from cluster.gateway.call import decode_body
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.deadlines import Deadlines
@@ -32,6 +31,7 @@ from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.http2_state import GRPC_HEADERS, GRPC_OK
 from cluster.gateway.etcd.json_mapping import from_json, to_json
 from cluster.gateway.etcd.value_count import is_json_excessive, is_protobuf_excessive
+from cluster.gateway.requests.route_call import decode_body
 from tremula.errors import Overloaded
 
 Receive: TypeAlias = Callable[[], Awaitable[tuple[bytes, bool]]]

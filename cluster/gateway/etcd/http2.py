@@ -34,7 +34,7 @@ from cluster.gateway.etcd.http2_state import (
     WINDOW_UPDATE,
     StateMachine,
 )
-from cluster.gateway.framing import LINGER_S
+from cluster.gateway.listener.framing import LINGER_S
 
 TURN_BYTES: Final = 1_024
 """Input that one connection parses before other work runs: up to some 20 calls, which the node

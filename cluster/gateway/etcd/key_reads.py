@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from typing import Any, TypeAlias
 
-from cluster.gateway.trio_guest import SameThreadClient
+from cluster.gateway.backend.trio_guest import SameThreadClient
 from tremula.errors import Forbidden, TremulaError, UnknownRequest
 from tremula.limits.keys import ETCD_GET_KEYS_MAX
 

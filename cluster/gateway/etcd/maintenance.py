@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cluster.features.etcd.view import ClusterView
+from cluster.gateway.backend.service import Service
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import NO_LEADER, Code, EtcdError
-from cluster.gateway.service import Service
 from tremula.errors import Malformed
 from tremula.protocol import LOCAL
 

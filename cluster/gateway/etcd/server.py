@@ -17,22 +17,22 @@ from jh2.hyperframe.frame import GoAwayFrame, SettingsFrame
 
 from cluster.core.config.etcd import EtcdSettings
 from cluster.features.etcd.view import ClusterView
-from cluster.gateway.callers import Callers
-from cluster.gateway.certificate import ReloadingCertificate
-from cluster.gateway.connections import (
+from cluster.gateway.backend.callers import Callers
+from cluster.gateway.backend.service import Service
+from cluster.gateway.etcd import errors
+from cluster.gateway.etcd.app import PEER, Application
+from cluster.gateway.etcd.call import Peer
+from cluster.gateway.etcd.http2 import Http2Connection
+from cluster.gateway.listener.certificate import ReloadingCertificate
+from cluster.gateway.listener.connections import (
     RETRY_AFTER_S,
     TOO_MANY,
     Connection,
     ConnectionSlots,
     protocols,
 )
-from cluster.gateway.etcd import errors
-from cluster.gateway.etcd.app import PEER, Application
-from cluster.gateway.etcd.call import Peer
-from cluster.gateway.etcd.http2 import Http2Connection
-from cluster.gateway.nodes import Nodes
-from cluster.gateway.service import Service
-from cluster.gateway.serving import Heartbeat, run_server
+from cluster.gateway.listener.serving import Heartbeat, run_server
+from cluster.gateway.routes.nodes import Nodes
 from tremula.net.channel import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
 from tremula.net.identity import key_id_of
 from tremula.net.reloading import Reloader

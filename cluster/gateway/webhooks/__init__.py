@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from cluster.gateway.call import Call
+from cluster.gateway.requests.route_call import Call
 
 
 async def receiver_response(call: Call) -> Response:

@@ -20,11 +20,11 @@ from starlette.responses import Response
 
 from cluster.core.config.gateway import Incoming
 from cluster.core.metrics.counters import RateLimitedCounters
-from cluster.gateway import problems
-from cluster.gateway.call import decode_body, json_response
-from cluster.gateway.callers import ANONYMOUS
-from cluster.gateway.request import IncomingRequest
-from cluster.gateway.service import Service
+from cluster.gateway.backend.callers import ANONYMOUS
+from cluster.gateway.backend.service import Service
+from cluster.gateway.protocol import problems
+from cluster.gateway.requests.incoming import IncomingRequest
+from cluster.gateway.requests.route_call import decode_body, json_response
 from cluster.gateway.webhooks.incoming_events import (
     KEY_REUSED,
     Published,

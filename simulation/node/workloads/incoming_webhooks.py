@@ -23,7 +23,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.core.config.gateway import Incoming, Settings
-from cluster.gateway.headers import COMPLETE
+from cluster.gateway.protocol.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine

@@ -10,7 +10,7 @@ import pytest
 from cluster.core.access.group_permissions import HTTP_SESSION_MS
 from cluster.core.access.redaction import REDACTED
 from cluster.core.machine.access.state import BUILT_IN_ROLES
-from cluster.gateway.workers import SESSION_MS
+from cluster.gateway.routes.workers import SESSION_MS
 from hooks.attempts.job_submission import EVENT_TYPE
 from tests.cluster.access.tenants import (
     HIDDEN_NAME,

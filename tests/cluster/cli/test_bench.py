@@ -31,7 +31,7 @@ from cluster.bench.workload import (
     Plan,
     Requests,
 )
-from cluster.cli.bench import choose_endpoints
+from cluster.cli.maintenance.bench import choose_endpoints
 from hooks.handlers.inprocess import InlineRunner
 from hooks.registry import Registry
 from tests.hooks.workbench import ListLog, attempt, definition

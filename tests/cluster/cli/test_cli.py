@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli import dev_file
-from cluster.cli.dev_file import DevCluster
+from cluster.cli.console.outcome import Exit, failure_of
+from cluster.cli.console.output import Brief, Output, cell, readable, value_fields
+from cluster.cli.framework import dev_file
+from cluster.cli.framework.dev_file import DevCluster
 from cluster.cli.hooks import CLUSTER_COUNTERS, LOCAL_COUNTERS, sum_metrics
-from cluster.cli.outcome import Exit, failure_of
-from cluster.cli.output import Brief, Output, cell, readable, value_fields
 from cluster.core.security.certs import read_info
 from tests.cluster.cli_node import all_commands, run
 from tremula.errors import (

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.dev_output import HandlerOutput
+from cluster.cli.dev.handler_output import HandlerOutput
 from cluster.core.system.logs import NodeLog
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.doctor import lacks_optimizations
+from cluster.cli.maintenance.doctor import lacks_optimizations
 
 
 @pytest.mark.parametrize(

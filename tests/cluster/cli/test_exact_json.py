@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.cli import json_output
+from cluster.cli.console import json_output
 from tests.cluster.cli_node import run, running_node
 from tremula import open_client
 from tremula.values import exact_json

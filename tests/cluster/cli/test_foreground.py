@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.kept_command import KeptCommand
+from cluster.cli.processes.kept_command import KeptCommand
 from tests.cluster.cli_node import run, running_node
 from tests.hooks.process_state import is_alive
 from tests.real.ports import free_ports

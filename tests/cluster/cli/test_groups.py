@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.groups import COLUMNS
+from cluster.cli.groups.commands import COLUMNS
 from tests.cluster.cli_node import CommandResult, run, running_node
 
 BOUND_S = 60.0
@@ -118,7 +118,7 @@ import signal
 import trio
 import typer
 
-from cluster.cli.session import add_command
+from cluster.cli.framework.session import add_command
 
 app = typer.Typer()
 

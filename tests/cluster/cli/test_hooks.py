@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.doctor import _show
+from cluster.cli.console.output import Output
+from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.explain import _show_explanation
-from cluster.cli.output import Output
-from cluster.cli.session import Cli
+from cluster.cli.maintenance.doctor import _show
 from cluster.core.system.findings import Finding
 from cluster.features.support.diagnosis import handler_findings
 from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node

@@ -45,4 +45,4 @@ def test_the_version_needs_no_command_line() -> None:
 @pytest.mark.parametrize("arguments", [("--help",), ("kv", "--help")])
 def test_help_does_not_import_the_commands_that_it_lists(arguments: tuple[str, ...]) -> None:
     """Completion reads the same lists."""
-    assert "cluster.cli.transfer" not in _imported(*arguments)
+    assert "cluster.cli.import_export.transfer" not in _imported(*arguments)

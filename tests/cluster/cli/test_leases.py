@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.health_checks import make_probes
+from cluster.cli.processes.health_checks import make_probes
 from tests.cluster.cli_node import run, running_node
 from tests.waiting import TIMEOUT_S, until_sync
 from tremula.client.blocking import open_client

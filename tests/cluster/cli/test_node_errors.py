@@ -2,7 +2,7 @@
 
 import errno
 
-from cluster.cli.node import _cause_of
+from cluster.cli.nodes.commands import _cause_of
 from cluster.core.raft.log import StorageFailed
 
 FULL = [StorageFailed(name, "database or disk is full") for name in ("state.db", "raft.db")]

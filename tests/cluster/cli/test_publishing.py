@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.cli.output import Output
-from cluster.cli.patterns import warn_if_unmatched, warn_if_unpublished
+from cluster.cli.console.output import Output
+from cluster.cli.framework.patterns import warn_if_unmatched, warn_if_unpublished
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.client_cluster import client_of, cluster_of
 from tremula.client import open_client

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.cli.quantities import show_size
+from cluster.cli.console.quantities import show_size
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.cluster.trimmed import wait_until_trimmed
 from tremula.client import open_client

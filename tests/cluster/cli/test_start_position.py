@@ -8,9 +8,9 @@ from datetime import datetime
 import pytest
 import typer
 
-from cluster.cli.quantities import with_units
-from cluster.cli.start_position import parse_start
-from cluster.cli.times import parse_time, show_time
+from cluster.cli.console.quantities import with_units
+from cluster.cli.console.times import parse_time, show_time
+from cluster.cli.framework.start_position import parse_start
 
 NOW_MS = 1_700_000_000_000
 

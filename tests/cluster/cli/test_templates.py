@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli import template_store
-from cluster.cli.template_store import ClusterStore
+from cluster.cli.templates import store as template_store
+from cluster.cli.templates.store import ClusterStore
 from cluster.core.config.server_limits import ServerLimits
 from hooks.handlers.file_updater import RELOAD_TIMEOUTS_MAX
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path

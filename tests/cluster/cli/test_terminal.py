@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.cli.app import app
-from cluster.cli.output import Output
+from cluster.cli.console.output import Output
 from cluster.core.system.logs import NodeLog
 from cluster.core.system.terminal import escape, escape_line, protect_streams
 from tests.cluster.cli_node import all_commands, run, running_node
@@ -223,7 +223,7 @@ def test_only_listed_modules_bypass_the_filter() -> None:
     sources = (path for path in ROOT.glob("cluster/**/*.py") if bypasses.search(path.read_text()))
     assert {path.relative_to(ROOT).as_posix() for path in sources} == {
         "cluster/core/system/terminal.py",
-        "cluster/cli/output.py",
+        "cluster/cli/console/output.py",
         "cluster/cli/backup/create.py",  # writes a backup, and refuses a terminal
         "cluster/cli/__init__.py",  # replaces only a closed stream, with /dev/null
         "cluster/core/node/nonblocking_output.py",  # replaces the streams, and puts the filter back

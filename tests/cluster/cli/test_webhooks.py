@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from standardwebhooks import Webhook
 
-from cluster.cli.output import Output
-from cluster.cli.webhooks import COLUMNS, DELIVERY_COLUMNS, _delivery, _row, _settings
+from cluster.cli.console.output import Output
+from cluster.cli.integrations.webhooks import COLUMNS, DELIVERY_COLUMNS, _delivery, _row, _settings
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.hooks.receiver import Receiver, responding, running_receiver
 from tests.waiting import until_sync

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.dev_nodes import FIRST_PORT
+from cluster.cli.dev.nodes import FIRST_PORT
 from cluster.core.config.models import ListenSection
 from tests.cluster.cli_node import running_node
 from tests.waiting import TIMEOUT_S

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
-from cluster.cli.configuration import missing_files
+from cluster.cli.nodes.configuration import missing_files
 from cluster.core.config import load
 from cluster.core.config.bounds import NodeLimits
 from cluster.core.config.gateway import settings_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.configuration import missing_files
+from cluster.cli.nodes.configuration import missing_files
 from cluster.core.config import NodeConfig, load
 from cluster.core.config.gateway import settings_of
 from cluster.core.security.certs import read_info

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from cluster.cli.daemon import RealPorts
-from cluster.cli.session import unwrap_error
+from cluster.cli.framework.session import unwrap_error
 from cluster.core.config import load
 from cluster.core.node.node import Node
 from cluster.core.system.logs import NodeLog

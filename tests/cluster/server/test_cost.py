@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.cli.bulk import write_all
+from cluster.cli.framework.bulk import write_all
 from cluster.core.server import cost
 from cluster.core.server.splitting import SplitRequest
 from pubsub.group_state import effect_unit, group_tables

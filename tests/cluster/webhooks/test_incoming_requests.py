@@ -20,7 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.core.config.gateway import Incoming, Settings
-from cluster.gateway.headers import COMPLETE
+from cluster.gateway.protocol.headers import COMPLETE
 from cluster.gateway.webhooks.incoming import Receiver
 from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_json
 from simulation.node.workloads.webhook_senders import draw_secret, headers_of, line_of

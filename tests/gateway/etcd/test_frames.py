@@ -26,8 +26,8 @@ from benchmarks.peers.grpc_wire import (
     frame,
 )
 from cluster.features.etcd.supervisor import EtcdSupervisor
-from cluster.gateway.connections import REFUSED_MAX
 from cluster.gateway.etcd import messages as pb
+from cluster.gateway.listener.connections import REFUSED_MAX
 from tests.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.gateway.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
 

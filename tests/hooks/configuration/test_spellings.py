@@ -3,8 +3,8 @@
 import pytest
 
 from hooks.configuration.handlers import parse_handler
-from hooks.execution.rates import KeyRate
-from hooks.execution.retry import policy_of
+from hooks.execution.scheduling.rates import KeyRate
+from hooks.execution.scheduling.retry import policy_of
 from hooks.limits import DEFAULT_LIMITS
 
 PYTHON = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "f"}

@@ -5,8 +5,8 @@ from typing import Any
 
 from trio.testing import MockClock
 
-from hooks.execution.partition import Item
-from hooks.execution.progress import Progress
+from hooks.execution.events.partition import Item
+from hooks.execution.work.progress import Progress
 from tests.hooks.execution.test_shaping import FAILURE, one_partition, read, take_all
 from tests.hooks.fleet import Fleet, returns_immediately, running_fleet, takes_10_ms
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event

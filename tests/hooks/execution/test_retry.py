@@ -3,7 +3,7 @@
 import pytest
 
 from hooks.configuration.handlers import parse_handler
-from hooks.execution.retry import policy_of
+from hooks.execution.scheduling.retry import policy_of
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.jobs.backoff import Retries
 from tremula.testing.fake_policy import _retries_of

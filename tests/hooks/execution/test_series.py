@@ -9,10 +9,10 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_ON, DEFAULT_ON, Sampler
 from trio.testing import MockClock
 
 from hooks.attempts.attempt import Attempt
-from hooks.execution.batches import FILL_MS
-from hooks.execution.partition import Item
-from hooks.execution.running_series import RunningSeries
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item
+from hooks.execution.running.running_series import RunningSeries
+from hooks.execution.scheduling.batches import FILL_MS
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
 from tests.hooks.execution.test_shaping import FAILURE, MINE, one_partition, read, take
 from tests.hooks.fleet import Body, Fleet, Node, assert_in_order, running_fleet

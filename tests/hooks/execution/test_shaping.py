@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from hooks.execution.partition import HoldReason, Item
-from hooks.execution.predecessors import is_done
-from hooks.execution.progress import Progress
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import HoldReason, Item
+from hooks.execution.running.predecessors import is_done
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put

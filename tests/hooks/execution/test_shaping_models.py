@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.configuration.terms import Rate
-from hooks.execution.breaker import Breaker
-from hooks.execution.partition import Item
-from hooks.execution.rates import KeyRate, RecentKeys, SharedRate
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item
+from hooks.execution.scheduling.breaker import Breaker
+from hooks.execution.scheduling.rates import KeyRate, RecentKeys, SharedRate
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import definition, write_event

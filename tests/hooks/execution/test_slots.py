@@ -3,9 +3,9 @@
 # ruff: noqa: RUF018 - each assertion names the attempts that it counts
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.partition import Item, PartitionWork
-from hooks.execution.slots import SLOW_MS, Slots
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.running.slots import SLOW_MS, Slots
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
 from tests.hooks.webhooks.test_sending import webhook
 from tests.hooks.workbench import definition, write_event

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from hooks.execution.slowness import Slowness, latency_limit_s
+from hooks.execution.membership.slowness import Slowness, latency_limit_s
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.control.in_flight import in_flight_state
-from hooks.execution.stalls import STALLED
+from hooks.execution.work.stalls import STALLED
 from hooks.limits import SNOOZED_EVENT_BYTES
 from tests.hooks.fleet import running_fleet
 from tests.hooks.workbench import write_event

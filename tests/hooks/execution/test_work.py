@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from hooks.execution.partition import Item, State
-from hooks.execution.progress import Progress
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item, State
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
 from pubsub import groups, log
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership

@@ -2,9 +2,9 @@
 
 import pytest
 
-from hooks.execution.partition import Item
-from hooks.execution.progress import Progress
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event

@@ -7,11 +7,11 @@ from typing import Any
 
 from cluster.core.machine import kv
 from hooks.attempts.attempt import Attempt, Follower
-from hooks.execution.checkpoints import _split_rejections
-from hooks.execution.partition import Item
-from hooks.execution.progress import Progress
-from hooks.execution.running_series import RunningSeries
-from hooks.execution.work import HandlerWork
+from hooks.execution.events.partition import Item
+from hooks.execution.membership.checkpoints import _split_rejections
+from hooks.execution.running.running_series import RunningSeries
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from pubsub import groups, log
 from simulation.node.models import programs

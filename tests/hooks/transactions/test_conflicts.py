@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from hooks.execution.partition import State
-from hooks.execution.predecessors import is_done
+from hooks.execution.events.partition import State
+from hooks.execution.running.predecessors import is_done
 from hooks.limits import DEFAULT_LIMITS
 from simulation.node.models import programs
 from tests.hooks.transactions.fleet import GROUP, Cluster, Member, finish

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from cluster.core.machine import indexed_records
 from cluster.core.machine.compared_values import with_digests
-from hooks.execution.uncommitted import Chain, Uncommitted
+from hooks.execution.transactions.uncommitted import Chain, Uncommitted
 from tests.hooks.transactions.fleet import Cluster, Context
 from tests.hooks.transactions.test_apply import WRITE, Owner
 from tremula import AsyncStore, Index, Store, delete, put

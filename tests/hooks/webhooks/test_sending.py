@@ -22,7 +22,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.sections import WebhookRules
 from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
-from hooks.execution.work import HandlerWork
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.host import Host
 from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing

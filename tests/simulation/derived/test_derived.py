@@ -5,7 +5,7 @@ import os
 import pytest
 
 from cluster.features.handlers import key_rounds
-from hooks.execution import folding
+from hooks.execution.work import folding
 from hooks.replicated import key_passes
 from hooks.replicated.key_feeds import Feed
 from hooks.replicated.key_outcomes import KeyCheckpoint

@@ -269,6 +269,7 @@ def _add_callback(when: str, loop: Loop | None, function: Callable[[], object] |
 
 def _noting_calls(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a start-up callback, so that a call by the program adds it to CALLED_DIRECTLY."""
+
     def call(*args: object, **kwargs: object) -> Any:
         CALLED_DIRECTLY.add(function)
         return function(*args, **kwargs)

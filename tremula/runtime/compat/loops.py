@@ -106,12 +106,12 @@ def _likely_loop(function: Any, found: References, used: set[str], follows_proje
 def _classify(module: str) -> str:
     """Return what the use of a module says about the loop.
 
-        trio, asyncio      it is that loop, or is written for it
-        asyncio library    it imports asyncio, or is not loaded yet
-        portable           it works on both loops
-        django             the answer depends on which methods of the ORM are used
-        library            any other third-party package
-        neutral            the user's code, ours, or the standard library
+    trio, asyncio      it is that loop, or is written for it
+    asyncio library    it imports asyncio, or is not loaded yet
+    portable           it works on both loops
+    django             the answer depends on which methods of the ORM are used
+    library            any other third-party package
+    neutral            the user's code, ours, or the standard library
     """
     return _classify_cached(module, len(sys.modules))
 

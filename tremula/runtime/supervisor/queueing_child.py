@@ -58,8 +58,7 @@ class QueueingChild(Child):
         super().end_calls()
 
     def _start_by(self, call: Call) -> float:
-        """Return the latest time at which a call may begin, and note it if the call has to queue.
-        """
+        """Return the latest time at which a call may begin, and note it if the call has to queue."""
         if self.is_shared or len(self.calls) == 1:
             self._progressed_at = trio.current_time()
             return inf

@@ -1,0 +1,1 @@
+"""The text that commands read and print: tables, JSON, times, quantities and errors."""

@@ -1,0 +1,1 @@
+"""`cluster dev`: run a local cluster for development."""

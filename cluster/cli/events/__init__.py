@@ -1,0 +1,1 @@
+"""Commands for the event log: publish, subscribe, request, search and retention."""

@@ -1,0 +1,1 @@
+"""What commands are built from: loading, connecting, files and shared options."""

@@ -1,0 +1,1 @@
+"""Commands for consumer groups, their dead letters and their replays."""

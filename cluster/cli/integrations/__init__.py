@@ -1,0 +1,1 @@
+"""Commands that connect a cluster to other systems: webhooks and the SQL outbox."""

@@ -1,0 +1,1 @@
+"""`cluster kv ...`: read, write and watch keys."""

@@ -1,0 +1,1 @@
+"""Commands that diagnose, measure and clean up a cluster, and print its runbooks."""

@@ -1,0 +1,1 @@
+"""Commands for the cluster's membership, leadership and rolling upgrades."""

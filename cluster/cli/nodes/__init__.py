@@ -1,0 +1,1 @@
+"""Commands that start or check a node or a gateway on this machine."""

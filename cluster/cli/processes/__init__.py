@@ -1,0 +1,1 @@
+"""Run a user's command under a lease, and check its health."""

@@ -1,0 +1,344 @@
+"""Keep one client of the cluster for each token.
+
+The gateway has no permissions of its own. Each request reaches the nodes on a connection that was
+opened with the caller's token, and the nodes authorize it. A token is verified before its client is
+cached, so an invalid one fails fast and evicts no other client. Tokens are sent only to the nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from hashlib import sha256
+from typing import Any, Final, TypeAlias
+
+from starlette.requests import HTTPConnection
+
+from cluster.core.machine.access.secrets import PREFIXES, TICKET_PREFIX
+from cluster.gateway.backend.fetching import FetchSessions
+from cluster.gateway.protocol.headers import header, parse_query
+from tremula.client.asyncio import AsyncioClient
+from tremula.errors import (
+    Forbidden,
+    HistoryChanged,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+    Unauthorized,
+)
+
+Certificate: TypeAlias = tuple[str, str] | None
+"""The name and the key id of a caller's certificate, which the gateway has verified."""
+ANONYMOUS: Final = ""
+"""The token of a request that has none."""
+TOKEN_CHARACTERS_MAX: Final = 16 * 1024
+"""Enough for a JWT with the 200 groups that Entra ID lists at most. It must fit in a greeting."""
+SUBPROTOCOL: Final = "tremula"
+_BEARER: Final = "bearer."
+"""Browsers cannot set WebSocket headers, so they send the subprotocols `["tremula",
+"bearer.TOKEN"]`."""
+CALLER_NODE_QUERIES_MAX: Final = 8  # of `NODE_QUERIES_MAX`, for one token
+VERIFY_TIMEOUT_MS: Final = 5_000
+VERIFICATIONS_MAX: Final = 32
+"""Tokens that are being verified at one time. JWTs are counted separately, because they may wait
+for an identity provider that is down."""
+VERIFICATIONS_WAITING_MAX: Final = 1_024
+"""Tokens that are being verified or are queued for it, as when many tenants connect together."""
+CAPACITY_WAIT_S: Final = 2.0
+"""How long a new token waits while the clients of all others are in use."""
+CLEANUP_INTERVAL_S: Final = 30.0
+REFUSAL_CACHE_S: Final = 1.0
+"""How long a refusal is cached, because a page sends many requests at once."""
+_TO_VERIFY: Final = "the gateway's list of tokens to verify"
+_UNKNOWN: Final = "the token is wrong, has expired or was revoked"
+
+
+class Caller:
+    """The client for one token."""
+
+    def __init__(self, token: str, client: AsyncioClient) -> None:
+        self.token = token
+        self.is_ticket = token.startswith(TICKET_PREFIX)
+        self.client = client
+        self.fetch_sessions = FetchSessions(client)
+        self.decoder_turn = asyncio.Lock()  # callers take turns in the decoder's thread
+        self.node_queries = asyncio.Semaphore(CALLER_NODE_QUERIES_MAX)
+        self.users = 0  # running requests and streams
+        self.is_evicted = False  # evicted: it is closed when its last user is done
+        self.is_new = True  # the request that it was opened for has not started yet
+        self.was_used = True  # since the last `close_unused`
+
+    async def check(self, name: str, *arguments: Any) -> Any:
+        """Make a request before a stream starts, and raise a refusal of the caller or the request.
+
+        Return None if no node can respond now, because a stream waits for one.
+        """
+        try:
+            return await self.client.request(name, arguments, timeout_ms=VERIFY_TIMEOUT_MS)
+        except (Unauthorized, Forbidden, Malformed, LimitExceeded, HistoryChanged):
+            raise
+        except TremulaError:
+            return None
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class CallerLease:
+    """Holds a caller's client for one request or stream.
+
+    Entering raises Unauthorized if the nodes refuse the token.
+    """
+
+    _callers: Callers
+    _key: bytes
+    _token: str
+    _refused: Callable[[], None] | None
+    _certificate: Certificate
+    _caller: Caller = field(init=False)
+
+    async def __aenter__(self) -> Caller:
+        try:
+            caller = self._callers.find(self._key) or await self._callers.admit(
+                self._key, self._token, self._certificate
+            )
+        except Unauthorized:
+            self._report_refusal()
+            raise
+        caller.users += 1
+        caller.was_used, caller.is_new = True, False
+        self._caller = caller
+        return caller
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        is_refused = isinstance(error, Unauthorized)
+        if is_refused:
+            self._report_refusal()
+        self._callers.release(self._key, self._caller, is_refused=is_refused)
+
+    def _report_refusal(self) -> None:
+        if self._refused is not None:
+            self._refused()
+
+
+class Callers:
+    """The clients by token. The least recently used are evicted first."""
+
+    def __init__(
+        self, open_client: Callable[..., AsyncioClient], callers_max: int, tickets_max: int
+    ) -> None:
+        self.on_full: Callable[[str], None] = lambda key: None
+        self._open = open_client
+        self._callers_max = callers_max
+        self._tickets_max = tickets_max
+        self._callers: OrderedDict[bytes, Caller] = OrderedDict()  # by the hash of the token
+        self._verifications: dict[bytes, asyncio.Task[None]] = {}
+        self._turns = {is_jwt: asyncio.Semaphore(VERIFICATIONS_MAX) for is_jwt in (False, True)}
+        self._jwt_verifications: set[bytes] = set()  # a subset of those keys
+        self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
+        self._closing: set[asyncio.Task[None]] = set()
+        self._renewals = 0
+        self._released = asyncio.Event()
+
+    def is_known(self, token: str, certificate: Certificate = None) -> bool:
+        """Return whether the nodes have accepted this token before."""
+        return _key(token, certificate) in self._callers
+
+    def caller(
+        self, token: str, refused: Callable[[], None] | None = None, certificate: Certificate = None
+    ) -> CallerLease:
+        """Lease the client for a token. `refused` is called if the nodes refuse the token."""
+        return CallerLease(self, _key(token, certificate), token, refused, certificate)
+
+    def find(self, key: bytes) -> Caller | None:
+        """Return a cached caller, or raise Unauthorized if its token was just refused."""
+        if (refusal := self._refusals.get(key)) is not None:
+            raise Unauthorized(refusal.detail)
+        caller = self._callers.get(key)
+        if caller is not None:
+            self._callers.move_to_end(key)
+        return caller
+
+    async def admit(self, key: bytes, token: str, certificate: Certificate) -> Caller:
+        """Verify a new token with the nodes, and return its caller."""
+        while (caller := self.find(key)) is None:
+            await self._verify_once(key, token, certificate)
+        return caller
+
+    def release(self, key: bytes, caller: Caller, *, is_refused: bool) -> None:
+        """End a lease. After a refusal, evict the caller so that its token is verified again."""
+        if is_refused:
+            self._evict(key, caller)
+        caller.users -= 1
+        self._released.set()
+        if caller.is_evicted and not caller.users:
+            self._close(caller.client)
+
+    async def run_cleanup(self) -> None:
+        """Close unused clients until cancelled.
+
+        Otherwise the client of a revoked token would reconnect forever.
+        """
+        while True:
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
+            self.close_unused()
+
+    def close_unused(self) -> None:
+        """Close the clients that were not used since the last call."""
+        for key, caller in list(self._callers.items()):
+            if not (caller.was_used or caller.users):
+                self._evict(key, caller)
+            caller.was_used = False
+
+    def renew(self) -> None:
+        """Use new clients for future requests. Running requests keep their current client."""
+        self._renewals += 1
+        for key, caller in list(self._callers.items()):
+            self._evict(key, caller)
+
+    async def aclose(self) -> None:
+        """Close all clients."""
+        for key, caller in list(self._callers.items()):
+            self._evict(key, caller)
+            if caller.users:
+                self._close(caller.client)
+        await asyncio.gather(*self._verifications.values(), *self._closing, return_exceptions=True)
+
+    async def _verify_once(self, key: bytes, token: str, certificate: Certificate) -> None:
+        """Verify a token. Concurrent requests with the same token share one attempt."""
+        verification = self._verifications.get(key)
+        if verification is None:
+            is_jwt = token != ANONYMOUS and not token.startswith(PREFIXES)
+            jwts = len(self._jwt_verifications)
+            if (jwts if is_jwt else len(self._verifications) - jwts) >= VERIFICATIONS_WAITING_MAX:
+                raise Overloaded(_TO_VERIFY, VERIFICATIONS_WAITING_MAX)
+            if is_jwt:
+                self._jwt_verifications.add(key)
+            verification = asyncio.create_task(self._verify_in_turn(key, token, certificate))
+            self._verifications[key] = verification
+            verification.add_done_callback(lambda task: self._verification_done(key, task))
+        await asyncio.shield(verification)
+
+    def _verification_done(self, key: bytes, verification: asyncio.Task[None]) -> None:
+        del self._verifications[key]
+        self._jwt_verifications.discard(key)
+        if not verification.cancelled():
+            verification.exception()  # mark it as retrieved: the waiting requests may be gone
+
+    async def _verify_in_turn(self, key: bytes, token: str, certificate: Certificate) -> None:
+        turns = self._turns[key in self._jwt_verifications]
+        try:
+            await asyncio.wait_for(turns.acquire(), VERIFY_TIMEOUT_MS / 1000)
+        except TimeoutError:
+            raise Overloaded(_TO_VERIFY, VERIFICATIONS_MAX) from None
+        try:
+            await self._verify(key, token, certificate)
+        finally:
+            turns.release()
+
+    async def _verify(self, key: bytes, token: str, certificate: Certificate) -> None:
+        renewals = self._renewals
+        open_client = partial(self._open, certificate=certificate) if certificate else self._open
+        client = await asyncio.to_thread(open_client, token)
+        try:
+            await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
+            await self._wait_for_capacity(is_ticket=token.startswith(TICKET_PREFIX))
+        except Unauthorized as error:
+            self._close(client)
+            refusal = Unauthorized(_UNKNOWN) if token else error
+            self._refusals[key] = refusal
+            asyncio.get_running_loop().call_later(REFUSAL_CACHE_S, self._refusals.pop, key)
+            raise refusal from None
+        except BaseException:
+            self._close(client)
+            raise
+        if renewals == self._renewals:
+            self._callers[key] = Caller(token, client)
+        else:  # it may have the old list of nodes, so `admit` opens another
+            self._close(client)
+
+    async def _wait_for_capacity(self, *, is_ticket: bool) -> None:
+        """Tickets have their own limit, so that open pages cannot lock out tokens."""
+        limit, noun = (self._tickets_max, "tickets") if is_ticket else (self._callers_max, "tokens")
+        try:
+            async with asyncio.timeout(CAPACITY_WAIT_S):
+                while not self._make_room(limit, is_ticket=is_ticket):
+                    self._released.clear()
+                    await self._released.wait()
+        except TimeoutError:
+            self.on_full("tickets_max" if is_ticket else "callers_max")
+            raise Overloaded(f"the gateway's list of {noun} in use", limit) from None
+
+    def _make_room(self, limit: int, *, is_ticket: bool) -> bool:
+        """Evict an idle client if necessary, and return whether another one fits."""
+        alike = [each for each in self._callers.items() if each[1].is_ticket == is_ticket]
+        if len(alike) < limit:
+            return True
+        for key, caller in alike:
+            if not (caller.users or caller.is_new):
+                self._evict(key, caller)
+                return True
+        return False
+
+    def _evict(self, key: bytes, caller: Caller) -> None:
+        if self._callers.get(key) is caller:
+            del self._callers[key]
+            caller.is_evicted = True
+            if not caller.users:
+                self._close(caller.client)
+
+    def _close(self, client: AsyncioClient) -> None:
+        task = asyncio.create_task(client.aclose())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+
+def token_of(request: HTTPConnection) -> str:
+    """Return the token or ticket of a request, or ANONYMOUS.
+
+    Raise Unauthorized or Malformed if it cannot be valid.
+    """
+    query = request.scope["query_string"]
+    if b"ticket=" in query and (ticket := parse_query(query).get("ticket")) is not None:
+        if not ticket.startswith(TICKET_PREFIX):
+            raise Unauthorized("expected a ticket from POST /tickets; never put a token in a URL")
+        return _checked(ticket)
+    if request.scope["type"] == "websocket":
+        offered = request.scope.get("subprotocols") or ()
+        found = [each.removeprefix(_BEARER) for each in offered if each.startswith(_BEARER)]
+        if found:
+            return _checked(found[0])
+    given = header(request, b"authorization")
+    if given is None:
+        return ANONYMOUS
+    scheme, _, token = given.partition(" ")
+    if scheme.lower() != "bearer":
+        raise Unauthorized("expected the header `Authorization: Bearer TOKEN`")
+    return _checked(token.strip())
+
+
+def known_caller(request: HTTPConnection, callers: Callers) -> bytes | None:
+    """Return the key of a caller whose token the nodes have accepted, or None.
+
+    A ticket has no quota of its own, because a caller can create any number of them.
+    """
+    try:
+        token = token_of(request)
+    except (Unauthorized, Malformed):
+        return None
+    if token.startswith(TICKET_PREFIX):
+        return None
+    return _key(token) if token and callers.is_known(token) else None
+
+
+def _checked(token: str) -> str:
+    if not token or not token.isascii():
+        raise Unauthorized(_UNKNOWN)
+    return token
+
+
+@lru_cache(128)
+def _key(token: str, certificate: Certificate = None) -> bytes:
+    return sha256(repr((token, certificate)).encode()).digest()

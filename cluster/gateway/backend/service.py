@@ -1,0 +1,137 @@
+"""The state that all requests to a gateway share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from time import monotonic
+from typing import Final
+
+from starlette.requests import HTTPConnection
+from starlette.types import Scope
+
+from cluster.core.config.gateway import Settings
+from cluster.core.metrics.counters import RateLimitedCounters
+from cluster.core.node.refusals import Limit, Refusals
+from cluster.gateway.backend.callers import (
+    ANONYMOUS,
+    TOKEN_CHARACTERS_MAX,
+    CallerLease,
+    Callers,
+    Certificate,
+    token_of,
+)
+from cluster.gateway.backend.rate_limiter import RateLimiter
+from tremula.errors import Overloaded, TremulaError, Unauthorized
+
+log: Final = logging.getLogger("tremula.http")
+PROBE_S: Final = 0.8
+"""Kubernetes gives a probe a second."""
+
+
+class Service:
+    """One gateway."""
+
+    def __init__(self, settings: Settings, callers: Callers, title: str = "gateway") -> None:
+        self.settings = settings
+        self._requires_token = settings.requires_token  # cached, because it parses addresses
+        self.callers = callers
+        self.rate_limiter = RateLimiter(settings.limits)
+        self.refusals = Refusals(title, self._warn_of_refusals, monotonic)
+        self.send_heartbeat: Callable[[], None] = lambda: None
+        callers.on_full = self.rate_limiter.on_full = self.report_full
+        self.closing = asyncio.Event()  # set at shutdown, so that streams end first
+        self.faults = 0  # requests and streams that failed because of a bug in the gateway
+        # Decodes large bodies. One thread, because each takes the GIL away from the event loop.
+        # The simulator has no threads, and sets None.
+        self.decoder: ThreadPoolExecutor | None = ThreadPoolExecutor(1, "decoder")
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._long_tokens = RateLimitedCounters[None]()
+        self._body_bytes = 0  # of the bodies in memory
+        self._probe: tuple[float, asyncio.Task[str | None]] | None = None
+
+    def started(self) -> None:
+        """Record the running event loop."""
+        self._loop = asyncio.get_running_loop()
+
+    def close(self) -> None:
+        """End all streams; may be called in any thread."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self.closing.set)
+
+    def caller(self, request: HTTPConnection) -> CallerLease:
+        """Lease the caller's client for one request. Raises Unauthorized or Overloaded."""
+        return self.lease(token_of(request), address_of(request))
+
+    def lease(self, token: str, address: str, certificate: Certificate = None) -> CallerLease:
+        """Lease the client for a token and a verified certificate, which may both be absent."""
+        if not token:
+            if certificate is None and self._requires_token:
+                raise Unauthorized("a token is required; send Authorization: Bearer TOKEN")
+            return self.callers.caller(token, None, certificate)
+        if len(token) > TOKEN_CHARACTERS_MAX:
+            raise self._refuse_long_token(token)
+        if not self.callers.is_known(token, certificate):
+            self.rate_limiter.check_guessing(address, monotonic())
+        return self.callers.caller(
+            token, lambda: self.rate_limiter.count_refusal(address, monotonic()), certificate
+        )
+
+    def _refuse_long_token(self, token: str) -> Unauthorized:
+        """Log the reason at most once a minute, because no node sees this token."""
+        detail = (
+            f"the token has {len(token)} characters, and the limit is {TOKEN_CHARACTERS_MAX};"
+            " make the identity provider send fewer claims"
+        )
+        self._long_tokens.record(None)
+        if self._long_tokens.due(monotonic()):
+            log.warning("refused a token: %s", detail)
+        return Unauthorized(detail)
+
+    def report_full(self, key: str, address: str = "") -> None:
+        """Report that a key of `[limits.gateway]` has caused a refusal."""
+        limit = Limit.configured("gateway", key, getattr(self.settings.limits, key))
+        self.refusals.record(limit, address)
+
+    def _warn_of_refusals(self, text: str) -> None:
+        log.warning("%s", text)
+        self.send_heartbeat()  # so that `cluster doctor` knows at once
+
+    def report_fault(self, scope: Scope, error: BaseException) -> None:
+        """Log and count an unexpected exception in a handler."""
+        self.faults += 1
+        log.error("%s %r failed", scope.get("method", "WebSocket"), scope["path"], exc_info=error)
+
+    def reserve_body_bytes(self, size: int) -> None:
+        """Count bytes of a body, or release them with a negative size. Raises Overloaded."""
+        limit = self.settings.limits.bodies_bytes_max
+        if size > 0 and self._body_bytes + size > limit:
+            raise Overloaded("the gateway's memory for request bodies", limit)
+        self._body_bytes += size
+
+    async def problem(self) -> str | None:
+        """Return why requests would fail now, or None.
+
+        The nodes are queried at most once a second.
+        """
+        now = monotonic()
+        if self._probe is None or now - self._probe[0] > 1:
+            self._probe = now, asyncio.create_task(self._ping_node())
+        return await asyncio.shield(self._probe[1])
+
+    async def _ping_node(self) -> str | None:
+        try:
+            async with asyncio.timeout(PROBE_S), self.callers.caller(ANONYMOUS) as caller:
+                await caller.client.request("ping")
+        except Unauthorized:
+            return None  # a node responded
+        except (TremulaError, TimeoutError):
+            return "no node answers"
+        return None
+
+
+def address_of(request: HTTPConnection) -> str:
+    """Return the client's address, as reported by a trusted proxy if there is one."""
+    return request.client.host if request.client else ""

@@ -1,0 +1,169 @@
+"""Limit the gateway's connections, in total and per address."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from http import HTTPStatus
+from ipaddress import ip_address, ip_network
+from typing import Any, Final, cast
+
+import uvloop
+from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
+
+from cluster.core.net import descriptors
+from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
+from cluster.core.node.refusals import Limit
+from cluster.gateway.backend.service import Service
+from cluster.gateway.listener.framing import FramedProtocol, closing_response
+
+TOO_MANY: Final = "there are too many connections"
+RETRY_AFTER_S: Final = 1
+REFUSED_MAX: Final = 64
+"""Refused connections that may stay open briefly, so that their clients can read the reason."""
+
+
+class ConnectionSlots:
+    """Counts connections. A trusted proxy is exempt from the limit per address."""
+
+    def __init__(self, service: Service) -> None:
+        self.limits = service.settings.limits
+        self._service = service
+        self._count = 0
+        self._proxies = [ip_network(each) for each in service.settings.trusted_proxies]
+        self._by_address: dict[str, set[asyncio.BaseTransport]] = {}
+        self._refused: deque[asyncio.BaseTransport] = deque()
+
+    def acquire(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
+        """Take a slot for a connection, or return the status with which to refuse it."""
+        taken = self._by_address.get(address, set())
+        if self._count >= self.limits.connections_max:
+            self._service.report_full("connections_max", address)
+            return HTTPStatus.SERVICE_UNAVAILABLE
+        number = connection.get_extra_info("socket").fileno()
+        if descriptors.is_reserved(number, descriptors.RESERVED_FROM_CLIENTS):
+            self._service.refusals.record(Limit.of_descriptors(), address)
+            return HTTPStatus.SERVICE_UNAVAILABLE
+        if len(taken) >= self.limits.address_connections_max and not self._is_proxy(address):
+            self._service.report_full("address_connections_max", address)
+            return HTTPStatus.TOO_MANY_REQUESTS
+        self._by_address.setdefault(address, taken).add(connection)
+        self._count += 1
+        return None
+
+    def add_refused(self, connection: asyncio.BaseTransport) -> None:
+        """Count a connection without a slot, and close the oldest if there are too many."""
+        self._refused.append(connection)
+        if len(self._refused) > REFUSED_MAX:
+            self._refused.popleft().close()
+
+    def release(self, address: str, connection: asyncio.BaseTransport) -> None:
+        """Release the slot of a closed connection, if it has one."""
+        taken = self._by_address.get(address, set())
+        if connection in taken:
+            taken.remove(connection)
+            self._count -= 1
+            if not taken:
+                del self._by_address[address]
+
+    def _is_proxy(self, address: str) -> bool:
+        if not self._proxies:
+            return False
+        ip = ip_address(address)
+        return any(ip in network for network in self._proxies)
+
+
+class Loop(uvloop.Loop):
+    """An event loop with the same TLS handshake timeout as the ports of the nodes."""
+
+    async def create_server(self, *args: Any, **options: Any) -> Any:
+        """See `asyncio.loop.create_server`."""
+        if options.get("ssl"):
+            options["ssl_handshake_timeout"] = HANDSHAKE_TIMEOUT_S
+        return await super().create_server(*args, **options)
+
+
+class _CoalescingTransport:
+    """A transport that joins a write with the next one in the same loop iteration.
+
+    The head and the body of a response are two writes, and each system call is expensive.
+    """
+
+    def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
+        self._transport = transport
+        self._soon = loop.call_soon
+        self._first = b""
+        self.is_closing = transport.is_closing
+        self.get_extra_info = transport.get_extra_info
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def write(self, data: bytes) -> None:
+        """See `asyncio.Transport`."""
+        if self._first:
+            data, self._first = self._first + data, b""
+            self._transport.write(data)
+        elif data:
+            self._first = data
+            self._soon(self._flush)
+
+    def close(self) -> None:
+        """See `asyncio.Transport`."""
+        self._flush()
+        self._transport.close()
+
+    def write_eof(self) -> None:
+        """See `asyncio.Transport`."""
+        self._flush()
+        self._transport.write_eof()
+
+    def _flush(self) -> None:
+        if self._first:
+            data, self._first = self._first, b""
+            self._transport.write(data)
+
+
+class Connection(FramedProtocol):
+    """An HTTP connection."""
+
+    slots: ConnectionSlots
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(
+            cast("asyncio.Transport", _CoalescingTransport(transport, self.loop))
+        )
+        refusal = self.slots.acquire(_address(self), self.transport)
+        if refusal is not None:
+            self.slots.add_refused(self.transport)
+            self.on_refused(closing_response(refusal, TOO_MANY, b"Retry-After: %d" % RETRY_AFTER_S))
+
+    def on_refused(self, response: bytes) -> None:
+        """Send the response to a connection that got no slot, and close it."""
+        self._finish(response)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.slots.release(_address(self), self.transport)
+        super().connection_lost(exc)
+
+
+class Socket(WebSocketsSansIOProtocol):
+    """A connection that was upgraded to a WebSocket."""
+
+    slots: ConnectionSlots
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.slots.release(_address(self), self.transport)
+        super().connection_lost(exc)
+
+
+def protocols(
+    slots: ConnectionSlots, http: type[Connection] = Connection
+) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
+    """Return uvicorn's protocol classes for HTTP and WebSocket connections."""
+    shared = {"slots": slots, "limits": slots.limits}
+    return type("Http", (http,), shared), type("WebSocket", (Socket,), shared)
+
+
+def _address(connection: Any) -> str:
+    return connection.client[0] if connection.client else ""

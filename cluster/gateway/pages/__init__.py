@@ -1,0 +1,1 @@
+"""The documents that the gateway serves: dashboard files, manual, OpenAPI and API reference."""

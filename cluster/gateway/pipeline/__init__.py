@@ -1,0 +1,1 @@
+"""The steps before a route's function: middleware, tracing, validation and idempotency."""

@@ -1,0 +1,72 @@
+"""The header `Idempotency-Key`: send a route's mutation with the key, so that it applies once.
+
+The cluster stores the mutation's result, from which the route builds the same response again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from http import HTTPStatus
+from typing import Final
+
+from starlette.responses import Response
+
+from cluster.gateway.protocol.headers import header
+from cluster.gateway.protocol.problems import problem
+from cluster.gateway.requests.route_call import Call
+from cluster.gateway.routes.table import Route
+from tremula.client.connection.call import RESULT_FORGOTTEN
+from tremula.errors import Malformed, RetryRefused, UnknownRequest
+from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
+from tremula.protocol import IDEMPOTENT, encode
+
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
+_ESCAPE: Final = re.compile(r"\\(.)")
+_WITH_MESSAGE_ID: Final = ("publish", "emit")
+"""Their routes with a raw body also send the key as a message id, which older clusters know."""
+
+
+async def respond_once(
+    route: Route, call: Call, given: str, handle: Callable[[], Awaitable[Response]]
+) -> Response:
+    """Handle a request whose header has the value `given`."""
+    key, plain_client = _parse(given), call.client
+    context = await call.decode(_context, route, call)
+    call.client, call.has_key = plain_client._with_key(key, context), True
+    try:
+        return await handle()
+    except RetryRefused as error:
+        if error.reason != RESULT_FORGOTTEN:
+            raise
+        detail = "the request was applied earlier, but its response is no longer stored"
+        return problem(HTTPStatus.GONE, detail, code=error.reason, outcome="unknown")
+    except UnknownRequest as error:
+        if error.name != IDEMPOTENT:
+            raise
+    if route.request.name not in _WITH_MESSAGE_ID or route.body is not bytes:
+        raise Malformed(
+            "this route supports Idempotency-Key once all members of the cluster are upgraded; "
+            "finish the upgrade, or remove the header"
+        )
+    call.client, call.has_key = plain_client, False
+    return await handle()
+
+
+def _parse(given: str) -> str:
+    """Return the key. The IETF draft puts it in quotes (RFC 8941, 3.3.3); most clients do not."""
+    quoted = _QUOTED.fullmatch(given)
+    key = _ESCAPE.sub(r"\1", quoted[1]) if quoted else given
+    if not key or len(given.encode()) > IDEMPOTENCY_KEY_BYTES_MAX:
+        raise Malformed(f"Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+    return key
+
+
+def _context(route: Route, call: Call) -> bytes:
+    """Digest what a retry must repeat. Other headers count where they become arguments."""
+    conditions = [header(call.request, name) for name in (b"if-match", b"if-none-match")]
+    head = route.method, route.path, sorted(call.path.items()), sorted(call.query.items())
+    digest = sha256(encode([*head, *conditions]))
+    digest.update(call.body)
+    return digest.digest()

@@ -1,0 +1,1 @@
+"""HTTP's formats and rules: headers, JSON bodies, preconditions and error responses."""

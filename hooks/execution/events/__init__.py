@@ -1,0 +1,1 @@
+"""The events that a handler holds in memory, and the rules for which ones it gets. No I/O."""

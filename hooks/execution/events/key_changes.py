@@ -1,0 +1,83 @@
+"""Keep a redriven key change from overwriting a newer one that the handler has got.
+
+The cluster knows the changes that were checkpointed (`pubsub/group_state/failed_changes.py`). This
+module supplies them, and knows those that are still in flight on this node.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from hooks.execution.events.partition import Item, PartitionWork, State
+from pubsub.group_state.failed_changes import SUPERSEDED_ERROR, FailedChange
+from tremula.events.addressing import KEY_CHANGES
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, FailureKind
+
+_SUPERSEDED: Final = Failed(
+    SUPERSEDED_ERROR, kind=FailureKind.FILTER, final=True, never_blocks=True
+)
+HandledChange = tuple[int, str, int]
+"""The revision of a delivery, its key, and the revision of the change itself."""
+
+
+class KeyChanges:
+    """The key changes that one handler has handled on this node, until they are checkpointed."""
+
+    def __init__(self) -> None:
+        # Looks up the change that the event at a revision redrives.
+        self.find_redrive: Callable[[int], FailedChange | None] = lambda revision: None
+        self._handled: dict[Item, HandledChange] = {}
+
+    def record(self, items: Sequence[Item]) -> None:
+        """Record a successful attempt. Hot path."""
+        for item in items:
+            if (change := _change_of(item)) is not None:
+                self._handled[item] = change
+
+    def forget_settled(self) -> None:
+        """Drop the changes that are no longer waiting for a checkpoint."""
+        handled = self._handled.items()
+        self._handled = {item: change for item, change in handled if item.state is State.FINISHED}
+
+    def check_redrive(self, delivery: Delivery, partition: PartitionWork) -> Failed | None:
+        """Return a failure that makes a superseded change a dead letter again, or None."""
+        failed = self.find_redrive(delivery.revision)
+        if failed is None or failed.is_forced:
+            return None
+        if failed.is_superseded:
+            return _SUPERSEDED
+        for item in partition.open.values():
+            change = self._handled.get(item) or _change_of(item)
+            if change and change[1] == failed.key and change[2] > failed.original_revision:
+                return _SUPERSEDED
+        return None
+
+    def to_report(
+        self, items: Sequence[Item], tracked_keys: Callable[[Iterable[str]], set[str]]
+    ) -> dict[int, list[HandledChange]]:
+        """Return the changes of a checkpoint that may supersede a dead letter, by partition."""
+        if not self._handled:
+            return {}
+        succeeded = (item for item in items if item.error is None)  # a repeated one may have failed
+        changes = {item: self._handled[item] for item in succeeded if item in self._handled}
+        keys = tracked_keys({key for _, key, _ in changes.values()})
+        # The checkpoint itself makes dead letters of failed events, and of rejected effects.
+        failed = {item.key for item in items if item.error is not None}
+        batched = {revision for item in items if item.effects for revision in item.others}
+        reported: dict[int, list[HandledChange]] = {}
+        for item, change in changes.items():
+            if change[1] in keys or item.key in failed:
+                reported.setdefault(item.partition.number, []).append(change)
+            if item.effects or item.revision in batched:
+                keys.add(change[1])
+        return reported
+
+
+def _change_of(item: Item) -> HandledChange | None:
+    """Return the key change that an unfinished event will deliver."""
+    if item.delivery is None or item.failure is not None:
+        return None
+    event = item.delivery.event
+    if event.topic not in KEY_CHANGES or event.key is None:
+        return None
+    return item.revision, event.key, event.revision

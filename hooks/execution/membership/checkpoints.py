@@ -1,0 +1,204 @@
+"""Send checkpoints, retry them until there is a definite result, and handle rejections."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
+from functools import partial
+from typing import Any
+
+import trio
+
+from hooks.attempts.history import History
+from hooks.execution.membership.lane import Lane
+from hooks.execution.work.folding import on_folded
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Checkpoint, Progress
+from hooks.limits import HookLimits
+from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import key_feeds
+from hooks.replicated.folds import with_fold
+from hooks.replicated.handled_changes import with_changes
+from pubsub import groups
+from pubsub.group_state import failed_changes, first_failures, inheritance
+from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from tremula.events.key_changes import READ_OLD
+from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
+from tremula.values.read_sets import RETRIED
+from tremula.values.rejection import Rejection
+
+
+@dataclass(eq=False, repr=False)
+class Checkpoints:
+    """Sends the checkpoints of one member."""
+
+    _port: ClusterPort
+    _member: str
+    _limits: HookLimits
+    _history: History
+    _: KW_ONLY
+    on_fenced: Callable[[], None]  # must reread the assignments immediately
+    on_response: Callable[[str], None]  # gets the handler's name after each result
+    on_given_up: Callable[[str, int, str, str], None] = lambda *_: None
+    """Gets the handler, revision and error of each failed event, and what becomes of it."""
+
+    def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
+        """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
+        if failing := lane.work.retry_times.unrecorded:
+            revisions = [*failing][: first_failures.REPORTED_MAX]
+            nursery.start_soon(self._report_failing, lane.placement.group, revisions)
+            failing.clear()
+        progress = lane.progress
+        checkpoint = progress.build(now_ms, flush=flush or lane.is_draining)
+        if checkpoint is not None:
+            nursery.start_soon(self._send, lane, checkpoint)
+        elif progress.in_flight is None:
+            if lane.is_draining:
+                lane.is_flushed = progress.is_settled and not lane.work.running
+            if lane.work.partitions:
+                return progress.due_ms(now_ms)
+        return None
+
+    async def _report_failing(self, group: str, revisions: list[int]) -> None:
+        with suppress(Unavailable):  # their next failures report them again
+            await self._port.submit(first_failures.OPERATION, [group, revisions])
+
+    async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
+        progress, work = lane.progress, lane.work
+        rows = self._with_key_changes(lane, checkpoint)
+        if checkpoint.folds and self._port.tracks_failed_changes:  # both need entry version 13
+            folds = {each.partition: each for each in checkpoint.folds.values()}
+            rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
+        arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
+        if work.definition.keys is not None and (notes := self._key_notes(lane, checkpoint)):
+            arguments += [checkpoint.chains, notes]
+        elif checkpoint.chains:
+            arguments.append(checkpoint.chains)
+        result, is_repeated = await self._submit(arguments)
+        lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
+        if isinstance(result, Rejection):
+            # Each event with effects needs space for a dead letter, in case they are rejected.
+            risky = sum(bool(item.effects) or item.error is not None for item in checkpoint.items)
+            must_split = result.code == "too_costly" or (
+                result.code == "dead_letters_full" and risky > 1
+            )
+            if must_split or lane.is_over_quota:  # a part of it may fit
+                progress.halve()
+            if not must_split:
+                await self._on_refusal(work, result)
+            progress.on_refused()
+        else:
+            conflicts, refused = _split_rejections(result, checkpoint)
+            if conflicts:
+                checkpoint = progress.on_conflicts(conflicts, self._port.monotonic_ms())
+            if is_repeated:
+                refused += self._find_rejected_effects(lane.placement.group, checkpoint)
+            self._confirm(progress, checkpoint, refused)
+            if checkpoint.folds:
+                inherited = inheritance.inherited(self._port.connection, lane.placement.group)
+                on_folded(work, checkpoint.folds, inherited)
+        self.on_response(lane.name)
+
+    def _key_notes(self, lane: Lane, checkpoint: Checkpoint) -> list[list[int]]:
+        """Return the retries of a hook on keys, and the flags that the cluster does not know."""
+        feed = key_feeds.find(self._port.connection, lane.placement.group)
+        if feed is None or not feed.is_exact:
+            return []
+        known = READ_OLD if feed.reads_old else 0
+        noted = (item for item in checkpoint.items if item.retry or item.key_flags & ~known)
+        return [[item.revision, item.retry, item.key_flags] for item in noted]
+
+    def _with_key_changes(self, lane: Lane, checkpoint: Checkpoint) -> list[Any]:
+        """Return a checkpoint's rows with the handled changes that may supersede a dead letter."""
+        if not self._port.tracks_failed_changes:
+            return checkpoint.rows
+        tracked = partial(failed_changes.tracked_keys, self._port.connection, lane.placement.group)
+        changes = lane.work.key_changes.to_report(checkpoint.items, tracked)
+        rows: list[Any] = checkpoint.rows
+        return [with_changes(row, changes[row[0]]) if row[0] in changes else row for row in rows]
+
+    def _find_rejected_effects(self, group: str, checkpoint: Checkpoint) -> list[tuple[int, str]]:
+        """Find the effects that were rejected when a checkpoint's first response was lost.
+
+        The response to a retry does not list them, but the dead letters do. The prefix of their
+        stored error is the only mark that they have.
+        """
+        found: list[tuple[int, str]] = []
+        unit: Any
+        for unit in checkpoint.effects:
+            # and the rest of its batch
+            for revision in (unit[1], *(unit[3] if len(unit) > 3 else ())):
+                for dead_letter in groups.dead_letters(
+                    self._port.connection, group, revision - 1, 1
+                ):
+                    error = str(dead_letter["error"])
+                    if dead_letter["revision"] == revision and error.startswith(
+                        EFFECTS_REFUSED_PREFIX
+                    ):
+                        found.append((revision, error.removeprefix(EFFECTS_REFUSED_PREFIX)))
+        return found
+
+    def _confirm(
+        self, progress: Progress, checkpoint: Checkpoint, refused: Sequence[tuple[int, str]]
+    ) -> None:
+        handler = progress.work.definition.name
+        retried = KEY_RETRIED if progress.work.definition.keys is not None else None
+        calls = {item.revision for item in checkpoint.items if item.is_call} if refused else ()
+        repeated = (
+            {item.revision for item in checkpoint.items if item.attempt > 1} if retried else ()
+        )
+        for revision, reason in refused:
+            self._history.record_refused(handler, revision, reason)
+            if revision in repeated:  # the logs must not grow with the retries of a key
+                continue
+            self._port.log.warning(
+                "effects refused", handler=handler, revision=revision, reason=reason
+            )
+            fate = retried or (SKIPPED if revision in calls else DEAD)
+            self.on_given_up(handler, revision, EFFECTS_REFUSED_PREFIX + reason, fate)
+        for item in checkpoint.items:
+            if item.error and item.revision not in repeated:
+                fate = retried or (SKIPPED if item.skipped else DEAD)
+                self.on_given_up(handler, item.revision, item.error, fate)
+            if item.replaced_by is not None:
+                self._history.record_coalesced(handler, item.revision, item.replaced_by)
+        progress.on_confirmed(len(refused), sum(revision in calls for revision, _ in refused))
+
+    async def _submit(self, arguments: Sequence[object]) -> tuple[Any, bool]:
+        """Submit a checkpoint. Return the result and whether it had to be retried."""
+        is_repeated = False
+        while True:
+            try:
+                return await self._port.submit("group.checkpoint", arguments), is_repeated
+            except Unavailable:
+                is_repeated = True
+                await trio.sleep(self._limits.rejected_pause_ms / 1000)
+
+    async def _on_refusal(self, work: HandlerWork, refusal: Rejection) -> None:
+        """Stop partitions that have a new owner, then sleep to avoid a tight loop of rejections."""
+        if refusal.code == "fenced":
+            work.metrics.checkpoints_fenced += 1
+            self.on_fenced()
+            await trio.sleep(self._limits.assignments_poll_ms / 1000)
+            return
+        work.metrics.checkpoints_refused += 1
+        self._port.log.error(
+            "checkpoint refused",
+            handler=work.definition.name,
+            code=refusal.code,
+            reason=refusal.detail,
+        )
+        await trio.sleep(self._limits.rejected_pause_ms / 1000)
+
+
+def _split_rejections(
+    result: Sequence[Any], checkpoint: Checkpoint
+) -> tuple[dict[int, Rejection], list[tuple[int, str]]]:
+    """Return the events that must run again, and those that have become dead letters."""
+    chained = {revision for _, *revisions in checkpoint.chains for revision in revisions}
+    conflicts, refused = {}, []
+    for _, revision, code, detail in result:
+        if code in RETRIED and revision in chained:
+            conflicts[revision] = Rejection(code, detail)
+        else:
+            refused.append((revision, f"{code}: {detail}"))
+    return conflicts, refused

@@ -1,0 +1,137 @@
+"""A lane: one handler on one node, with its work, checkpoint progress and group membership.
+
+    state      the member                               next state
+    OUT        is not in the group                      JOINING
+    JOINING    has requested to join, starts nothing    MEMBER, OUT (rejected)
+    MEMBER     works on its assigned partitions         DRAINING, OUT (session expired)
+    DRAINING   starts nothing, checkpoints what ran     LEAVING, MEMBER, OUT (session expired)
+    LEAVING    has requested to leave                   OUT
+
+This module does no I/O.
+"""
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import Final
+
+from hooks.configuration.definition import HandlerDefinition
+from hooks.execution.events.partition import Item, State
+from hooks.execution.membership.roster import Placement
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
+from pubsub.groups import Assignment
+
+SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
+
+
+class Membership(Enum):
+    """The state of a lane's membership in its consumer group."""
+
+    OUT = "out"
+    JOINING = "joining"
+    MEMBER = "member"
+    DRAINING = "draining"
+    LEAVING = "leaving"
+
+
+class Lane:
+    """One handler on one node."""
+
+    def __init__(self, placement: Placement, work: HandlerWork, progress: Progress) -> None:
+        self.placement = placement
+        self.work = work
+        self.progress = progress
+        self.membership = Membership.OUT
+        self.has_checked_group = False  # see `Placement.needs_group`
+        self.refusal: str | None = None  # why it could not join
+        self.obstacle: str | None = None  # what a transition waits for before the lane can join
+        self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
+        self.is_dropped = False  # being removed; another lane may replace it
+        self.is_yielding = False  # this node is slow, and the group has a member that is not
+        self.is_flushed = False  # while draining: everything is checkpointed
+        self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
+        self.is_stale = True  # its assignments must be read again
+        self.may_have_rivals = False  # leader scope: the group's members must be read again
+        self.draining_since_ms = 0
+        self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
+
+    @property
+    def definition(self) -> HandlerDefinition:
+        return self.placement.definition
+
+    @property
+    def name(self) -> str:
+        return self.placement.definition.name
+
+    @property
+    def is_eligible(self) -> bool:
+        """Whether this node may run the handler."""
+        return self.placement.is_member and not self.is_dropped
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether this node should be a member of the group."""
+        return self.is_eligible and not self.is_yielding
+
+    @property
+    def must_check_group(self) -> bool:
+        """Whether this node, which stays out of the group, has yet to ensure that it exists."""
+        is_outside = not (self.placement.is_member or self.is_dropped)
+        return is_outside and self.placement.needs_group and not self.has_checked_group
+
+    @property
+    def is_joining(self) -> bool:
+        return self.membership is Membership.JOINING
+
+    @property
+    def is_draining(self) -> bool:
+        return self.membership is Membership.DRAINING
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the lane was dropped and has left its group."""
+        return self.is_dropped and self.membership is Membership.OUT
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the lane has joined its group, need not join it, or cannot join it now."""
+        if self.must_check_group:
+            return False
+        if not self.is_wanted or self.refusal or self.obstacle:
+            return True
+        return self.membership is Membership.MEMBER
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why the handler does not run on this node, if any."""
+        return self.placement.problem or self.refusal
+
+    @property
+    def delay(self) -> str | None:
+        """Why the handler waits for a deploy to progress or its node to recover, if it does."""
+        if self.is_eligible and self.is_yielding:
+            return SLOW_NODE
+        return self.obstacle if self.is_wanted else self.placement.standby
+
+    def running(self) -> list[Item]:
+        """Return the events that have a running attempt."""
+        return [
+            item
+            for partition in self.work.partitions.values()
+            for item in partition.open.values()
+            if item.state is State.RUNNING
+        ]
+
+    def owned(self, assignments: Iterable[Assignment]) -> list[Assignment]:
+        """Return the assignments that the lane holds, marked as paused if it is on its way out."""
+        if self.membership is Membership.MEMBER and self.is_wanted:
+            return list(assignments)
+        if self.membership in (Membership.MEMBER, Membership.DRAINING, Membership.LEAVING):
+            return [assignment._replace(paused=True) for assignment in assignments]
+        return []
+
+    def drain(self, now_ms: int) -> None:
+        """Stop starting new attempts."""
+        self.membership = Membership.DRAINING
+        self.is_flushed = False
+        self.draining_since_ms = now_ms

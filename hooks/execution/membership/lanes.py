@@ -1,0 +1,381 @@
+"""Join and leave the consumer groups for the handlers of one hook service."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from hooks.attempts.history import History
+from hooks.conditions.condition import load_warning
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.terms import Scope
+from hooks.execution.events.partition import Item
+from hooks.execution.events.selection import DecideFilter
+from hooks.execution.membership.agenda import Agenda
+from hooks.execution.membership.lane import Lane, Membership
+from hooks.execution.membership.roster import (
+    ActiveConfig,
+    NodeInfo,
+    Placement,
+    members_to_evict,
+    placement_of,
+)
+from hooks.execution.membership.session import RESIDENT_JOINS_MAX, MemberSession
+from hooks.execution.reading.reader import EventReader
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.progress import Progress
+from hooks.limits import HookLimits
+from hooks.ports import ClusterPort, Unavailable
+from hooks.routing import view_warning
+from pubsub import groups
+from pubsub.group_state import former_patterns, inheritance, worker_losses
+from pubsub.group_state.failed_changes import of_redrive
+from pubsub.group_state.group_tables import load_group
+from pubsub.history import is_paused
+
+_OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
+"""Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,
+the lane joins again with the current definition."""
+
+
+def has_member_outside(port: ClusterPort, group: str, nodes: set[str]) -> bool:
+    """Return whether a handler's group has a member on a node that is not one of `nodes`."""
+    members = groups.members_of(port.connection, group)
+    return any(member.rpartition("/")[0] not in nodes for member in members)
+
+
+@dataclass(eq=False, repr=False)
+class Lanes:
+    """Keeps a lane for each handler that this node has code for.
+
+    `problems` has the reason for each handler that can never run on this node.
+
+    `on_change` is called when the partitions that a lane may work on can have changed.
+    """
+
+    _port: ClusterPort
+    _session: MemberSession
+    handlers: Sequence[HandlerDefinition]
+    _problems: Mapping[str, str]
+    _limits: HookLimits
+    _history: History
+    _reader: EventReader
+    _on_change: Callable[[], None]
+    _decide_filter: DecideFilter
+
+    def __post_init__(self) -> None:
+        self.by_name: dict[str, Lane] = {}
+        self.resident: dict[str, Lane] = {}  # those that are not on demand
+        self.problems: dict[str, str] = {}  # why resident lanes do not run, as of their last visit
+        self.agenda = Agenda()
+        self.may_join = False  # set once the cluster's registrations are known
+        self.is_retired = False  # another service is replacing this one, so join no more groups
+        self._is_leader = False
+        self._to_redefine: list[HandlerDefinition] = []  # their groups still have an old pattern
+
+    def close_gone(self) -> list[str]:
+        """Close the resident lanes that are gone, and return their groups."""
+        gone = [lane for lane in self.resident.values() if lane.is_gone]
+        for lane in gone:
+            self.close(lane)
+        return [lane.placement.group for lane in gone]
+
+    def apply_placements(self, active: ActiveConfig, node_info: NodeInfo) -> None:
+        """Create, update and drop lanes to match the cluster's registrations."""
+        self._is_leader = node_info.is_leader
+        lanes = dict(self.resident)
+        for handler in self._in_join_order():
+            placement = placement_of(handler, active, node_info)
+            if problem := self._problems.get(handler.name):
+                placement = replace(placement, is_member=False, jobs=(), problem=problem)
+            if (lane := lanes.pop(handler.name, None)) is not None:
+                self.place(lane, placement)
+            elif (lane := self.by_name.get(handler.name)) is not None:
+                self.drop(lane)  # it has run on demand so far
+            else:
+                self.open(placement)
+        for lane in lanes.values():
+            self.drop(lane)
+
+    def _in_join_order(self) -> Sequence[HandlerDefinition]:
+        """Return the handlers, from a different one on for each node if they cannot all join at
+        once. When the nodes start together, every group then gets its first member sooner."""
+        handlers = self.handlers
+        if len(handlers) <= RESIDENT_JOINS_MAX:
+            return handlers
+        nodes = sorted({self._port.node, *(name for name, _ in self._port.members())})
+        first = len(handlers) * nodes.index(self._port.node) // len(nodes)
+        return [*handlers[first:], *handlers[:first]]
+
+    def place(self, lane: Lane, placement: Placement | None) -> None:
+        """Give a lane a new placement, or drop it if it cannot continue with that."""
+        if placement is not None and placement.is_compatible_with(lane.placement):
+            self._update(lane, placement)
+        else:  # its in-flight events belong to the old group; a new lane opens once it has left
+            self.drop(lane)
+
+    @property
+    def all(self) -> list[Lane]:
+        """All lanes, in the order in which handlers start for an event."""
+        return self.in_order(self.by_name.values())
+
+    @staticmethod
+    def in_order(lanes: Iterable[Lane]) -> list[Lane]:
+        """Sort lanes into the order in which their handlers start for an event."""
+        return sorted(lanes, key=lambda lane: (lane.definition.priority, lane.name))
+
+    def mark_stale(self, lanes: Iterable[Lane]) -> None:
+        """Make lanes read their assignments again."""
+        for lane in lanes:
+            lane.is_stale = True
+            self.agenda.add(lane)
+
+    def refresh(self, lane: Lane) -> list[Item]:
+        """Apply a lane's assignments. Return the events whose attempts must be stopped."""
+        lane.is_stale = False
+        lane.is_yielding = self._should_yield(lane)
+        lane.is_dropped |= lane.is_yielding and lane.is_on_demand
+        connection, group = self._port.connection, lane.placement.group
+        owned = groups.assignments(connection, self._session.member, group)
+        if owned and is_paused(connection):
+            owned = [each._replace(paused=True) for each in owned]
+        lane.may_have_rivals = True
+        if lane.problem != self.problems.get(lane.name) and not lane.is_on_demand:
+            self.problems.pop(lane.name, None)
+            self.problems |= {lane.name: lane.problem} if lane.problem else {}
+            self._on_change()
+        if owned and not lane.is_on_demand:
+            floor = min(each.floor for each in owned)
+            lane.work.inherited = inheritance.inherited(connection, group, floor)
+            lane.work.suspects = worker_losses.suspects(connection, group, floor)
+            former = former_patterns.load(connection, group, floor)
+            if former != lane.work.selection.former:
+                lane.work.selection.former = former
+                self._reader.add(lane.work)
+        if feed := self._reader.key_feeds.get(lane.work):
+            feed.refresh()
+        return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
+
+    def recheck_yielding(self) -> None:
+        lanes = self.by_name.values()
+        self.mark_stale(lane for lane in lanes if lane.is_yielding != self._should_yield(lane))
+
+    def _should_yield(self, lane: Lane) -> bool:
+        slow = self._port.slow_nodes()
+        if self._port.node not in slow or lane.definition.scope is Scope.LEADER:
+            return False
+        return has_member_outside(self._port, lane.placement.group, slow)
+
+    def lose(self, groups: Sequence[str]) -> list[Item]:
+        """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
+        stopped: list[Item] = []
+        lost = set(groups)
+        for lane in self.by_name.values():
+            if lane.placement.group not in lost:
+                continue
+            self._changed(lane)
+            stopped += lane.work.lose_all()
+            lane.refusal = None
+            lane.is_dropped |= lane.is_on_demand  # another node may have taken its place
+            if lane.membership in (Membership.MEMBER, Membership.DRAINING):
+                lane.membership = Membership.OUT
+        return stopped
+
+    def reconcile(
+        self, lane: Lane, nursery: trio.Nursery, stop: Callable[[Iterable[Item]], None]
+    ) -> int | None:
+        """Start a lane's join or leave in its own task if it is due. Return when to call again."""
+        if not self.may_join:
+            return None
+        for definition in self._to_redefine:
+            nursery.start_soon(self._define, definition)
+        self._to_redefine.clear()
+        match lane.membership:
+            case Membership.OUT:
+                if lane.is_wanted and lane.refusal is None and not self.is_retired:
+                    lane.membership = Membership.JOINING
+                    nursery.start_soon(self._join, lane)
+                elif lane.must_check_group and not self.is_retired:
+                    lane.membership = Membership.JOINING
+                    nursery.start_soon(self._ensure_group, lane)
+            case Membership.MEMBER:
+                if not lane.is_wanted:
+                    lane.drain(self._port.monotonic_ms())
+                    self._changed(lane)
+                elif lane.may_have_rivals or lane.rivals_since_ms is not None:
+                    lane.may_have_rivals = False
+                    return self._evict_rivals(lane, self._port.monotonic_ms(), nursery)
+            case Membership.DRAINING:
+                return self._drain(lane, self._port.monotonic_ms(), nursery, stop)
+            case _:
+                pass  # waiting for the response
+        return None
+
+    def _changed(self, lane: Lane) -> None:
+        if self.by_name.get(lane.name) is lane:
+            self.mark_stale([lane])
+        self._on_change()
+
+    def drop(self, lane: Lane) -> None:
+        """Make a lane finish its attempts, checkpoint them and leave its group."""
+        lane.is_dropped = True
+        lane.work.unfollow()  # as in `_update`
+        self.mark_stale([lane])
+
+    def close(self, lane: Lane) -> None:
+        """Remove a lane that is gone."""
+        self.resident.pop(lane.name, None)
+        self.problems.pop(lane.name, None)
+        del self.by_name[lane.name]
+        self.agenda.remove(lane)
+        self._reader.remove(lane.name)
+
+    def open(self, placement: Placement, *, is_on_demand: bool = False) -> Lane:
+        """Add a lane, which joins its group at its first visit."""
+        if warning := load_warning(placement.definition.filter):
+            self._port.log.warning(
+                "invalid filter", handler=placement.definition.name, reason=warning
+            )
+        if warning := view_warning(placement.definition):
+            self._port.log.warning(warning, handler=placement.definition.name)
+        sharers = len(self.by_name) + 1 if is_on_demand else len(self.handlers)
+        share = self._limits.buffered_bytes_max // max(1, sharers)
+        work = HandlerWork(
+            placement.definition, self._limits, share, self._decide_filter, self._port
+        )
+        work.transactions.on_conflict = partial(self._history.record_conflict, work.definition.name)
+        work.key_changes.find_redrive = lambda revision: of_redrive(
+            self._port.connection, placement.group, revision
+        )
+        work.retry_times.recorded_age_ms = partial(self._port.failing_for_ms, placement.group)
+        work.metrics = self._history.metrics_of(placement.definition.name)
+        lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
+        self.by_name[lane.name] = lane
+        lane.is_on_demand = is_on_demand
+        if not is_on_demand:
+            self.resident[lane.name] = lane
+        self._reader.add(work)
+        self.agenda.add(lane)
+        return lane
+
+    def _update(self, lane: Lane, placement: Placement) -> None:
+        """Apply a change to the active policy or to the handler's placement on this node."""
+        before = lane.definition
+        if placement == lane.placement:
+            return
+        if placement.standby not in (None, lane.placement.standby):
+            self._port.log.warning("handler waits", handler=lane.name, reason=placement.standby)
+        lane.placement = placement
+        lane.work.unfollow()  # it must read nothing until its next visit
+        lane.refusal = None
+        self.mark_stale([lane])
+        if placement.definition != before:
+            lane.work.update(placement.definition)
+            self._reader.add(lane.work)
+            is_member = lane.membership is Membership.MEMBER
+            if is_member and placement.definition.pattern != before.pattern:
+                self._to_redefine.append(placement.definition)
+
+    async def _define(self, definition: HandlerDefinition) -> None:
+        """Update the group's pattern. If this fails, the next member that joins updates it."""
+        try:
+            await self._session.define(definition)
+        except Unavailable:
+            pass
+
+    async def _ensure_group(self, lane: Lane) -> None:
+        """Create the group of a handler that this node does not run. Otherwise it would start
+        when some node first runs it, and skip the events until then."""
+        try:
+            if load_group(self._port.connection, lane.placement.group) is None:
+                await self._session.define(lane.definition)  # a member reports any rejection
+            lane.has_checked_group = True
+        except Unavailable:
+            await trio.sleep(self._limits.rejected_pause_ms / 1000)
+        lane.membership = Membership.OUT
+        self._changed(lane)
+
+    async def _join(self, lane: Lane) -> None:
+        definition = lane.definition
+        refusal = await self._session.join(definition, defines=not lane.is_on_demand)
+        lane.obstacle = None
+        if refusal is None:
+            lane.membership = Membership.MEMBER
+            lane.rivals_since_ms = None
+            if lane.definition.pattern != definition.pattern:  # it changed during the join
+                self._to_redefine.append(lane.definition)
+        elif refusal.code == "deploy_waiting":
+            lane.obstacle = refusal.detail
+            self._changed(lane)  # a reload must go on, because it may wait for the old service
+            await trio.sleep(self._limits.assignments_poll_ms / 1000)
+            lane.membership = Membership.OUT
+        elif refusal.code in _OUTDATED_CODES:
+            await trio.sleep(self._limits.rejected_pause_ms / 1000)
+            lane.membership = Membership.OUT
+        else:
+            lane.membership = Membership.OUT
+            lane.refusal = f"{refusal.code}: {refusal.detail}"
+            self._port.log.error(
+                "handler does not run on this node", handler=lane.name, reason=refusal.detail
+            )
+        self._changed(lane)
+
+    async def _leave(self, lane: Lane) -> None:
+        await self._session.leave(lane.placement.group)
+        lane.membership = Membership.OUT
+        lane.work.lose_all()
+        self._changed(lane)
+
+    def _drain(
+        self,
+        lane: Lane,
+        now_ms: int,
+        nursery: trio.Nursery,
+        stop: Callable[[Iterable[Item]], None],
+    ) -> int | None:
+        if lane.is_wanted and not self.is_retired:
+            lane.membership = Membership.MEMBER
+            self._changed(lane)
+        elif lane.is_flushed:
+            lane.membership = Membership.LEAVING
+            nursery.start_soon(self._leave, lane)
+        elif lane.definition.scope is Scope.LEADER and not lane.is_dropped:
+            # The new leader waits no longer than this.
+            until_ms = lane.draining_since_ms + self._limits.leader_drain_ms
+            if now_ms < until_ms:
+                return until_ms
+            stop(lane.running())
+        return None
+
+    def _evict_rivals(self, lane: Lane, now_ms: int, nursery: trio.Nursery) -> int | None:
+        """Evict other members from a leader-scoped group if they do not leave in time.
+
+        Only the leader's node may run such a handler. The fencing token rejects any later
+        checkpoint from an evicted member.
+        """
+        if not self._is_leader or self.is_retired or lane.definition.scope is not Scope.LEADER:
+            return None
+        session = self._session
+        members = groups.members_of(self._port.connection, lane.placement.group)
+        rivals = members_to_evict(members, session.member, session.predecessor)
+        if not rivals:
+            lane.rivals_since_ms = None
+            return None
+        if lane.rivals_since_ms is None:
+            lane.rivals_since_ms = now_ms
+        timeout_ms = self._limits.leader_drain_ms + self._limits.lease_margin_ms
+        due_ms = lane.rivals_since_ms + timeout_ms
+        if any(rivals.values()) or now_ms >= due_ms:
+            for rival, immediately in rivals.items():
+                if immediately or now_ms >= due_ms:
+                    self._port.log.warning(
+                        "member evicted from a leader-scoped handler",
+                        handler=lane.name,
+                        member=rival,
+                    )
+                    nursery.start_soon(session.remove_member, lane.placement.group, rival)
+            lane.rivals_since_ms = None
+            return None
+        return due_ms

@@ -1,0 +1,1 @@
+"""Read the log once for all of a node's handlers, and evaluate their filters."""

@@ -1,0 +1,1 @@
+"""Start attempts within the node's limits, follow them, and record their outcomes."""

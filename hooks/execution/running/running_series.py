@@ -1,0 +1,97 @@
+"""Follow a runner's progress through a series, and pass each outcome to the handler's work."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from hooks.attempts.attempt import Attempt, Follower
+from hooks.execution.events.partition import Item
+from hooks.execution.work.handler_work import HandlerWork
+from tremula.runtime.calls.outcomes import Outcome, Succeeded
+
+
+class RunningSeries:
+    """Implements `Series`."""
+
+    def __init__(
+        self,
+        work: HandlerWork,
+        first: Attempt,
+        items: Sequence[Item],
+        record: Callable[[Item, Attempt, Outcome | None, int], None],
+        record_success: Callable[[Item, Succeeded, int], None],
+        on_cut: Callable[[], None],
+    ) -> None:
+        """`record` and the faster `record_success` get an outcome, and how many milliseconds after
+        the series its attempt began."""
+        self._work = work
+        self._first = first
+        self._current = items[0]
+        self._waiting = deque(items[1:])
+        self._record = record
+        self._record_success = record_success
+        self._on_cut = on_cut
+        self._elapsed_us = 0  # until the current attempt began
+        # The node may refuse the effects of an attempt after the runner has continued. That event
+        # is retried after the series, and the later attempts of its key do not count.
+        self._refused: dict[str, tuple[Item, Outcome | None]] = {}
+        self._overtakers: list[Item] = []
+
+    @property
+    def following(self) -> list[Follower]:
+        following = []
+        unreported = {self._current.key}
+        previous = {self._current.key: self._current.revision}
+        uncommitted = self._work.transactions.uncommitted
+        for item in self._waiting:
+            assert item.delivery is not None, "it is not finished"
+            repeats_key = item.key in unreported
+            if repeats_key:
+                unreported.clear()
+            unreported.add(item.key)
+            follows = previous.get(item.key) or uncommitted.follows(item)
+            previous[item.key] = item.revision
+            following.append((item.delivery, item.partition.token, repeats_key, follows))
+        return following
+
+    def advance(self, outcomes: Sequence[Outcome | None]) -> None:
+        """Hot path."""
+        outcomes = outcomes[: len(self._waiting)]
+        self._work.begin_following(len(outcomes))
+        is_unavailable = self._work.transactions.is_unavailable
+        for outcome in outcomes:
+            item = self._current
+            self._current = self._waiting.popleft()
+            if item.key in self._refused:
+                item.stop = None
+                self._overtakers.append(item)
+            elif isinstance(outcome, Succeeded) and not is_unavailable(outcome):
+                self._record_success(item, outcome, self._elapsed_us // 1000)
+                self._elapsed_us += outcome.took_us or 0
+            else:
+                item.stop = None  # it has ended, so `hooks.flush` does not wait for it
+                self._refused[item.key] = item, outcome
+        if not self._waiting:  # no cut will follow, however long the last attempt takes
+            self._on_cut()
+
+    def cut(self) -> Attempt:
+        self._return_waiting(were_held=True)
+        self._on_cut()
+        return self._attempt_of(self._current)
+
+    def end(self, outcome: Outcome | None) -> None:
+        """End the current attempt, and the series with it."""
+        self._return_waiting(were_held=not isinstance(outcome, Succeeded))
+        if self._current.key in self._refused:
+            outcome = None
+        ended = [(self._current, outcome), *((item, None) for item in self._overtakers)]
+        for item, result in (*ended, *self._refused.values()):
+            self._record(item, self._attempt_of(item), result, self._elapsed_us // 1000)
+
+    def _return_waiting(self, *, were_held: bool) -> None:
+        self._work.return_following(self._waiting, were_held=were_held)
+        self._waiting.clear()
+
+    def _attempt_of(self, item: Item) -> Attempt:
+        assert item.delivery is not None, "it is not finished"
+        return replace(self._first, deliveries=(item.delivery,), token=item.partition.token)

@@ -1,0 +1,1 @@
+"""Decide when an event starts, with which others, and when it is retried. No I/O."""

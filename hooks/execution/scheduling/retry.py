@@ -1,0 +1,96 @@
+"""Decide whether and when to retry a failed attempt.
+
+Pure code, no I/O.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from hooks.configuration.backoff_settings import BackoffSettings
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.terms import OnFailure
+from hooks.execution.events.partition import Item
+from hooks.limits import HookLimits
+from tremula.jobs.backoff import Backoff, Retries
+from tremula.runtime.calls.outcomes import Failed
+
+_CONTENT_STATUSES: Final = (400, 409, 413, 415, 422)
+
+
+def policy_of(definition: HandlerDefinition, limits: HookLimits) -> Retries:
+    """Return a handler's retry policy on a node with these limits."""
+    standard = Backoff((limits.backoff_first_ms,), max_ms=limits.backoff_ms_max)
+    retries = Retries(1 + definition.retry_count, standard, definition.retry_for_ms)
+    settings = definition.settings
+    if not isinstance(settings, BackoffSettings):
+        return retries
+    return retries.with_options(
+        {"backoff_ms": settings.retry_pauses or None, "backoff_max_ms": settings.backoff_max_ms}
+    )
+
+
+def blames_event(failure: Failed) -> bool:
+    """Return whether a webhook's receiver is up, and has objected to the content of a request."""
+    details, _ = failure.exchange or ({}, None)
+    return details.get("status") in _CONTENT_STATUSES
+
+
+class RetryTimes:
+    """How long the events of a handler with `retry_for` have been failing."""
+
+    def __init__(self) -> None:
+        # By the cluster's record, which includes earlier owners of the partition.
+        self.recorded_age_ms: Callable[[int], int | None] = lambda revision: 0
+        self.unrecorded: dict[int, None] = {}  # the revisions to report to the cluster
+
+    def on_failure(self, item: Item, now_ms: int) -> int:
+        """Return the time since an event's first failure."""
+        if item.first_failure_ms is None:
+            item.first_failure_ms = now_ms
+        recorded_ms = self.recorded_age_ms(item.revision)
+        if recorded_ms is None:
+            self.unrecorded[item.revision] = None
+        return max(now_ms - item.first_failure_ms, recorded_ms or 0)
+
+
+def gives_up(
+    item: Item,
+    outcome: Failed,
+    definition: HandlerDefinition,
+    retries: Retries,
+    times: RetryTimes,
+    now_ms: int,
+) -> bool:
+    """Return whether the attempt that has just failed was the event's last."""
+    if definition.keys is not None:  # the cluster retries its keys, but only with its own delays
+        return outcome.retry_in_ms is None
+    failing_ms = 0 if retries.retry_for_ms is None else times.on_failure(item, now_ms)
+    return retries.is_last(item.attempt, failing_ms)
+
+
+def blocks(definition: HandlerDefinition) -> bool:
+    """Return whether the service keeps retrying an event after its last attempt."""
+    return definition.on_failure is OnFailure.BLOCK and definition.keys is None
+
+
+def record_failure(item: Item, definition: HandlerDefinition, error: str) -> None:
+    """Prepare an event whose last attempt has failed for its checkpoint."""
+    item.error = error
+    item.skipped = definition.on_failure is OnFailure.SKIP or definition.keys is not None
+    item.skipped |= item.is_call  # its caller gets the error
+    if definition.keys is not None and not item.retry:
+        drop_later_changes(item)
+
+
+def drop_later_changes(item: Item) -> None:
+    """Drop the events that follow a failed change of their key, until its checkpoint is applied."""
+    assert item.delivery is not None
+    key, partition = item.delivery.order_key, item.partition
+    for later in list(partition.queues[item.key])[1:]:
+        assert later.delivery is not None
+        if later.delivery.order_key != key:
+            continue
+        if later.retry or later.resumed_at > item.revision:
+            return  # the cluster has held the key for another reason, and has resumed it already
+        partition.discard(later)
+    partition.failed_keys[key] = item

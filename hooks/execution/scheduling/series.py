@@ -1,0 +1,85 @@
+"""Choose the events of a *series*: attempts that a runner gets together, and runs one by one.
+
+For a quick handler, the round trip to its process costs more than the call. A series shares one
+round trip and one slot, but each event has its own attempt, timeout and outcome. The runner ends a
+series at its first failure, and *cuts* one that takes too long. The events that have not started
+then return to their queues. This module does no I/O.
+"""
+
+from collections import deque
+from functools import partial
+from itertools import islice, takewhile, zip_longest
+from typing import Final
+
+from hooks.attempts import spans
+from hooks.execution.events.partition import Item, State
+from tremula.runtime.calls.series import SERIES_BYTES_MAX, SERIES_MS_MAX
+
+SERIES_EVENTS_MAX: Final = 64
+_PLANNED_US: Final = 1000 * SERIES_MS_MAX // 3  # leaves time for other threads and processes
+SAMPLES: Final = 32  # the number of attempts that the average mostly depends on
+
+
+class Pace:
+    """The moving average of a handler's durations. It is slow until it has proved to be quick."""
+
+    def __init__(self) -> None:
+        self._mean_us = 2.0 * _PLANNED_US
+
+    def record(self, took_us: int) -> None:
+        """Add the duration of a successful attempt. Hot path."""
+        if took_us > _PLANNED_US:  # perhaps it has only waited for a processor
+            took_us = _PLANNED_US
+        self._mean_us += (took_us - self._mean_us) / SAMPLES
+
+    @property
+    def series_length(self) -> int:
+        """How many attempts are expected to end well before a series is cut."""
+        return min(SERIES_EVENTS_MAX, int(_PLANNED_US / max(self._mean_us, 1)))
+
+
+def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool) -> list[Item]:
+    """Return the events that follow `head` in its series, marked as running. Hot path.
+
+    A key's later events come before further keys, which could run in other slots. `with_traces` is
+    `Runner.reads_traceparents`.
+    """
+    is_plain = partial(_is_plain, with_traces)
+    by_key: list[list[Item]] = []
+    events_left, bytes_left = count_max + 1, SERIES_BYTES_MAX
+    first: Item | None = head
+    while first is not None:
+        taken = []
+        queue = first.partition.queues[first.key]
+        for item in takewhile(is_plain, islice(queue, events_left)):
+            bytes_left -= item.size_bytes
+            if bytes_left < 0:
+                break
+            item.state = State.RUNNING
+            taken.append(item)
+        if not taken:
+            break
+        by_key.append(taken)
+        events_left -= len(taken)
+        first = _next_ready(ready)
+    # The keys take turns, because a runner must report its progress before a key repeats.
+    return [item for turn in zip_longest(*by_key) for item in turn if item is not None][1:]
+
+
+def _next_ready(ready: deque[Item]) -> Item | None:
+    """Return the next ready event, unless it has already waited in vain behind another key."""
+    while ready and ready[0].state is not State.READY:
+        ready.popleft()
+    return ready[0] if ready and not ready[0].was_returned else None
+
+
+def _is_plain(with_traces: bool, item: Item) -> bool:
+    """Return whether an attempt needs nothing but its event and its fencing token."""
+    assert item.delivery is not None
+    traceparent = item.delivery.event.traceparent
+    if traceparent is not None and not (with_traces and spans.is_passed_on(traceparent)):
+        return False
+    if item.guard is not None and item.is_obsolete:
+        return False
+    is_special = item.coalesced or item.retry or item.is_suspect or item.is_isolated
+    return item.attempt == 1 and item.failure is None and not is_special

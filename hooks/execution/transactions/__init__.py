@@ -1,0 +1,1 @@
+"""Let attempts read uncommitted effects, and repeat those whose reads have changed. No I/O."""

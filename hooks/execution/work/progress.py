@@ -1,0 +1,328 @@
+"""Decide when a handler's checkpoint is due, what it contains, and how to apply its result.
+
+Only one checkpoint is pending at a time. For each partition that advanced, it has the floor (every
+event up to it is done), the events done above the floor, the dead letters, and the effects of the
+events that it completes. Those events stay in flight until the result arrives. A rejection puts
+them all back, and a checkpoint without a response is resent unchanged. This module does no I/O.
+
+A checkpoint that anything may wait for leaves as soon as the previous one has returned, so the load
+forms the batches. Only the others wait for a timer, which spares the log an entry for each event.
+
+A webhook's checkpoint also has the records of its attempts. No event is completed, and no partition
+released, ahead of its records, because the next owner could not supply them.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+from math import inf
+from typing import Final
+
+from hooks.execution.events.partition import Item, PartitionWork, State
+from hooks.execution.work.folding import fold_of, must_fold
+from hooks.execution.work.handler_work import HandlerWork
+from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
+from hooks.replicated.attempt_log import ROW_ITEMS
+from pubsub.group_state.inheritance import Fold
+from tremula.groups.failures import size_of
+from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
+from tremula.values.rejection import Rejection
+
+_DONE: Final = 3  # the position of the completed events in the row of a partition
+_COMPLETED: Final = 5  # and of their count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpoint:
+    """A checkpoint command and the state needed to apply its result."""
+
+    rows: list[list[object]]
+    effects: list[list[object]]
+    chains: list[list[int]]  # see pubsub/consumer_groups/conflicts.py
+    items: list[Item]
+    floors: list[tuple[PartitionWork, int]]
+    record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
+    folds: dict[PartitionWork, Fold]
+
+
+class Progress:
+    """Turns the finished events of a `HandlerWork` into checkpoints."""
+
+    def __init__(self, work: HandlerWork, limits: HookLimits, now_ms: int) -> None:
+        self.in_flight: Checkpoint | None = None
+        self.work = work
+        self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
+        self.awaited_to = 0  # the newest event that a client has waited for
+        self.idles = False  # the service advances the floors after `work.matched_to`
+        self._limits = limits
+        self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
+        self._costly_max = inf  # events per checkpoint; finite after one that was too costly
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every finished event has been checkpointed."""
+        return self.in_flight is None and not self.work.finished
+
+    def due_ms(self, now_ms: int) -> int | None:
+        """Return when the next checkpoint is due, given the current state, or None."""
+        work = self.work
+        is_full = len(work.finished) >= self._limits.checkpoint_events
+        if is_full or self._is_awaited() or self._releasable():
+            return now_ms
+        if work.has_snoozed and self._folding():
+            return now_ms
+        timers = (
+            (self._floors_ms, self._limits.floor_checkpoint_ms),
+            (work.finished_since_ms, self.delay_ms),
+        )
+        return min((since + delay for since, delay in timers if since is not None), default=None)
+
+    def build(self, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
+        """Return the checkpoint that is due, or None. With `flush`, everything is due."""
+        if self.in_flight is not None:
+            return None
+        if not any(map(self._lags, self.work.partitions.values())):
+            self._floors_ms = None
+        elif self._floors_ms is None:
+            self._floors_ms = now_ms
+        if not flush and ((due_ms := self.due_ms(now_ms)) is None or due_ms > now_ms):
+            return None
+        since_ms = now_ms if self._floors_ms is None else self._floors_ms
+        floors_due = flush or now_ms >= since_ms + self._limits.floor_checkpoint_ms
+        if floors_due:
+            self._floors_ms = now_ms
+        records, unrecorded = self._select_records()
+        items = self._take_finished(unrecorded)
+        by_partition: dict[int, list[Item]] = {}
+        for item in items:
+            by_partition.setdefault(item.partition.number, []).append(item)
+        chains = self.work.transactions.included_chains()
+        may_conflict = {chain[0].partition for chain in chains}
+        rows: list[list[object]] = []
+        floors: list[tuple[PartitionWork, int]] = []
+        record_counts: list[tuple[PartitionWork, int]] = []
+        folds = {partition: fold_of(self.work, partition) for partition in self._folding()}
+        for partition in self.work.partitions.values():
+            included = by_partition.get(partition.number, [])
+            waiting = (i.revision for i in partition.open.values() if not (i.included or i.retry))
+            floor = partition.floor_below(self.work.position_of(partition), waiting)
+            is_due = flush or partition in folds or (floors_due and self._lags(partition))
+            attempts = records.get(partition.number, ())
+            is_recorded = len(attempts) == len(partition.attempt_records)
+            is_all = is_recorded and len(included) == len(partition.open)
+            row = self._row(partition, floor, included, now_ms, is_all=is_all, floors_due=is_due)
+            if partition in folds:
+                row = row or partition.empty_row()
+            if attempts and (row is not None or floors_due or unrecorded):
+                row = row or partition.empty_row()
+                row += [[] for _ in range(ROW_ITEMS - len(row))]
+                row.append(attempts)
+                record_counts.append((partition, len(attempts)))
+            if row is not None and partition in may_conflict:  # its floor may be lowered
+                row[_DONE] = [item.revision for item in included]
+            if row is not None:
+                rows.append(row)
+                floors.append((partition, floor))
+        if not rows:
+            return None
+        effects = [self._encode_effects(item) for item in items if item.effects]
+        self.in_flight = Checkpoint(
+            rows=rows,
+            effects=effects,
+            chains=[[c[0].partition.number, *(item.revision for item in c)] for c in chains],
+            items=items,
+            floors=floors,
+            record_counts=record_counts,
+            folds=folds,
+        )
+        return self.in_flight
+
+    def on_conflicts(self, rejected: Mapping[int, Rejection], now_ms: int) -> Checkpoint:
+        """Remove the events that were not completed from the pending checkpoint, and return it."""
+        sent = self._end()
+        lowest: dict[PartitionWork, int] = {}
+        for item in sent.items:
+            if (rejection := rejected.get(item.revision)) is None:
+                continue
+            lowest[item.partition] = min(lowest.get(item.partition, item.revision), item.revision)
+            if rejection.detail:  # the others only follow it
+                self.work.transactions.on_rejected(item, rejection.code, rejection.detail, now_ms)
+        self.in_flight = replace(
+            sent,
+            items=[item for item in sent.items if item.revision not in rejected],
+            floors=[(p, min(floor, lowest.get(p, floor + 1) - 1)) for p, floor in sent.floors],
+        )
+        return self.in_flight
+
+    def on_confirmed(self, refused_effects: int, refused_calls: int = 0) -> None:
+        """Apply a confirmed checkpoint in which `refused_effects` events had effects rejected.
+
+        The `refused_calls` among them are skipped, like all calls that fail.
+        Only the assignment shows whether a released partition has moved, because the member that
+        waited for it may have left since.
+        """
+        sent = self._end()
+        self._costly_max *= 2
+        self.delay_ms = self._limits.checkpoint_ms
+        work, metrics = self.work, self.work.metrics
+        revisions: dict[int, list[int]] = {}
+        dead_letters = skipped = 0
+        for item in sent.items:
+            skipped += item.skipped
+            dead_letters += item.error is not None and not item.skipped
+            if item.state is State.FINISHED:
+                revisions.setdefault(item.partition.number, []).append(item.revision)
+                item.state = State.GONE
+        for partition, floor in sent.floors:
+            if work.partitions.get(partition.number) is partition:  # otherwise it was lost
+                partition.settle(floor, revisions.get(partition.number, ()))
+        for partition, count in sent.record_counts:
+            partition.attempt_records = dict(islice(partition.attempt_records.items(), count, None))
+        work.forget_settled()
+        metrics.checkpoints += 1
+        metrics.effects_refused += refused_effects
+        if work.definition.keys is not None:  # the key of a failed event is retried
+            unhandled = skipped + refused_effects + sum(item.is_filtered for item in sent.items)
+            metrics.completed += len(sent.items) - unhandled
+            return
+        metrics.skipped += skipped + refused_calls
+        if work.definition.submits_jobs:  # an event with a job is counted when that ends
+            metrics.completed += sum(not item.effects for item in sent.items) - dead_letters
+        else:
+            metrics.completed += len(sent.items) - dead_letters - refused_effects
+        metrics.dead_letters += dead_letters + refused_effects - refused_calls
+
+    def on_refused(self) -> None:
+        """Put back the events of a checkpoint that was rejected as a whole."""
+        sent = self._end()
+        for item in sent.items:
+            item.included = False
+
+    def halve(self) -> None:
+        """Limit the next checkpoint to half of the pending one, which touched too much data."""
+        assert self.in_flight is not None
+        self._costly_max = max(1.0, sum(map(_is_costly, self.in_flight.items)) / 2)
+
+    def _is_awaited(self) -> bool:
+        """Return whether a client or another handler may be waiting for a finished event."""
+        work = self.work
+        if work.is_awaited:
+            return bool(work.finished)
+        return any(
+            _is_costly(item) or item.retry or item.revision <= self.awaited_to
+            for item in work.finished
+        )
+
+    def _folding(self) -> list[PartitionWork]:
+        return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
+
+    def _lags(self, partition: PartitionWork) -> bool:
+        """Return whether a partition needs a checkpoint even if none of its events finishes."""
+        if not self.idles or partition.attempt_records:
+            return True
+        return partition.floor < self.work.matched_to and (
+            partition.floor < self.work.position_of(partition)
+        )
+
+    def _end(self) -> Checkpoint:
+        sent = self.in_flight
+        assert sent is not None
+        self.in_flight = None
+        return sent
+
+    def _select_records(self) -> tuple[dict[int, list[object]], set[int]]:
+        """Return the attempts that fit into one command by partition, and the others' events."""
+        selected: dict[int, list[object]] = {}
+        unrecorded: set[int] = set()
+        size, count = 0, 0
+        for partition in self.work.partitions.values():
+            for record in partition.attempt_records.values():
+                size, count = size + record.size_bytes, count + 1
+                if size <= CHECKPOINT_DELIVERIES_BYTES_MAX and count <= DELIVERIES_KEPT_MAX:
+                    selected.setdefault(partition.number, []).append(record.fields)
+                else:
+                    unrecorded.add(record.revision)
+        return selected, unrecorded
+
+    def _take_finished(self, unrecorded: set[int]) -> list[Item]:
+        """Mark and return the finished events that fit into one command, oldest first."""
+        items: list[Item] = []
+        size, units, steps, executed, costly = 0, 0, 0, 0, 0
+        for item in self.work.finished:
+            if item.revision in unrecorded:
+                break
+            if item.failures:
+                size += size_of(item.failures)
+            if _is_costly(item):
+                size += item.effects_bytes
+                units += bool(item.effects)
+                steps += sum([effect.steps for effect in item.effects])
+                executed += item.took_ms is not None
+                costly += 1
+                full = (
+                    size > self._limits.checkpoint_bytes_max
+                    or units > CHECKPOINT_EFFECTS_MAX
+                    or steps > CHECKPOINT_STEPS_MAX
+                    or executed > EXECUTED_MAX
+                    or costly > self._costly_max
+                )
+                # This never splits a batch, whose newest event goes first and carries its effects.
+                if full and items:
+                    break
+            item.included = True
+            items.append(item)
+        return items
+
+    def _row(
+        self,
+        partition: PartitionWork,
+        floor: int,
+        included: list[Item],
+        now_ms: int,
+        *,
+        is_all: bool,
+        floors_due: bool,
+    ) -> list[object] | None:
+        failed = [item for item in included if item.error is not None]
+        bytes_max = self._limits.error_bytes_max
+        dead_letters = [item.dead_letter(bytes_max, now_ms) for item in failed if not item.skipped]
+        row = partition.row(
+            floor,
+            [item.revision for item in included],
+            dead_letters,
+            is_all=is_all,
+            floors_due=floors_due,
+        )
+        if row is None:
+            return None
+        if self.work.definition.filter is not None:
+            row[_COMPLETED] -= sum(item.is_filtered for item in included)
+        skipped = [item.dead_letter(bytes_max, now_ms) for item in failed if item.skipped]
+        executed = [item.execution_row() for item in included if item.took_ms is not None]
+        if executed:
+            row += [skipped, executed]
+        elif skipped:
+            row.append(skipped)
+        return row
+
+    def _encode_effects(self, item: Item) -> list[object]:
+        """Encode the effects of an event. A batch's effects go under its newest event."""
+        operations = [effect.to_wire() for effect in item.effects]
+        unit: list[object] = [item.partition.number, item.revision, operations]
+        if item.traceparent is not None:
+            unit += [list(item.others), item.traceparent]
+        elif item.others:
+            unit.append(list(item.others))
+        return unit
+
+    def _releasable(self) -> bool:
+        return any(
+            partition.releasing
+            and all(item.state is State.FINISHED for item in partition.open.values())
+            for partition in self.work.partitions.values()
+        )
+
+
+def _is_costly(item: Item) -> bool:
+    """Check whether an outcome makes writes or events, for which the cluster reads its event."""
+    return bool(item.effects) or item.error is not None or item.took_ms is not None
