@@ -46,7 +46,7 @@ CREATE TABLE IF NOT EXISTS capture_origin(
 """
 
 
-class Rule(NamedTuple):
+class PrefixRule(NamedTuple):
     """The capture mode for all keys that start with `prefix`."""
 
     prefix: str
@@ -59,12 +59,12 @@ class Rules:
 
     __slots__ = ("_by_prefix", "_lengths")
 
-    def __init__(self, rules: Iterable[Rule]) -> None:
+    def __init__(self, rules: Iterable[PrefixRule]) -> None:
         self._by_prefix = {rule.prefix: rule for rule in rules}
         lengths = dict.fromkeys(map(len, self._by_prefix))
         self._lengths = sorted(lengths, reverse=True)  # the longest prefix wins
 
-    def of(self, key: str) -> Rule | None:
+    def of(self, key: str) -> PrefixRule | None:
         """Return the rule with the longest prefix of `key`, or None."""
         for length in self._lengths:
             rule = self._by_prefix.get(key[:length])
@@ -104,12 +104,12 @@ def load(connection: apsw.Connection) -> Rules | None:
     return Rules(rules) if rules else None
 
 
-def listing(connection: apsw.Connection) -> list[Rule]:
+def listing(connection: apsw.Connection) -> list[PrefixRule]:
     """Return the rules, sorted by prefix."""
     rows: Iterable[Any] = connection.execute(
         "SELECT prefix, mode, bytes FROM capture_rules ORDER BY prefix"
     )
-    return [Rule(*row) for row in rows]
+    return [PrefixRule(*row) for row in rows]
 
 
 def is_configured(connection: apsw.Connection) -> bool:
@@ -117,7 +117,7 @@ def is_configured(connection: apsw.Connection) -> bool:
     return connection.execute("SELECT told FROM capture_origin").get is not None
 
 
-def differing(connection: apsw.Connection, rules: Sequence[Rule]) -> list[str]:
+def differing(connection: apsw.Connection, rules: Sequence[PrefixRule]) -> list[str]:
     """Return the prefixes for which a configuration file's `rules` differ from the active ones."""
     known = {rule.prefix: rule for rule in listing(connection)}
     wanted = {rule.prefix: rule for rule in rules}
@@ -171,7 +171,7 @@ def delete_rule(apply: CaptureContext, prefix: Any) -> bool | Rejection:
         return Rejection("unknown_rule", detail)
     _mark_configured(apply.connection)
     apply.connection.execute("DELETE FROM capture_rules WHERE prefix = ?", (prefix,))
-    _activate_change(apply, Rule(prefix, FULL))
+    _activate_change(apply, PrefixRule(prefix, FULL))
     return True
 
 
@@ -182,7 +182,7 @@ def seed(apply: CaptureContext, rules: Any) -> list[str] | Rejection:
     """
     if not isinstance(rules, list | tuple) or len(rules) > CAPTURE_RULES_MAX:
         return malformed(f"expected at most {CAPTURE_RULES_MAX} rules")
-    wanted: list[Rule] = []
+    wanted: list[PrefixRule] = []
     for row in rules:
         if not isinstance(row, list | tuple) or len(row) != 3:
             return malformed("a rule is [prefix, mode, bytes | nil]")
@@ -212,19 +212,19 @@ def rule_problem(prefix: Any, mode: Any, bytes_kept: Any) -> str | None:
     return None
 
 
-def complete(prefix: str, mode: str, bytes_kept: int | None) -> Rule:
+def complete(prefix: str, mode: str, bytes_kept: int | None) -> PrefixRule:
     """Build a rule, with the default size if `truncated` has none."""
     if mode == TRUNCATED and bytes_kept is None:
         bytes_kept = CAPTURE_BYTES_DEFAULT
-    return Rule(prefix, mode, bytes_kept)
+    return PrefixRule(prefix, mode, bytes_kept)
 
 
-def _store(apply: CaptureContext, rule: Rule) -> None:
+def _store(apply: CaptureContext, rule: PrefixRule) -> None:
     apply.connection.execute("INSERT OR REPLACE INTO capture_rules VALUES(?, ?, ?)", rule)
     _activate_change(apply, rule)
 
 
-def _activate_change(apply: CaptureContext, rule: Rule) -> None:
+def _activate_change(apply: CaptureContext, rule: PrefixRule) -> None:
     """Activate a changed rule, also for later puts in this entry, and emit an event."""
     apply.capture = load(apply.connection)
     actor = apply.meta[0] if apply.meta else None

@@ -2,7 +2,7 @@
 
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.handlers import parse_handler
-from hooks.routing import Verdict, decide_filter, view_warning
+from hooks.routing import RoutingVerdict, decide_filter, view_warning
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.hook_group import options_of
 from tremula.runtime.api.marks import Mark
@@ -24,7 +24,7 @@ class OfflineHook:
     def passes_filter(self, delivery: Delivery) -> bool:
         """Raises ValueError if the filter cannot be evaluated."""
         decision = decide_filter(self._handler, delivery)
-        if decision.kind is Verdict.ERROR:
+        if decision.kind is RoutingVerdict.ERROR:
             raise ValueError(f"filter: {decision.detail}")
         return decision.matches
 

@@ -22,7 +22,7 @@ from tremula.events.topics import compiled, is_reserved
 from tremula.runtime.api.delivery import Delivery
 
 
-class Verdict(StrEnum):
+class RoutingVerdict(StrEnum):
     """The outcome of routing an event to a handler."""
 
     MATCH = "match"
@@ -35,19 +35,22 @@ class Verdict(StrEnum):
 class Decision(NamedTuple):
     """Whether an event is for a handler, and why."""
 
-    kind: Verdict
+    kind: RoutingVerdict
     detail: str | None = None  # the pattern, the topics, the condition or its error
 
     @property
     def matches(self) -> bool:
-        return self.kind is Verdict.MATCH
+        return self.kind is RoutingVerdict.MATCH
 
 
 _VALUE_READS = (("data", "value"), ("data", None))  # a filter reads `data.value`, or all of `data`
-_MATCH = Decision(Verdict.MATCH)
-OTHER_KEY = Decision(Verdict.FILTER, "the key is outside the prefixes that its worker may read")
+_MATCH = Decision(RoutingVerdict.MATCH)
+OTHER_KEY = Decision(
+    RoutingVerdict.FILTER, "the key is outside the prefixes that its worker may read"
+)
 NO_CHANGE = Decision(
-    Verdict.FILTER, "a hook on keys gets only changes below its prefix, from its first pass on"
+    RoutingVerdict.FILTER,
+    "a hook on keys gets only changes below its prefix, from its first pass on",
 )
 
 
@@ -59,11 +62,11 @@ def decide_topic(
     if definition.keys is not None:  # a hook on keys
         return _MATCH if delivery.is_change else NO_CHANGE
     if not definition.matches(topic):
-        return Decision(Verdict.PATTERN, definition.input_description)
+        return Decision(RoutingVerdict.PATTERN, definition.input_description)
     # `publish_topics` does not apply to a manual trigger, nor to a handler that keeps a file or a
     # mirror up to date (`copies_state`), which must see every change.
     if not (delivery.triggered or is_published(topic, publish_topics) or definition.copies_state):
-        return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
+        return Decision(RoutingVerdict.NOT_PUBLISHED, ", ".join(publish_topics))
     return _MATCH if definition.covers_key(delivery.event.key) else OTHER_KEY
 
 
@@ -86,8 +89,8 @@ def decision_of(definition: HandlerDefinition, found: bool | ConditionFailed) ->
     if found is True:
         return _MATCH
     if found is False:
-        return Decision(Verdict.FILTER, definition.filter)
-    return Decision(Verdict.ERROR, found.text)
+        return Decision(RoutingVerdict.FILTER, definition.filter)
+    return Decision(RoutingVerdict.ERROR, found.text)
 
 
 def view_warning(definition: HandlerDefinition) -> str | None:

@@ -33,7 +33,7 @@ class Durations:
 
 
 @dataclass(slots=True)
-class Series:
+class AttemptStatistics:
     """The attempts of the jobs with one queue and name."""
 
     waits: Durations = field(default_factory=Durations)
@@ -57,7 +57,7 @@ class JobStatistics:
 
     def __init__(self) -> None:
         self.since_ms = 0  # earlier attempts were not counted
-        self.series: dict[tuple[str, str], Series] = {}  # by queue and job name
+        self.series: dict[tuple[str, str], AttemptStatistics] = {}  # by queue and job name
         self._name_counts: dict[str, int] = {}  # by queue, the names with a series of their own
         self._histories: dict[str, dict[int, Interval]] = {}  # the least recently active first
 
@@ -93,7 +93,7 @@ class JobStatistics:
         first = max(last - INTERVALS + 1, min(last, self.since_ms // INTERVAL_MS))
         return [known.get(each) or self._new_interval(each) for each in range(first, last + 1)]
 
-    def _series_of(self, queue: str, name: str) -> Series:
+    def _series_of(self, queue: str, name: str) -> AttemptStatistics:
         series = self.series.get((queue, name))
         if series is not None:
             return series
@@ -106,7 +106,7 @@ class JobStatistics:
         else:
             labels = OTHERS, OTHERS
         if labels not in self.series:
-            self.series[labels] = Series()
+            self.series[labels] = AttemptStatistics()
         return self.series[labels]
 
     def _interval_at(self, queue: str, now_ms: int) -> Interval:

@@ -21,7 +21,7 @@ from pubsub.consumer_groups.losses import LossCounter
 from pubsub.log import Batch, EventLocation
 from pubsub.retention_rules import (
     ProtectedGroup,
-    Rule,
+    RetentionRow,
     blocking_group,
     load,
     overlaps,
@@ -137,11 +137,11 @@ class _Bounds(NamedTuple):
 class _RuleMatcher:
     """Maps each event to the rule that governs it."""
 
-    def __init__(self, rules: Sequence[Rule]) -> None:
+    def __init__(self, rules: Sequence[RetentionRow]) -> None:
         self.rules = [rule for rule in rules if not rule.is_cap]
         self.cap = next((rule for rule in rules if rule.is_cap), None)
         self.counts = any(rule.is_counting for rule in rules)
-        self._by_topic: dict[str, Rule | None] = {}
+        self._by_topic: dict[str, RetentionRow | None] = {}
         # Maps (depth, segment) to a bit mask of the rules whose pattern has that segment there. Bit
         # n stands for `rules[n]`, and the segment None for the end of a pattern.
         self._masks: dict[tuple[int, str | None], int] = {}
@@ -149,7 +149,7 @@ class _RuleMatcher:
             for place in enumerate((*rule.pattern.split("."), None)):
                 self._masks[place] = self._masks.get(place, 0) | 1 << number
 
-    def rule_of(self, topic: str) -> Rule | None:
+    def rule_of(self, topic: str) -> RetentionRow | None:
         """Return the most specific rule that matches a topic."""
         try:
             return self._by_topic[topic]
@@ -157,7 +157,7 @@ class _RuleMatcher:
             found = self._by_topic[topic] = self._first_match(topic.split("."))
             return found
 
-    def _first_match(self, segments: list[str]) -> Rule | None:
+    def _first_match(self, segments: list[str]) -> RetentionRow | None:
         """Match all rules at once, so that the cost does not grow with their number."""
         mask_at, candidates, matched = self._masks.get, -1, 0
         for depth, segment in enumerate(segments):
@@ -169,7 +169,7 @@ class _RuleMatcher:
         # The rules are sorted, so the lowest set bit is the most specific match.
         return self.rules[(matched & -matched).bit_length() - 1] if matched else None
 
-    def owns_all(self, rule: Rule) -> bool:
+    def owns_all(self, rule: RetentionRow) -> bool:
         """Return whether whole batches can be removed without examining their events."""
         return not self.counts and len(self.rules) == 1 and rule.pattern == ">"
 
@@ -178,7 +178,12 @@ class _TrimPass:
     """One pass in which a rule removes its oldest events, resuming where it last stopped."""
 
     def __init__(
-        self, apply: Apply, rule: Rule, matcher: _RuleMatcher, limit: int, losses: LossCounter
+        self,
+        apply: Apply,
+        rule: RetentionRow,
+        matcher: _RuleMatcher,
+        limit: int,
+        losses: LossCounter,
     ) -> None:
         self._apply = apply
         self.rule = rule
@@ -251,7 +256,7 @@ class _TrimPass:
 
 def _count(
     connection: apsw.Connection,
-    rules: Sequence[Rule],
+    rules: Sequence[RetentionRow],
     matcher: _RuleMatcher,
     last: int,
     bounds: _Bounds,
@@ -294,7 +299,7 @@ def _read(
     return found, up_to
 
 
-def _has_work(connection: apsw.Connection, rule: Rule, newest: int, steady_ms: int) -> bool:
+def _has_work(connection: apsw.Connection, rule: RetentionRow, newest: int, steady_ms: int) -> bool:
     """Return whether the rule would remove its next event if no group held it back."""
     if rule.gone_to >= newest:
         return False
@@ -311,7 +316,7 @@ def _has_work(connection: apsw.Connection, rule: Rule, newest: int, steady_ms: i
     return oldest is not None and int(oldest) <= rule.age_cutoff_ms(connection, steady_ms)
 
 
-def _limit(rule: Rule, last: int, found: Sequence[ProtectedGroup]) -> int:
+def _limit(rule: RetentionRow, last: int, found: Sequence[ProtectedGroup]) -> int:
     """Return the newest revision that the rule may remove.
 
     This excludes the newest event of the log, uncounted events, and events that a protected group

@@ -64,7 +64,7 @@ CREATE TABLE IF NOT EXISTS retention_losers(
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Rule:
+class RetentionRow:
     """A mutable copy of a rule's row. `store` writes it back."""
 
     pattern: str
@@ -129,13 +129,15 @@ class ProtectedGroup(NamedTuple):
     pattern: str
 
 
-def load(connection: apsw.Connection) -> list[Rule]:
+def load(connection: apsw.Connection) -> list[RetentionRow]:
     """Return the rules, most specific first, followed by the cap."""
     rows: Iterable[Any] = connection.execute("SELECT * FROM retention_rules ORDER BY pattern")
-    return sorted((Rule(*row) for row in rows), key=lambda rule: (rule.is_cap, _order(rule)))
+    return sorted(
+        (RetentionRow(*row) for row in rows), key=lambda rule: (rule.is_cap, _order(rule))
+    )
 
 
-def store(connection: apsw.Connection, rules: Iterable[Rule]) -> None:
+def store(connection: apsw.Connection, rules: Iterable[RetentionRow]) -> None:
     """Write new or changed rules."""
     connection.executemany(
         "INSERT OR REPLACE INTO retention_rules VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
@@ -202,7 +204,7 @@ def protected_groups(connection: apsw.Connection) -> list[ProtectedGroup]:
     return sorted(ProtectedGroup(floor, name, pattern) for name, pattern, floor in found)
 
 
-def blocking_group(rule: Rule, found: Iterable[ProtectedGroup]) -> ProtectedGroup | None:
+def blocking_group(rule: RetentionRow, found: Iterable[ProtectedGroup]) -> ProtectedGroup | None:
     """Return the first group that needs a rule's events."""
     # Events replayed to a group have their own topics, regardless of the group's pattern.
     if any(map(rule.matches, sorted(ADDRESSED))):
@@ -245,7 +247,7 @@ def set_rule(
         return Rejection(
             "limit_exceeded", f"a cluster has at most {RETENTION_RULES_MAX} retention rules"
         )
-    new = Rule(pattern, max_age_ms, max_events, max_bytes)
+    new = RetentionRow(pattern, max_age_ms, max_events, max_bytes)
     changed = [new]
     for rule in rules:
         if not rule.is_cap and _order(rule) > _order(new) and overlaps(rule.pattern, pattern):
@@ -266,7 +268,7 @@ def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
         hint = did_you_mean(pattern, [rule.pattern for rule in rules if not rule.is_cap])
         return Rejection("unknown_rule", f'there is no retention rule "{pattern}"{hint}')
     apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ?", (pattern,))
-    changed: list[Rule] = []
+    changed: list[RetentionRow] = []
     for rule in rules:
         if not rule.is_cap and _order(rule) > _order(known) and overlaps(rule.pattern, pattern):
             rule.reset_counts(0)  # it may inherit events older than those it has removed
@@ -286,7 +288,7 @@ def set_cap(apply: Apply, max_events: Any, max_bytes: Any = None) -> bool | Reje
         apply.connection.execute("DELETE FROM retention_rules WHERE pattern = ''")
         return True
     cap = next((rule for rule in load(apply.connection) if rule.is_cap), None)
-    cap = cap or Rule(CAP, None, None, None)
+    cap = cap or RetentionRow(CAP, None, None, None)
     cap.max_events, cap.max_bytes = max_events, max_bytes
     store(apply.connection, [cap])
     return True
@@ -332,7 +334,7 @@ def store_lagging_groups(connection: apsw.Connection, names: list[str]) -> None:
     )
 
 
-def _inherit(connection: apsw.Connection, new: Rule) -> None:
+def _inherit(connection: apsw.Connection, new: RetentionRow) -> None:
     """Attribute to a new rule what less specific rules have already removed from its topics."""
     rows: Iterable[Any] = connection.execute(
         "SELECT * FROM retention_trims WHERE pattern != '' ORDER BY pattern"
@@ -350,7 +352,7 @@ def _is_limit(value: Any) -> bool:
     return value is None or is_count(value, 1)
 
 
-def _order(rule: Rule) -> tuple[tuple[int, str], ...]:
+def _order(rule: RetentionRow) -> tuple[tuple[int, str], ...]:
     """Return a sort key that is lower for a more specific rule."""
     return specificity(rule.pattern)
 

@@ -25,7 +25,7 @@ from rich.progress import Progress
 from cluster.core.node.process import settle
 from simulation.history import to_edn
 from simulation.node.world import INCOMPATIBLE, NAMED_WORKLOADS, WORKLOADS, choose_small_subsets
-from simulation.replay import LEVELS, Outcome, RunSpec, run, run_world, story, timeline
+from simulation.replay import LEVELS, RunSpec, SeedOutcome, run, run_world, story, timeline
 from simulation.shrinking import shrink
 
 EVENTS_SHOWN = 60
@@ -149,12 +149,12 @@ def _replay(recipe: RunSpec, arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _shrink(failed: Outcome, events: int) -> None:
+def _shrink(failed: SeedOutcome, events: int) -> None:
     strikes = len(failed.recipe.create_world().fault_schedule)
     with _progress() as progress:
         task = progress.add_task("shrinking", total=None)
 
-        def attempt(recipe: RunSpec) -> Outcome:
+        def attempt(recipe: RunSpec) -> SeedOutcome:
             left = len(recipe.faults or ())
             progress.update(task, advance=1, description=f"shrinking: {left} faults")
             return run(recipe, events)
@@ -178,7 +178,7 @@ def _sweep(arguments: argparse.Namespace) -> int:
         seeds, total = count(first), None
         ends_at = time.monotonic() + 60 * arguments.minutes
     recipes = _recipes(levels, seeds, nodes, arguments.workloads)
-    outcomes: list[Outcome] = []
+    outcomes: list[SeedOutcome] = []
     was_stopped = False
     try:
         with _progress() as progress:
@@ -215,7 +215,7 @@ def _recipes(
                         yield RunSpec(level, seed, number, workloads=subset)
 
 
-def _summarize(level: str, outcomes: list[Outcome]) -> None:
+def _summarize(level: str, outcomes: list[SeedOutcome]) -> None:
     """Print the totals of one level, and the command that replays each failure."""
     if not outcomes:
         return
@@ -234,11 +234,11 @@ def _summarize(level: str, outcomes: list[Outcome]) -> None:
 
 def _outcomes(
     recipes: Iterator[RunSpec], jobs: int, events: int, ends_at: float
-) -> Iterator[Outcome]:
+) -> Iterator[SeedOutcome]:
     """Yield the outcomes as the runs end. Start no run after `ends_at`."""
     work = partial(_run_and_collect, events=events)
     with ProcessPoolExecutor(jobs, initializer=_prepare_worker) as pool:
-        in_flight: set[Future[Outcome]] = set()
+        in_flight: set[Future[SeedOutcome]] = set()
         for recipe in recipes:
             if time.monotonic() >= ends_at:
                 break
@@ -250,7 +250,7 @@ def _outcomes(
             yield future.result()
 
 
-def _run_and_collect(recipe: RunSpec, events: int) -> Outcome:
+def _run_and_collect(recipe: RunSpec, events: int) -> SeedOutcome:
     """With a node's memory settings, finished worlds would pile up for hours."""
     outcome = run(recipe, events)
     gc.collect()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Protocol
 
-from simulation.stage import Stage
+from simulation.stage import FaultStage
 from simulation.triggered_faults import QUICK_RESTART_S, TriggeredFault
 
 Script = Iterator[float | Callable[[], bool]]
@@ -20,7 +20,7 @@ class Faults(Protocol):
     """The fault injector that plays a script."""
 
     @property
-    def stage(self) -> Stage: ...
+    def stage(self) -> FaultStage: ...
     def arm(self, ambush: TriggeredFault, random: Random) -> None: ...
     def restart_later(self, random: Random, name: str, choices: tuple[float, ...]) -> None: ...
     def separate(self, side: list[str], breaks: bool, seconds: float) -> None: ...
@@ -41,7 +41,7 @@ def late_answers(faults: Faults, random: Random, leader: str) -> Script:
 
 
 def _acks_for_lost_entries(
-    stage: Stage, random: Random, leader: str, keeper: str, *rest: str
+    stage: FaultStage, random: Random, leader: str, keeper: str, *rest: str
 ) -> Script:
     """Deliver acknowledgements of entries that have been overwritten since."""
     stage.cut(keeper, leader)
@@ -59,7 +59,7 @@ def _acks_for_lost_entries(
 
 
 def _acks_for_old_rounds(
-    stage: Stage, random: Random, leader: str, keeper: str, *rest: str
+    stage: FaultStage, random: Random, leader: str, keeper: str, *rest: str
 ) -> Script:
     """Deliver responses to the read rounds of an earlier term."""
     stage.cut(keeper, leader)
@@ -177,28 +177,28 @@ SCRIPTS: dict[str, Callable[[Faults, Random, str], Script]] = {
 }
 
 
-def _transfer(stage: Stage, target: str) -> Script:
+def _transfer(stage: FaultStage, target: str) -> Script:
     """Ask the leader to transfer leadership to `target`, and wait for that."""
     if stage.leader() not in (None, target):
         stage.transfer(target)
     yield lambda: stage.is_leader(target)
 
 
-def cut_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
+def cut_between(stage: FaultStage, side: Sequence[str], others: Sequence[str]) -> None:
     for one in side:
         for other in others:
             stage.cut(one, other)
             stage.cut(other, one)
 
 
-def heal_between(stage: Stage, side: Sequence[str], others: Sequence[str]) -> None:
+def heal_between(stage: FaultStage, side: Sequence[str], others: Sequence[str]) -> None:
     for one in side:
         for other in others:
             stage.heal(one, other)
             stage.heal(other, one)
 
 
-def _heal(stage: Stage, names: list[str]) -> Script:
+def _heal(stage: FaultStage, names: list[str]) -> Script:
     for number, one in enumerate(names):
         heal_between(stage, [one], names[number + 1 :])
     yield 0.0

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from simulation import fault_scenarios
 from simulation.fault_scenarios import Script
 from simulation.options import Options
-from simulation.stage import Stage
+from simulation.stage import FaultStage
 from simulation.triggered_faults import TriggeredFault
 
 SCRIPT_STEP_S = 0.01
@@ -74,7 +74,10 @@ class Faults:
     )
 
     def __init__(
-        self, stage: Stage, strikes: Iterable[ScheduledFault], kept: Collection[int] | None = None
+        self,
+        stage: FaultStage,
+        strikes: Iterable[ScheduledFault],
+        kept: Collection[int] | None = None,
     ) -> None:
         """If `kept` is given, inject only the strikes with these numbers."""
         self.stage = stage
@@ -116,7 +119,7 @@ class Faults:
     def on_action(self, name: str, what: str, to: str | None) -> None:
         """Report an action of a node that may trigger an ambush.
 
-        May raise, like `Stage.crash_now`.
+        May raise, like `FaultStage.crash_now`.
         """
         for waiting in [w for w in self._armed if w[0].should_fire(name, what)]:
             self._armed.remove(waiting)

@@ -56,7 +56,7 @@ class RunSpec:
         return NodeWorld(self.seed, self.nodes, workloads=self.workloads, kept=kept, trace=trace)
 
 
-class Outcome(NamedTuple):
+class SeedOutcome(NamedTuple):
     """The result of a run. `problem` is the violation or empty, and `report` has the details."""
 
     recipe: RunSpec
@@ -69,13 +69,13 @@ class Outcome(NamedTuple):
     processor_s: float = 0.0
 
 
-def run(recipe: RunSpec, events: int) -> Outcome:
+def run(recipe: RunSpec, events: int) -> SeedOutcome:
     """Simulate a run. Its report shows this many of the last events."""
     began = time.process_time()
     world = recipe.create_world()
     problem = run_world(world)
     report = "\n".join(story(recipe, world, problem, events)) if problem else ""
-    return Outcome(
+    return SeedOutcome(
         recipe, world.virtual_s, world.acknowledged, world.reads, world.trace.fingerprint,
         problem, report, time.process_time() - began,
     )  # fmt: skip

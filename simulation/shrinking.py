@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from simulation.replay import Outcome, RunSpec
+from simulation.replay import RunSpec, SeedOutcome
 
 
-def shrink(failed: Outcome, strikes: int, run: Callable[[RunSpec], Outcome]) -> Outcome:
+def shrink(failed: SeedOutcome, strikes: int, run: Callable[[RunSpec], SeedOutcome]) -> SeedOutcome:
     """Return the smallest failing run found. `strikes` is the length of the full schedule."""
     smallest = failed
     kept = list(failed.recipe.faults if failed.recipe.faults is not None else range(strikes))
@@ -31,7 +31,7 @@ def shrink(failed: Outcome, strikes: int, run: Callable[[RunSpec], Outcome]) -> 
     return smallest
 
 
-def _is_same_failure(tried: Outcome, failed: Outcome) -> bool:
+def _is_same_failure(tried: SeedOutcome, failed: SeedOutcome) -> bool:
     """Return whether two failures are of one kind.
 
     Only the first words count, since numbers and names differ.

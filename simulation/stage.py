@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 
-class Stage(Protocol):
+class FaultStage(Protocol):
     """The interface of a simulated cluster for fault injection."""
 
     @property

@@ -50,7 +50,7 @@ class TraceEntry(NamedTuple):
     """
 
 
-class Span(NamedTuple):
+class TimelineSpan(NamedTuple):
     """An interval in the lane of `who`."""
 
     who: str
@@ -127,7 +127,7 @@ def columns(moments: Iterable[TraceEntry], nodes: Sequence[str]) -> list[str]:
     return lines
 
 
-def spans(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float) -> list[Span]:
+def spans(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float) -> list[TimelineSpan]:
     """Find all intervals. Those that are still open end at `end_s`."""
     return [
         *_downtimes(moments, nodes, end_s),
@@ -137,7 +137,9 @@ def spans(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float) -> 
     ]
 
 
-def _downtimes(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float) -> Iterator[Span]:
+def _downtimes(
+    moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
+) -> Iterator[TimelineSpan]:
     dead: dict[str, TraceEntry] = {}
     seen: set[str] = set()
     for moment in moments:
@@ -146,12 +148,14 @@ def _downtimes(moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
         if _starts(moment, nodes):
             died = dead.pop(moment.who, None)
             if died is not None:
-                yield Span(moment.who, "dead", died.now_s, moment.now_s, died.what)
+                yield TimelineSpan(moment.who, "dead", died.now_s, moment.now_s, died.what)
             elif moment.who not in seen and moment.now_s > moments[0].now_s:
-                yield Span(moment.who, "dead", moments[0].now_s, moment.now_s, "not started")
+                yield TimelineSpan(
+                    moment.who, "dead", moments[0].now_s, moment.now_s, "not started"
+                )
         seen.add(moment.who)
     for name, died in dead.items():
-        yield Span(name, "dead", died.now_s, end_s, died.what)
+        yield TimelineSpan(name, "dead", died.now_s, end_s, died.what)
 
 
 def _dies(moment: TraceEntry, nodes: Sequence[str]) -> bool:
@@ -167,7 +171,7 @@ def _starts(moment: TraceEntry, nodes: Sequence[str]) -> bool:
 
 def _leaderships(
     moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
-) -> Iterator[Span]:
+) -> Iterator[TimelineSpan]:
     """Yield the leaderships. They can overlap if a node leads an older term than a known one."""
     leading: dict[str, tuple[int, TraceEntry]] = {}
     for moment in moments:
@@ -185,21 +189,23 @@ def _leaderships(
         yield _leadership(term, began, end_s)
 
 
-def _leadership(term: int, began: TraceEntry, end_s: float) -> Span:
+def _leadership(term: int, began: TraceEntry, end_s: float) -> TimelineSpan:
     end_s = end_s if began.until_s is None else min(began.until_s, end_s)
-    return Span(began.who, "leads", began.now_s, end_s, f"leads term {term}")
+    return TimelineSpan(began.who, "leads", began.now_s, end_s, f"leads term {term}")
 
 
-def _faults(moments: Sequence[TraceEntry], end_s: float) -> Iterator[Span]:
+def _faults(moments: Sequence[TraceEntry], end_s: float) -> Iterator[TimelineSpan]:
     """Yield the faults whose end is known. The others stay single moments."""
     for moment in moments:
         if moment.kind == "fault" and moment.until_s is not None:
-            yield Span(moment.who, "fault", moment.now_s, min(moment.until_s, end_s), moment.what)
+            yield TimelineSpan(
+                moment.who, "fault", moment.now_s, min(moment.until_s, end_s), moment.what
+            )
 
 
 def _operations(
     moments: Sequence[TraceEntry], nodes: Sequence[str], end_s: float
-) -> Iterator[Span]:
+) -> Iterator[TimelineSpan]:
     """Yield the operations of clients. A node's response is a moment in the node's lane."""
     pending: dict[tuple[str, str], TraceEntry] = {}
     verbs: set[str] = set()  # first words of operations, as opposed to remarks
@@ -208,7 +214,7 @@ def _operations(
             continue
         if moment.until_s is not None:
             end = min(moment.until_s, end_s)
-            yield Span(moment.who, _outcome(moment.what), moment.now_s, end, moment.what)
+            yield TimelineSpan(moment.who, _outcome(moment.what), moment.now_s, end, moment.what)
             continue
         words = moment.what.split()
         beginnings = ((moment.who, " ".join(words[:n])) for n in range(len(words) - 1, 0, -1))
@@ -218,10 +224,12 @@ def _operations(
         else:
             verbs.add(words[0])
             outcome = _outcome(" ".join(words).removeprefix(begun[1]))
-            yield Span(moment.who, outcome, pending.pop(begun).now_s, moment.now_s, moment.what)
+            yield TimelineSpan(
+                moment.who, outcome, pending.pop(begun).now_s, moment.now_s, moment.what
+            )
     for (who, what), moment in pending.items():
         if what.partition(" ")[0] in verbs:
-            yield Span(who, "unknown", moment.now_s, end_s, f"{what} (no answer)")
+            yield TimelineSpan(who, "unknown", moment.now_s, end_s, f"{what} (no answer)")
 
 
 def _outcome(text: str) -> Style:

@@ -35,8 +35,8 @@ import typer.main
 from typer.core import TyperGroup
 
 from cluster.cli.app import app
-from cluster.cli.output import Output
-from cluster.cli.quantities import with_units
+from cluster.cli.console.output import Output
+from cluster.cli.console.quantities import with_units
 from tests.cluster.cli_node import run, running_node
 from tests.runbooks.runbook import Step, matches, parse_steps
 from tests.waiting import TIMEOUT_S, until_sync

@@ -14,7 +14,7 @@ from secrets import token_hex
 import trio
 
 from cluster.bench.run import Result, Stopwatch
-from cluster.bench.workload import CONSUMED, Plan, Requests
+from cluster.bench.workload import CONSUMED, BenchPlan, Requests
 from tremula.client import Client
 from tremula.client.api.groups.consumer import Consumer
 
@@ -48,7 +48,7 @@ class _Progress:
             self.done.set()
 
 
-async def run_consumers(plan: Plan, clients: list[Client]) -> Result:
+async def run_consumers(plan: BenchPlan, clients: list[Client]) -> Result:
     """Run a consumer workload, with one group member per connection."""
     group = clients[0].group(f"bench-{token_hex(4)}")
     # The group is unprotected, so that it cannot block retention if this program crashes.
@@ -69,7 +69,7 @@ async def run_consumers(plan: Plan, clients: list[Client]) -> Result:
             await group.delete()
 
 
-async def _measure(plan: Plan, clients: list[Client], group: str) -> Result:
+async def _measure(plan: BenchPlan, clients: list[Client], group: str) -> Result:
     progress = _Progress(plan.events)
     async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
         consumers = [

@@ -28,7 +28,7 @@ from cluster.bench.hook import HANDLER, MARKED, SEEN, TOPIC, WEBHOOK
 from cluster.bench.latency import Latencies
 from cluster.bench.receiver import receive
 from cluster.bench.run import Meter, Result, Stopwatch
-from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, Plan, Requests
+from cluster.bench.workload import CONSUMED_KEYS, RATE_DEFAULT, SEND, SENT, BenchPlan, Requests
 from tremula.client import Client
 from tremula.errors import TremulaError
 
@@ -42,7 +42,7 @@ WARM_UP_BATCHES: Final = 4  # batches
 IN_FLIGHT: Final = 8  # concurrent batches, so that publishing is not the bottleneck
 
 
-async def run_handling(plan: Plan, clients: list[Client]) -> Result:
+async def run_handling(plan: BenchPlan, clients: list[Client]) -> Result:
     """Measure how many events are handled per second."""
     batches = Requests(plan, Random(0)).preload()
     # Warm up with all keys, so that every partition has an owner before timing starts.
@@ -155,7 +155,7 @@ class Marks:
             self.complete.set()
 
 
-async def run_reaction(plan: Plan, clients: list[Client]) -> Result:
+async def run_reaction(plan: BenchPlan, clients: list[Client]) -> Result:
     """Measure the latency from a write to its handler's start, or to a webhook's receiver."""
     meter = Meter()
     marks = Marks(meter)
@@ -205,7 +205,7 @@ def _record_webhook(marks: Marks, head: bytes, body: bytes) -> int:
     return HTTPStatus.NO_CONTENT
 
 
-async def _write(plan: Plan, writer: Client, marks: Marks, topic: str) -> None:
+async def _write(plan: BenchPlan, writer: Client, marks: Marks, topic: str) -> None:
     """Publish at the plan's rate, rotating keys so that no event waits for the previous one."""
     interval = 1.0 / (plan.rate or RATE_DEFAULT)
     due = trio.current_time()

@@ -16,7 +16,7 @@ import trio
 
 from cluster.bench.latency import Latencies
 from cluster.bench.run import Result, Stopwatch
-from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, Plan
+from cluster.bench.workload import BOTH, START, START_RATE, SUBMIT, WORK, BenchPlan
 from tremula import effects
 from tremula.client import Client
 from tremula.client.api.jobs import Details, Queue
@@ -54,7 +54,7 @@ class _Workers:
             await self._reached.wait()
 
 
-async def run_jobs(plan: Plan, clients: list[Client]) -> Result:
+async def run_jobs(plan: BenchPlan, clients: list[Client]) -> Result:
     """Run a job workload on a temporary queue."""
     queue = clients[0].queue(f"bench-{token_hex(4)}")
     await queue.define(keep_ms=0)
@@ -66,13 +66,13 @@ async def run_jobs(plan: Plan, clients: list[Client]) -> Result:
             await queue.remove()
 
 
-async def _submit(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
+async def _submit(plan: BenchPlan, clients: Sequence[Client], queue: Queue) -> Result:
     watch = Stopwatch()
     await _submit_all(plan, clients, queue.name)
     return watch.stop(plan)(requests=plan.events)
 
 
-async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
+async def _work(plan: BenchPlan, clients: Sequence[Client], queue: Queue) -> Result:
     """Time the workers on a backlog from their first job, or for BOTH, with the submissions."""
     if plan.workload == WORK:
         await _submit_all(plan, clients, queue.name)
@@ -95,7 +95,9 @@ async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
     return result(requests=plan.events)
 
 
-async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
+async def _measure_start_latency(
+    plan: BenchPlan, clients: Sequence[Client], queue: Queue
+) -> Result:
     """Time single jobs. Submit each when it is due and the previous one has started."""
     submitter, worker = clients[:2]
     workers, to_start, to_response = _Workers(), Latencies(), Latencies()
@@ -123,7 +125,7 @@ async def _measure_start_latency(plan: Plan, clients: Sequence[Client], queue: Q
     )
 
 
-async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None:
+async def _submit_all(plan: BenchPlan, clients: Sequence[Client], queue: str) -> None:
     """Submit all of the plan's jobs, with one request in flight per connection."""
     job = effects.submit(queue, "bench", bytes(plan.value_bytes))
     left = plan.events

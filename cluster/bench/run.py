@@ -19,7 +19,15 @@ from typing import Any
 import trio
 
 from cluster.bench.latency import Latencies
-from cluster.bench.workload import MARK_BYTES, PREFIX, RATE_DEFAULT, READ, TOPIC, Plan, Requests
+from cluster.bench.workload import (
+    MARK_BYTES,
+    PREFIX,
+    RATE_DEFAULT,
+    READ,
+    TOPIC,
+    BenchPlan,
+    Requests,
+)
 from tremula.client import Client
 from tremula.errors import TremulaError
 
@@ -33,7 +41,7 @@ TICK_S = 0.001  # how often an open loop sends due requests; included in the mea
 class Result:
     """The measurements of one plan."""
 
-    plan: Plan
+    plan: BenchPlan
     elapsed_s: float
     requests: int
     errors: dict[str, int] = field(default_factory=dict)
@@ -52,7 +60,7 @@ class Stopwatch:
     def __init__(self) -> None:
         self.started, self._started_cpu = perf_counter(), process_time()
 
-    def stop(self, plan: Plan) -> partial[Result]:
+    def stop(self, plan: BenchPlan) -> partial[Result]:
         """Return a function that makes the result from the other measurements."""
         elapsed, cpu = perf_counter() - self.started, process_time() - self._started_cpu
         percent = round(100 * cpu / elapsed, 1)
@@ -85,7 +93,7 @@ class Meter:
         return True
 
 
-async def run(plan: Plan, clients: list[Client]) -> Result:
+async def run(plan: BenchPlan, clients: list[Client]) -> Result:
     """Run a request workload and return its measurements."""
     requests = Requests(plan, Random(0))
     for name, args in requests.preload():
@@ -113,7 +121,7 @@ async def run(plan: Plan, clients: list[Client]) -> Result:
     )
 
 
-async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Meter) -> None:
+async def _closed_loop(plan: BenchPlan, client: Client, requests: Requests, meter: Meter) -> None:
     """Keep `depth` requests in flight: each response starts the next request."""
     make, send = requests.request_factory(), client.request_nowait
     add = meter.latencies.add
@@ -150,7 +158,7 @@ async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Me
 
 
 async def _open_loop(
-    plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter
+    plan: BenchPlan, clients: Sequence[Client], requests: Requests, meter: Meter
 ) -> None:
     """Send requests on schedule, however slow the responses. Latency counts from the due time."""
     assert plan.rate
@@ -172,7 +180,9 @@ async def _open_loop(
         await trio.sleep(min(TICK_S, max(0.0, due - perf_counter())))
 
 
-async def _read(plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter) -> None:
+async def _read(
+    plan: BenchPlan, clients: Sequence[Client], requests: Requests, meter: Meter
+) -> None:
     """Write at a fixed rate, and measure the time from each write until its event arrives."""
     reader = clients[-1]
     events = reader.watch(PREFIX) if plan.workload == "watch" else reader.subscribe(TOPIC)

@@ -40,7 +40,7 @@ Request = tuple[str, list[Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class BenchPlan:
     """The parameters of one measurement: workload, concurrency and duration."""
 
     workload: str = "put"
@@ -80,18 +80,18 @@ class Plan:
 
 # The default suite: the figures that a new user wants first, and those that we compare with etcd.
 SUITE: Final = (
-    Plan(workload="put"),
-    Plan(workload="put", depth=64),
-    Plan(workload="put", depth=8, connections=8),
-    Plan(workload="put", batch=100, depth=16),
-    Plan(workload="get"),
-    Plan(workload="get", depth=64),
-    Plan(workload="publish", depth=64),
-    Plan(workload="publish", batch=100, depth=16),
-    Plan(workload="watch", rate=RATE_DEFAULT),
-    Plan(workload="deliver", rate=RATE_DEFAULT),
-    Plan(workload="partitioned", connections=3),
-    Plan(workload="competing", connections=3),
+    BenchPlan(workload="put"),
+    BenchPlan(workload="put", depth=64),
+    BenchPlan(workload="put", depth=8, connections=8),
+    BenchPlan(workload="put", batch=100, depth=16),
+    BenchPlan(workload="get"),
+    BenchPlan(workload="get", depth=64),
+    BenchPlan(workload="publish", depth=64),
+    BenchPlan(workload="publish", batch=100, depth=16),
+    BenchPlan(workload="watch", rate=RATE_DEFAULT),
+    BenchPlan(workload="deliver", rate=RATE_DEFAULT),
+    BenchPlan(workload="partitioned", connections=3),
+    BenchPlan(workload="competing", connections=3),
 )
 
 
@@ -101,16 +101,16 @@ _JOB_NAMES: Final = {
     BOTH: "both at once, {0.events:,} jobs",
     START: "from submitting a job to its start",
 }
-JOB_SUITE: Final = tuple(Plan(workload=workload) for workload in JOBS)
-HOOK_SUITE: Final = (Plan(workload=HANDLE), Plan(workload=REACT, rate=REACT_RATE))
-WEBHOOK_SUITE: Final = (Plan(workload=SEND, rate=REACT_RATE),)
+JOB_SUITE: Final = tuple(BenchPlan(workload=workload) for workload in JOBS)
+HOOK_SUITE: Final = (BenchPlan(workload=HANDLE), BenchPlan(workload=REACT, rate=REACT_RATE))
+WEBHOOK_SUITE: Final = (BenchPlan(workload=SEND, rate=REACT_RATE),)
 
 
 @dataclass(slots=True)
 class Requests:
     """Generates a plan's requests from precomputed keys and values, to minimize client overhead."""
 
-    plan: Plan
+    plan: BenchPlan
     random: Random
     keys: list[str] = field(init=False)
     value: bytes = field(init=False)

@@ -32,7 +32,7 @@ from cluster.core.config.gateway import Incoming, Settings
 from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.core.node.process import use_huge_pages
 from cluster.core.system.findings import Finding
-from cluster.features.etcd.view import ClusterView, Report
+from cluster.features.etcd.view import ClusterReport, ClusterView
 from cluster.features.tracing.export import exporting
 from cluster.gateway.routes.nodes import Names, Nodes
 from tremula.net.address import Address, parse_address
@@ -97,7 +97,7 @@ def _incoming(config: dict[str, Any]) -> Incoming:
 async def _read_node_updates(nodes: Nodes, own: Names, view: ClusterView, stop: trio.Event) -> None:
     while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
         if isinstance(update := json.loads(line), list):
-            view.update(Report(*update))
+            view.update(ClusterReport(*update))
         else:
             others: Names = {parse_address(at): name for name, at in update.items()}
             nodes.update({**own, **others})

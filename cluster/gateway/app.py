@@ -24,7 +24,7 @@ from cluster.gateway.pipeline.validation import RouteValidator
 from cluster.gateway.protocol import problems
 from cluster.gateway.protocol.headers import header
 from cluster.gateway.requests.arguments import arguments_of
-from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH, Call, json_response
+from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH, RouteCall, json_response
 from cluster.gateway.routes.nodes import Nodes
 from cluster.gateway.routes.sockets import Socket
 from cluster.gateway.routes.table import ROUTES, Route
@@ -118,7 +118,7 @@ class _Endpoint:
         request = Request(scope, receive)
         try:
             async with self._service.caller(request) as caller:
-                call = Call(request, self._service, caller)
+                call = RouteCall(request, self._service, caller)
                 try:
                     response = await _respond(self._route, self._validator, call)
                 finally:
@@ -130,7 +130,7 @@ class _Endpoint:
             pass  # the client disconnected while sending its body
 
 
-async def _respond(route: Route, validator: RouteValidator, call: Call) -> Response:
+async def _respond(route: Route, validator: RouteValidator, call: RouteCall) -> Response:
     if call.query or validator.required_query:
         validator.check_query(call.query)
     validator.check_head(call.request.scope)
@@ -143,7 +143,7 @@ async def _respond(route: Route, validator: RouteValidator, call: Call) -> Respo
     return await _handle(route, call)
 
 
-async def _handle(route: Route, call: Call) -> Response:
+async def _handle(route: Route, call: RouteCall) -> Response:
     if not isinstance(route.handler, str):
         return await route.handler(call)
     texts = {**call.query, **call.path}

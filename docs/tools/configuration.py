@@ -10,7 +10,7 @@ from cluster.core.config.reference import FILE_KEYS
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
 from hooks.configuration.keys import KEYS
-from hooks.configuration.tables import Key, describe_range, keys_of
+from hooks.configuration.tables import ConfigKey, describe_range, keys_of
 from tremula.limits.events import INTEGER_MAX
 from tremula.net.address import Address
 from tremula.values.units import format_duration
@@ -36,7 +36,7 @@ def render_reference() -> str:
     return "\n".join([_INTRODUCTION, *_render_sections(FILE_KEYS, "")])
 
 
-def _render_sections(keys: Mapping[str, Key], prefix: str) -> Iterator[str]:
+def _render_sections(keys: Mapping[str, ConfigKey], prefix: str) -> Iterator[str]:
     for name, key in keys.items():
         if (inner := key.parser.keys) is None:
             continue
@@ -52,7 +52,7 @@ def _render_sections(keys: Mapping[str, Key], prefix: str) -> Iterator[str]:
         yield from _render_sections(inner, f"{path}.")
 
 
-def _render_table(keys: Mapping[str, Key]) -> str:
+def _render_table(keys: Mapping[str, ConfigKey]) -> str:
     durations = {key: name for name, key in without_unit(keys).items()}
     lines = ["| Key | Type | Default | Description |", "|---|---|---|---|"]
     for name, key in keys.items():

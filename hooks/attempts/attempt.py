@@ -29,7 +29,7 @@ earlier in the series, and the revision of the event that it follows (`Earlier.f
 must report the earlier attempts before it starts an event whose key has occurred before."""
 
 
-class Series(Protocol):
+class AttemptSeries(Protocol):
     """Further events that a runner handles after an attempt, each once the one before succeeded.
 
     The outcome that the runner finally reports is that of the *current* attempt. The later events
@@ -63,7 +63,7 @@ class Attempt:
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
     traceparent: str | None = None  # the trace context for the work that the attempt causes
     earlier: Earlier = NOTHING_EARLIER  # what it needs to see the effects of earlier attempts
-    series: Series | None = None
+    series: AttemptSeries | None = None
     is_leased: bool = True  # after a stop, another node may run it
     is_suspect: bool = False  # its event may have crashed a worker, so it must run alone
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled

@@ -5,14 +5,14 @@ from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.states import MAX_ATTEMPTS_HEADER
-from tremula.runtime.runner.protocol import Request, RouteKey
+from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
 
 
 def built_in_route(handler_type: str) -> RouteKey:
     return None, f"built-in:{handler_type}"
 
 
-def request_of(attempt: Attempt) -> Request:
+def request_of(attempt: Attempt) -> AttemptRequest:
     """Hot path."""
     handler = attempt.handler
     if handler.type in BUILT_IN:
@@ -21,7 +21,7 @@ def request_of(attempt: Attempt) -> Request:
     else:
         route = None, PythonSettings.of(handler.settings).handler_id
         settings = None
-    return Request(
+    return AttemptRequest(
         route=route,
         handler=handler.name,
         deliveries=[delivery.to_wire() for delivery in attempt.deliveries],

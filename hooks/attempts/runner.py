@@ -11,7 +11,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 
 OnEnd = Callable[[Outcome | None], None]
 """Called once with an attempt's outcome, or with None if the attempt was stopped."""
@@ -65,7 +65,7 @@ class Runner(Protocol):
         """Return the retry options that `@job` has given the attempt's function."""
         return Policy()
 
-    def plan_of(self, function_id: str | None) -> Plan | None:
+    def plan_of(self, function_id: str | None) -> FunctionPlan | None:
         """Return where and on which loop a Python function runs, if that is known."""
         return None
 

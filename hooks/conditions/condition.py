@@ -24,7 +24,7 @@ from hooks.conditions.clauses import REGEX_COST, VARIABLES, Clause, Read, clause
 from hooks.conditions.comparison import comparison
 from hooks.conditions.corrections import correct
 from hooks.conditions.expression import ExpressionError, Unsupported, tokenize
-from hooks.conditions.library import EvaluationError, Program, adapt
+from hooks.conditions.library import CelProgram, EvaluationError, adapt
 from hooks.conditions.long_lists import ITERATIONS_MAX, SlicedProgram
 from hooks.conditions.patterns import regex_problem, regex_weight
 from hooks.conditions.static_checks import find_problems
@@ -176,9 +176,9 @@ class _CompiledClause:
     def __init__(self, clause: Clause) -> None:
         self.clause = clause
         words = clause.expression.words()
-        self._program = Program("".join(words))  # a syntax error refers to the author's text
+        self._program = CelProgram("".join(words))  # a syntax error refers to the author's text
         if (corrected := correct(clause.expression)) != words:
-            self._program = Program("".join(corrected))
+            self._program = CelProgram("".join(corrected))
         self._only_scans = not (clause.regexes or clause.macros or "duration" in clause.text)
         self._comparison = comparison(clause, _string_literal)
         # Pass only the fields that the clause reads, unless it reads the whole variable.
@@ -256,7 +256,7 @@ def _fields(value: object, fields: tuple[str, ...] | None) -> object:
 
 def _string_literal(source: str) -> str:
     """Return the value of a CEL string literal."""
-    value = Program(tokenize(source).words()[0]).run({})
+    value = CelProgram(tokenize(source).words()[0]).run({})
     assert isinstance(value, str)
     return value
 

@@ -12,7 +12,7 @@ from hooks.conditions.schema import schema, schema_problem
 from tremula.runtime.api.delivery import Delivery
 
 
-class Kind(IntEnum):
+class EvaluationKind(IntEnum):
     """The kind of evaluation."""
 
     CONDITION = 1  # `Condition.decide`
@@ -25,7 +25,7 @@ class Kind(IntEnum):
 class Evaluation:
     """A condition or schema, the event to evaluate it for, and the result once it has run."""
 
-    kind: Kind
+    kind: EvaluationKind
     text: str
     delivery: Delivery | None = None
     result: Any = None  # may be ConditionFailed for every kind
@@ -33,14 +33,14 @@ class Evaluation:
 
     def run(self, inline: bool = False) -> None:
         """Set `result`. With `inline` it may raise Costly."""
-        if self.kind is Kind.SCHEMA_PROBLEM:
+        if self.kind is EvaluationKind.SCHEMA_PROBLEM:
             self.result = schema_problem(self.text, inline)
             return
         assert self.delivery is not None, "the other kinds are about an event"
-        compiled = schema(self.text) if self.kind is Kind.SCHEMA else condition(self.text)
+        compiled = schema(self.text) if self.kind is EvaluationKind.SCHEMA else condition(self.text)
         if isinstance(compiled, ConditionFailed):
             self.result = compiled
-        elif self.kind is Kind.CLAUSES and isinstance(compiled, Condition):
+        elif self.kind is EvaluationKind.CLAUSES and isinstance(compiled, Condition):
             self.result = compiled.clauses(self.delivery, inline)
         else:
             self.result = compiled.decide(self.delivery, inline)

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from hooks.conditions.condition import ConditionFailed
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.variables import TooCostly
 from hooks.system_ports import Spawn
 from hooks.worker_process import WorkerProcess
@@ -63,7 +63,7 @@ class Evaluator:
 
 async def find_schema_problem(evaluator: Evaluator, text: str) -> str | None:
     """Return what is wrong with a schema, without compiling a slow one in the event loop."""
-    check = Evaluation(Kind.SCHEMA_PROBLEM, text)
+    check = Evaluation(EvaluationKind.SCHEMA_PROBLEM, text)
     try:
         check.run(inline=True)
     except TooCostly:

@@ -41,7 +41,7 @@ class EvaluationError(Exception):
     """An expression has no value. The message says why."""
 
 
-class Program:
+class CelProgram:
     """A compiled, thread-safe expression. Raises ExpressionError for a syntax error."""
 
     def __init__(self, text: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import Clause
 from hooks.conditions.corrections import SLICE_VARIABLES, correct
-from hooks.conditions.library import EvaluationError, Program, adapt
+from hooks.conditions.library import CelProgram, EvaluationError, adapt
 from hooks.conditions.variables import Variables
 
 ITERATIONS_MAX: Final = 9_999
@@ -20,7 +20,7 @@ class SlicedProgram:
     """A clause whose macros may iterate over any number of elements."""
 
     def __init__(self, clause: Clause) -> None:
-        self._macros: list[tuple[str, tuple[str, ...], Program]] = []
+        self._macros: list[tuple[str, tuple[str, ...], CelProgram]] = []
         words = correct(clause.expression)
         macros = [macro for macro in clause.macros if macro.path]
         for name, macro in zip(SLICE_VARIABLES, reversed(macros), strict=False):
@@ -30,12 +30,12 @@ class SlicedProgram:
                 source = f"{name}.map({arguments}, true)"  # one `true` for each match
             else:
                 source = f"[{name}.{macro.name}({arguments})]"
-            self._macros.append((name, macro.path, Program(source)))
+            self._macros.append((name, macro.path, CelProgram(source)))
             words[macro.index - 2 * len(macro.path) : close + 1] = [f" {name}.{macro.name}(x, x)"]
-        self._program = Program("".join(words))
+        self._program = CelProgram("".join(words))
 
     def run(self, inputs: Mapping[str, object], variables: Variables) -> Any:
-        """Like `Program.run`. The lists themselves come from `variables`."""
+        """Like `CelProgram.run`. The lists themselves come from `variables`."""
         results: dict[str, list[object]] = {}
         failure: EvaluationError | None = None
         for name, path, program in self._macros:

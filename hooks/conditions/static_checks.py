@@ -6,7 +6,7 @@ from typing import Final
 from hooks.conditions.clauses import TIME_METHODS, VARIABLES
 from hooks.conditions.corrections import correct
 from hooks.conditions.expression import Expression, tokenize
-from hooks.conditions.library import EvaluationError, Program, type_problem
+from hooks.conditions.library import CelProgram, EvaluationError, type_problem
 
 _PARSERS: Final = ("double", "duration", "int", "timestamp", "uint", *TIME_METHODS)
 
@@ -25,6 +25,6 @@ def find_problems(expression: Expression) -> Iterator[str]:
         if name in _PARSERS and close == index + 3 and expression.tokens[index + 2].kind == "text":
             call = expression.source_of(index, close + 1)
             try:
-                Program("".join(correct(tokenize(receiver + call)))).run({})
+                CelProgram("".join(correct(tokenize(receiver + call)))).run({})
             except EvaluationError as error:
                 yield f"{call}: {error}"

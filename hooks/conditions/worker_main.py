@@ -17,7 +17,7 @@ from typing import Final
 import msgpack
 
 from hooks.conditions.condition import ConditionFailed
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from tremula.runtime.api.delivery import Delivery
 
 WORKER_MEMORY_BYTES_MAX: Final = 1 << 30  # compiled patterns and one evaluation; enforced on Linux
@@ -32,7 +32,7 @@ def main() -> None:
     with open(sys.stdin.fileno(), "rb", buffering=0) as requests:
         messages = msgpack.Unpacker(requests, use_list=False, strict_map_key=False)
         for kind, text, wire, cpu_s_max in messages:
-            evaluation = Evaluation(Kind(kind), text, wire and Delivery.from_wire(wire))
+            evaluation = Evaluation(EvaluationKind(kind), text, wire and Delivery.from_wire(wire))
             started = time.process_time()
             signal.setitimer(signal.ITIMER_PROF, cpu_s_max)
             _run(evaluation)
@@ -48,7 +48,7 @@ def _run(evaluation: Evaluation) -> None:
 
     Retries, split series and changes to other rules all submit the same payload again.
     """
-    if evaluation.kind is not Kind.SCHEMA or evaluation.delivery is None:
+    if evaluation.kind is not EvaluationKind.SCHEMA or evaluation.delivery is None:
         evaluation.run()
         return
     event = evaluation.delivery.event

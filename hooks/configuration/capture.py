@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import MISSING
 from typing import Final
 
-from hooks.capture import MODES, TRUNCATED, Rule, complete
+from hooks.capture import MODES, TRUNCATED, PrefixRule, complete
 from hooks.configuration.parsers import any_string, choice, integer, size_problem
-from hooks.configuration.tables import Key, TableArray, TableReader
+from hooks.configuration.tables import ConfigKey, TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import HookLimits
 from tremula.limits.events import (
@@ -17,17 +17,17 @@ from tremula.limits.events import (
 )
 
 _KEYS: Final = {
-    "prefix": Key(
+    "prefix": ConfigKey(
         any_string.checked(lambda prefix: size_problem(prefix, CAPTURE_PREFIX_BYTES_MAX)),
         "The key prefix. The rule with the longest matching prefix applies.",
         MISSING,
     ),
-    "mode": Key(
+    "mode": ConfigKey(
         choice(MODES),
         "What the log keeps: the whole value, its first bytes, its SHA-256 and size, or its size.",
         MISSING,
     ),
-    "bytes": Key(
+    "bytes": ConfigKey(
         integer(1, CAPTURE_BYTES_MAX), "For `truncated`: the bytes to keep.", CAPTURE_BYTES_DEFAULT
     ),
 }
@@ -35,7 +35,7 @@ _KEYS: Final = {
 
 def _parse_rule(
     table: Mapping[str, object], path: Path, limits: HookLimits
-) -> tuple[Rule | None, list[Problem]]:
+) -> tuple[PrefixRule | None, list[Problem]]:
     reader = TableReader(table, _KEYS, path, limits)
     values = reader.values
     if "bytes" in values and values.get("mode", TRUNCATED) != TRUNCATED:

@@ -12,12 +12,12 @@ from hooks.configuration.assembly import as_problem, assemble
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.relations import cycles_of_after, describe_cycle, unknown_after
 from hooks.configuration.sections import HooksConfig
-from hooks.configuration.tables import Key, TableReader, keys_of
+from hooks.configuration.tables import ConfigKey, TableReader, keys_of
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tremula.runtime.loading.registry import RegisteredFunction
 
-SECTION_KEYS: Final[Mapping[str, Key]] = {
+SECTION_KEYS: Final[Mapping[str, ConfigKey]] = {
     "veto" if name == "vetoes" else name: key for name, key in keys_of(HooksConfig).items()
 }
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.tables import Key, keys_of
+from hooks.configuration.tables import ConfigKey, keys_of
 
-KEYS: Final[Mapping[str, Key]] = {
+KEYS: Final[Mapping[str, ConfigKey]] = {
     name: key
     for declaring in (HandlerDefinition, *(kind.settings for kind in HandlerType))
     for name, key in keys_of(declaring).items()

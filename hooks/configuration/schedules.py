@@ -6,7 +6,7 @@ from dataclasses import MISSING, dataclass, field
 from typing import Any, Final
 
 from hooks.configuration.parsers import choice, integer, resource_name, string, strings, user_topic
-from hooks.configuration.tables import Key, TableArray, TableReader, parser
+from hooks.configuration.tables import ConfigKey, TableArray, TableReader, parser
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import SCHEDULES_MAX, HookLimits
 from hooks.schedules.firing import LATEST, MISSED
@@ -54,26 +54,34 @@ def _job_options(value: object, reader: TableReader) -> dict[str, Any]:
 
 
 _KEYS: Final = {
-    "name": Key(resource_name, "The unique name of the schedule.", MISSING),
-    "when": Key(
+    "name": ConfigKey(resource_name, "The unique name of the schedule.", MISSING),
+    "when": ConfigKey(
         string,
         "A cron expression, an interval or a single time. An interval counts from 1970, so `10m`"
         " fires at every full ten minutes.",
         MISSING,
     ),
-    "zone": Key(string, "The time zone of `when` and `except`.", "UTC"),
-    "except": Key(strings, 'Days on which the schedule does not fire, such as `"2026-12-24"`.'),
-    "jitter_ms": Key(integer(0), "Delay each run by a varying amount up to this.", 0),
-    "missed": Key(choice(MISSED), "Which missed runs are caught up.", LATEST),
-    "times": Key(integer(1), "End the schedule after this many runs."),
-    "pause_after": Key(integer(1), "Pause the schedule after this many consecutive failures."),
-    "publish": Key(user_topic, "Publish an event. Set exactly one of `publish`, `put` and `job`."),
-    "put": Key(string, "Write this key."),
-    "job": Key(_job, "Submit a job, given as `QUEUE/NAME`."),
-    "job_options": Key(_job_options, 'The options of the job, such as `{ expires = "1h" }`.'),
-    "key": Key(string, "The key of the event or job."),
-    "payload": Key(_payload, "The payload or value. Anything but a string is encoded as JSON."),
-    "content_type": Key(
+    "zone": ConfigKey(string, "The time zone of `when` and `except`.", "UTC"),
+    "except": ConfigKey(
+        strings, 'Days on which the schedule does not fire, such as `"2026-12-24"`.'
+    ),
+    "jitter_ms": ConfigKey(integer(0), "Delay each run by a varying amount up to this.", 0),
+    "missed": ConfigKey(choice(MISSED), "Which missed runs are caught up.", LATEST),
+    "times": ConfigKey(integer(1), "End the schedule after this many runs."),
+    "pause_after": ConfigKey(
+        integer(1), "Pause the schedule after this many consecutive failures."
+    ),
+    "publish": ConfigKey(
+        user_topic, "Publish an event. Set exactly one of `publish`, `put` and `job`."
+    ),
+    "put": ConfigKey(string, "Write this key."),
+    "job": ConfigKey(_job, "Submit a job, given as `QUEUE/NAME`."),
+    "job_options": ConfigKey(_job_options, 'The options of the job, such as `{ expires = "1h" }`.'),
+    "key": ConfigKey(string, "The key of the event or job."),
+    "payload": ConfigKey(
+        _payload, "The payload or value. Anything but a string is encoded as JSON."
+    ),
+    "content_type": ConfigKey(
         string, "The content type of the event or job; by default JSON or plain text, by content."
     ),
 }

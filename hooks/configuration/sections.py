@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, get_args
 
-from hooks.capture import Rule
+from hooks.capture import PrefixRule
 from hooks.configuration import handler_parsers, tables
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.definition import HandlerDefinition
@@ -179,7 +179,7 @@ class HooksConfig:
         " policy: they are registered in the cluster and apply on every node, regardless of that"
         " node's file. `@hook` takes them as options, except `type`.",
     )
-    capture: tuple[Rule, ...] = setting(
+    capture: tuple[PrefixRule, ...] = setting(
         CAPTURE_RULES.as_parser(),
         (),
         "How much of a written value the event log stores, by key prefix. These are only the "

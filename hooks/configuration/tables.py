@@ -1,8 +1,8 @@
 """Declare the keys of a configuration table, and validate a table against them.
 
-A `Key` has a parser, a default and a description. Most keys are dataclass fields made by `setting`
-or `required`. Validation collects every problem instead of stopping at the first one. The same
-declarations produce the configuration reference. Pure code, no I/O.
+A `ConfigKey` has a parser, a default and a description. Most keys are dataclass fields made by
+`setting` or `required`. Validation collects every problem instead of stopping at the first one. The
+same declarations produce the configuration reference. Pure code, no I/O.
 
 A key may have a second *spelling*, such as `timeout = "5s"` for `timeout_ms = 5000`. It is
 converted before parsing, and errors use the spelling that the user wrote.
@@ -63,7 +63,7 @@ class Parser(NamedTuple):
     type: str  # as the reference shows it
     parse: Callable[[Any, TableReader], Any]
     bounds: tuple[int, int | None] | None = None  # of an integer, under the default limits
-    keys: Mapping[str, Key] | None = None  # of a table, or of each table in an array
+    keys: Mapping[str, ConfigKey] | None = None  # of a table, or of each table in an array
     is_path: bool = False  # a relative path starts at the directory of the configuration file
 
     def then(self, convert: Callable[[Any], object]) -> Parser:
@@ -88,7 +88,7 @@ def parser(
     return partial(Parser, type_name, is_path=is_path)
 
 
-class Key(NamedTuple):
+class ConfigKey(NamedTuple):
     """The declaration of one configuration key."""
 
     parser: Parser
@@ -107,7 +107,7 @@ def setting(
     spelling: Spelling | None = None,
 ) -> T:
     """Declare a dataclass field as an optional key."""
-    metadata = {"key": Key(parser, description, default, is_secret, spelling)}
+    metadata = {"key": ConfigKey(parser, description, default, is_secret, spelling)}
     if isinstance(default, dict):
         return field(default_factory=default.copy, metadata=metadata)  # type: ignore[return-value]
     return field(default=default, metadata=metadata)
@@ -118,18 +118,18 @@ def required(parser: Parser, description: str) -> Any:
     return setting(parser, MISSING, description)
 
 
-def keys_of(cls: Any) -> Mapping[str, Key]:
+def keys_of(cls: Any) -> Mapping[str, ConfigKey]:
     """Return the keys that a dataclass declares, in field order."""
     return {each.name: each.metadata["key"] for each in fields(cls) if each.metadata}
 
 
-def other_names(keys: Mapping[str, Key]) -> dict[str, str]:
+def other_names(keys: Mapping[str, ConfigKey]) -> dict[str, str]:
     """Map each further spelling of a key to that key."""
     shared = {key.spelling.name: name for name, key in keys.items() if key.spelling}
     return without_unit(keys) | {other: name for other, name in shared.items() if other != name}
 
 
-def respell(table: dict[str, object], keys: Mapping[str, Key]) -> Translated:
+def respell(table: dict[str, object], keys: Mapping[str, ConfigKey]) -> Translated:
     """Replace the further spellings in `table` with their keys, in place."""
     result = translate(table, keys)
     for name, key in keys.items():
@@ -169,7 +169,7 @@ class TableReader:
     def __init__(
         self,
         table: Mapping[str, object],
-        keys: Mapping[str, Key],
+        keys: Mapping[str, ConfigKey],
         path: Path = (),
         limits: HookLimits = DEFAULT_LIMITS,
     ) -> None:
@@ -219,7 +219,7 @@ class TableReader:
             raise InvalidValue(*self.problems)
         return self.values
 
-    def _report_unknown(self, name: str, keys: Mapping[str, Key]) -> None:
+    def _report_unknown(self, name: str, keys: Mapping[str, ConfigKey]) -> None:
         if len(self.problems) >= _PROBLEMS_MAX:
             return
         is_early = len(self.problems) < _SUGGESTIONS_MAX
@@ -238,7 +238,7 @@ def _bounds_as_spelled(error: OutOfRange, spelling: Spelling | None) -> str:
     return f"expected an integer {bounds}"
 
 
-def table(build: Callable[..., object], keys: Mapping[str, Key] | None = None) -> Parser:
+def table(build: Callable[..., object], keys: Mapping[str, ConfigKey] | None = None) -> Parser:
     """Return the parser of a table. `build` receives the values; by default it is a dataclass that
     declares the keys."""
     declared = keys_of(build) if keys is None else keys
@@ -255,7 +255,7 @@ class TableArray(NamedTuple):
     """An array of tables in which one key identifies each entry, such as `[[hooks.handlers]]`."""
 
     header: str
-    keys: Mapping[str, Key]
+    keys: Mapping[str, ConfigKey]
     parse_entry: Callable[[Mapping[str, object], Path, HookLimits], tuple[Any, list[Problem]]]
     entries_max: Callable[[HookLimits], int]
     unique_key: str = "name"

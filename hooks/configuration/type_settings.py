@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass
 from functools import cache
 from typing import Any, ClassVar, Final, Self
 
-from hooks.configuration.tables import Key, TableReader, keys_of
+from hooks.configuration.tables import ConfigKey, TableReader, keys_of
 from hooks.configuration.terms import OrderBy, Scope
 
 KEYS_PATTERN: Final = "hooks.kv.*"
 PREFIX_BYTES_MAX: Final = 1_024  # the limit of any key
-_cached_keys_of: Final[Callable[[Any], Mapping[str, Key]]] = cache(keys_of)
+_cached_keys_of: Final[Callable[[Any], Mapping[str, ConfigKey]]] = cache(keys_of)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class TypeSettings:
         return settings
 
     @classmethod
-    def declared_keys(cls) -> Mapping[str, Key]:
+    def declared_keys(cls) -> Mapping[str, ConfigKey]:
         """Return the configuration keys of this type."""
         return _cached_keys_of(cls)
 

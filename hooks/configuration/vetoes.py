@@ -26,7 +26,7 @@ from hooks.configuration.parsers import (
     user_pattern,
     user_topic,
 )
-from hooks.configuration.tables import Key, Parser, TableArray, TableReader, parser
+from hooks.configuration.tables import ConfigKey, Parser, TableArray, TableReader, parser
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import (
     DEFAULT_LIMITS,
@@ -152,8 +152,8 @@ _TYPE_OF_KEY: Final[Mapping[str, HandlerType]] = {
     for key in kind.settings.declared_keys()
     if key not in ("final_exit_codes", "final_statuses", "retry_pauses", "backoff_max_ms")
 }
-KEYS: Final[Mapping[str, Key]] = {
-    **{name: Key(*declared, _DEFAULTS[name]) for name, declared in _RULE_KEYS.items()},
+KEYS: Final[Mapping[str, ConfigKey]] = {
+    **{name: ConfigKey(*declared, _DEFAULTS[name]) for name, declared in _RULE_KEYS.items()},
     **{name: kind.settings.declared_keys()[name] for name, kind in _TYPE_OF_KEY.items()},
 }
 assert KEYS["name"].default is MISSING, "a rule must have a name"

@@ -24,7 +24,7 @@ from hooks.control.known_handlers import find_handler, publish_topics
 from hooks.control.stage import describe_decision
 from hooks.execution.service import HookService
 from hooks.limits import HookLimits
-from hooks.routing import Verdict
+from hooks.routing import RoutingVerdict
 from pubsub import history
 from tremula.events.addressing import recipient
 from tremula.events.event import Event
@@ -146,7 +146,7 @@ class Backtest:
             "next_revision": next_revision if next_revision <= last else None,
             "examined": self._examined,
             "replayed": self._replayed,
-            "counts": {verdict.value: self._counts[verdict] for verdict in Verdict},
+            "counts": {verdict.value: self._counts[verdict] for verdict in RoutingVerdict},
             "matches": self._matches,
             "errors": self._errors,
             "runs": self._runs,
@@ -181,9 +181,9 @@ class Backtest:
         named = {"revision": delivery.revision, "topic": delivery.topic, "key": delivery.event.key}
         if function := self._definition.function_of(delivery.topic):
             named["function"] = function
-        if decision.kind is Verdict.MATCH and len(self._matches) < self._results_max:
+        if decision.kind is RoutingVerdict.MATCH and len(self._matches) < self._results_max:
             self._matches.append(named)
-        if decision.kind is Verdict.ERROR and len(self._errors) < self._results_max:
+        if decision.kind is RoutingVerdict.ERROR and len(self._errors) < self._results_max:
             self._errors.append({**named, "error": describe_decision(decision, delivery.topic)})
         if not decision.matches or self._runner is None:
             return

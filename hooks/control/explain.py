@@ -47,7 +47,7 @@ from hooks.control.stage import explain as explain_stage
 from hooks.control.synthetic_events import UNREAD_BY_TEMPLATE, synthetic_delivery, synthetic_row
 from hooks.execution.service import HookService
 from hooks.replicated.settings import PUBLISH_TOPICS
-from hooks.routing import Decision, Verdict
+from hooks.routing import Decision, RoutingVerdict
 from pubsub.lookup import EventLookup
 from tremula.events import sources
 from tremula.events.event import HOOK_REGISTERED, SYSTEM_SETTINGS_CHANGED, SYSTEM_TOPICS, Event
@@ -173,7 +173,7 @@ async def _rows(
             )
         ] or [{**base, "stage": Stage.UNOWNED.value, "because": NO_GROUP_YET}]
     if not given:
-        plain = Decision(Verdict.PATTERN, handler.definition.pattern.text)
+        plain = Decision(RoutingVerdict.PATTERN, handler.definition.pattern.text)
         base = routing_row(handler.definition, to_delivery(event), plain, (), service.port.node)
         gone = "the event that this one redelivers is gone: retention removed it"
         return [{**base, "stage": Stage.NO_MATCH.value, "because": gone}]

@@ -8,7 +8,7 @@ read and not yet committed. This module does no I/O.
 from collections.abc import Iterable
 
 from hooks.control.stage import InFlight, Stage
-from hooks.execution.events.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.stalls import STALLED, is_stalled
 from tremula.runtime.api.delivery import Delivery
@@ -63,25 +63,25 @@ def _stage(
 ) -> tuple[Stage, str | None, int | None]:
     """Return the stage, the reason for it, and when the next step is due."""
     match item.state:
-        case State.RUNNING:
+        case ItemState.RUNNING:
             return Stage.RUNNING, _describe_running(work, partition, item), None
-        case State.FINISHED if item.replaced_by is not None:
+        case ItemState.FINISHED if item.replaced_by is not None:
             replaced = f"event {item.replaced_by} of its key supersedes it"
             return Stage.ENDED, f"it is not run: {replaced}, which is not committed yet", None
-        case State.FINISHED:
+        case ItemState.FINISHED:
             ended = "it ran out of attempts" if item.error or item.skipped else "it was handled"
             return Stage.ENDED, f"{ended}, which is not committed yet", None
-        case State.WAITING if item.attempt == 1 and item.conflict is not None:
+        case ItemState.WAITING if item.attempt == 1 and item.conflict is not None:
             return Stage.RETRYING, "it runs again", item.due_ms
-        case State.WAITING if item.attempt == 1:
+        case ItemState.WAITING if item.attempt == 1:
             return (
                 Stage.RETRYING,
                 "its batch failed" if item.alone else "it is snoozed",
                 item.due_ms,
             )
-        case State.WAITING:
+        case ItemState.WAITING:
             return Stage.RETRYING, f"attempt {item.attempt - 1} failed", item.due_ms
-        case State.QUEUED:
+        case ItemState.QUEUED:
             return Stage.QUEUED, _describe_queued(partition.queues.get(item.key, ()), item), None
         case _:
             return Stage.HELD, *_hold_reason(work, item, now_ms, predecessor)
@@ -91,11 +91,11 @@ def _hold_reason(
     work: HandlerWork, item: Item, now_ms: int, predecessor: str | None
 ) -> tuple[str, int | None]:
     """Return why the first event of a key is not starting, and until when."""
-    if item.state is State.HELD and item.held is HoldReason.AFTER:
+    if item.state is ItemState.HELD and item.held is HoldReason.AFTER:
         if predecessor:
             return f'after: handler "{predecessor}" is not done with it', None
         return _HOLD_REASONS[item.held], None
-    if item.state is State.HELD and item.held is not None:
+    if item.state is ItemState.HELD and item.held is not None:
         return _HOLD_REASONS[item.held], item.due_ms or None
     if (closed := work.handler_hold(now_ms)) is not None:
         return _HOLD_REASONS[closed], None

@@ -28,7 +28,7 @@ from pubsub.group_state import event_jobs
 from tremula.events.topics import is_reserved
 from tremula.limits.events import DEAD_LETTERS_MAX
 from tremula.runtime.api.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 from tremula.values.rejection import Rejection
 
 DEAD_LETTERS_LISTED_MAX: Final = 100
@@ -125,7 +125,9 @@ def _execution(service: HookService, handler: KnownHandler) -> Mapping[str, str 
     """Return where and on which loop a Python function runs, and why."""
     if handler.worker_hook is not None and handler.registration is not None:
         loop, reason = handler.registration.policy.get("runs_on", (None, "not reported"))
-        return Plan(handler.name, None, "worker", "a worker deployed it", loop, reason).as_dict()
+        return FunctionPlan(
+            handler.name, None, "worker", "a worker deployed it", loop, reason
+        ).as_dict()
     code = handler.definition.settings
     runner = service.runners.get(handler.definition.type)
     plan = runner.plan_of(code.handler_id) if runner and isinstance(code, PythonSettings) else None

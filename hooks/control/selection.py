@@ -50,6 +50,6 @@ def selector_of(
             decision = routing.decide_filter(definition, shown, inline=True)
         except TooCostly:
             return True
-        return decision.kind is not routing.Verdict.FILTER
+        return decision.kind is not routing.RoutingVerdict.FILTER
 
     return selects

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from hooks.attempts import history
 from hooks.configuration.definition import HandlerDefinition
-from hooks.routing import NO_CHANGE, OTHER_KEY, Decision, Verdict
+from hooks.routing import NO_CHANGE, OTHER_KEY, Decision, RoutingVerdict
 from tremula.runtime.api.delivery import Delivery
 
 Row = dict[str, Any]
@@ -117,23 +117,23 @@ def describe_decision(
     decision: Decision, topic: str, clauses: Sequence[Sequence[Any]] = ()
 ) -> str | None:
     """Explain a routing decision in a sentence, or return None for a match."""
-    if decision.kind is Verdict.PATTERN:
+    if decision.kind is RoutingVerdict.PATTERN:
         return f'the topic {topic} does not match "{decision.detail}"'
-    if decision.kind is Verdict.NOT_PUBLISHED:
+    if decision.kind is RoutingVerdict.NOT_PUBLISHED:
         return f"publish_topics hides {topic} from handlers; it allows {decision.detail}"
     if decision is OTHER_KEY or decision is NO_CHANGE:
         return decision.detail
-    if decision.kind is Verdict.FILTER:
+    if decision.kind is RoutingVerdict.FILTER:
         false = [clause for clause, result in clauses if result is False]
         return f"the condition is false: {' ... '.join(false) or decision.detail}"
-    if decision.kind is Verdict.ERROR:
+    if decision.kind is RoutingVerdict.ERROR:
         return f"the condition cannot be evaluated: {decision.detail}"
     return None
 
 
 def reaches(decision: Decision) -> bool:
     """Return whether the handler gets the event. A filter error counts, as a failed attempt."""
-    return decision.kind in (Verdict.MATCH, Verdict.ERROR)
+    return decision.kind in (RoutingVerdict.MATCH, RoutingVerdict.ERROR)
 
 
 def routing_row(

@@ -14,7 +14,7 @@ from hooks.conditions.condition import Condition, condition
 from hooks.control.known_handlers import KnownHandler, publish_topics
 from hooks.control.stage import Row, Stage, describe_decision, routing_row
 from hooks.execution.service import HookService
-from hooks.routing import Decision, Verdict
+from hooks.routing import Decision, RoutingVerdict
 from tremula.events.event import SYSTEM_TOPICS, Event
 from tremula.events.topics import did_you_mean, is_reserved, validate_topic
 from tremula.runtime.api.delivery import (
@@ -30,7 +30,7 @@ from tremula.values.rejection import Rejection
 ALWAYS_KNOWN_FIELDS: Final = frozenset(("topic", "replayed"))  # known for every synthetic event
 UNREAD_BY_TEMPLATE: Final = {
     "stage": Stage.NO_MATCH.value,
-    "decision": Verdict.FILTER.value,
+    "decision": RoutingVerdict.FILTER.value,
     "because": "the template does not currently read what this event changes",
 }
 
@@ -78,16 +78,19 @@ async def synthetic_row(
     """Return what a handler would do with an event. `given` names the specified fields."""
     topics = publish_topics(service)
     decision = await service.router.decide(handler.definition, delivery, topics)
-    is_unpublished = decision.kind is not Verdict.PATTERN and not routing.is_published(
+    is_unpublished = decision.kind is not RoutingVerdict.PATTERN and not routing.is_published(
         delivery.topic, topics
     )
     # The event was built like a manual trigger, which bypasses `publish_topics`. A real event would
     # not, so check that here.
     if is_unpublished and not handler.definition.copies_state:
-        decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
+        decision = Decision(RoutingVerdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
     row = routing_row(handler.definition, delivery, decision, clauses, service.port.node)
-    if decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED) or decision is routing.OTHER_KEY:
+    if (
+        decision.kind in (RoutingVerdict.PATTERN, RoutingVerdict.NOT_PUBLISHED)
+        or decision is routing.OTHER_KEY
+    ):
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _unspecified_fields(handler.definition.filter, delivery, given)
     # A clause is an operand of the filter's `&&`. One that reads a missing field has no result.
@@ -97,9 +100,11 @@ async def synthetic_row(
     ]
     if any(result is False for _, result in row["clauses"]):
         because = describe_decision(
-            Decision(Verdict.FILTER, handler.definition.filter), delivery.topic, row["clauses"]
+            Decision(RoutingVerdict.FILTER, handler.definition.filter),
+            delivery.topic,
+            row["clauses"],
         )
-        no_match = {"stage": Stage.NO_MATCH.value, "decision": Verdict.FILTER.value}
+        no_match = {"stage": Stage.NO_MATCH.value, "decision": RoutingVerdict.FILTER.value}
         return {**row, **no_match, "because": because}
     if any(missing):
         names = dict.fromkeys(name for each in missing for name in each)

@@ -37,7 +37,7 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
-from hooks.execution.events.partition import Item, State
+from hooks.execution.events.partition import Item, ItemState
 from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
 from tremula.runtime.api.delivery import Delivery
@@ -90,7 +90,7 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
                 if lane is not None and (item := partition.open.get(revision)):
                     lane.work.transactions.hold_keys()
                     member.visit(name)
-                    while item.state is State.FINISHED or _may_succeed(item):
+                    while item.state is ItemState.FINISHED or _may_succeed(item):
                         with trio.move_on_after(_RECHECK_S):
                             await member.changed.wait()
                     return True
@@ -102,7 +102,7 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
 
 def _may_succeed(item: Item) -> bool:
     """Return whether an event's attempt is still running, and its outcome will count."""
-    return item.state is State.RUNNING and item.stop is not None and not item.is_stale
+    return item.state is ItemState.RUNNING and item.stop is not None and not item.is_stale
 
 
 async def _wait_completed(service: HookService, waiters: Waiters, name: str, revision: int) -> None:

@@ -41,7 +41,7 @@ class Imported:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ImportStep:
     """A line with its final label, and the schedule that it updates."""
 
     entry: CronJob
@@ -50,10 +50,10 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ImportPlan:
     """The changes of one import."""
 
-    steps: list[Step]
+    steps: list[ImportStep]
     removed: list[Imported]  # their lines were deleted
     others: list[Imported]  # of another crontab in the same queue; left alone
 
@@ -81,7 +81,7 @@ def is_imported_job(job: Mapping[str, Any]) -> bool:
 
 def plan_import(
     entries: Sequence[CronJob], schedules: Sequence[Mapping[str, Any]], queue: str, source: str
-) -> Plan:
+) -> ImportPlan:
     """Plan the import of the crontab `source`, given the rows of `schedule.list`.
 
     Schedules from another file belong to this crontab if the two share a command: the file was
@@ -104,8 +104,8 @@ def plan_import(
                 f"line {entry.line} would replace {other.name}, imported from {other.source}"
             )
         named = replace(entry, label=label)
-        steps.append(Step(named, own.pop(label, None), named.name in hand_made))
-    return Plan(steps, list(own.values()), list(others.values()))
+        steps.append(ImportStep(named, own.pop(label, None), named.name in hand_made))
+    return ImportPlan(steps, list(own.values()), list(others.values()))
 
 
 def _match(entries: Sequence[CronJob], known: list[Imported]) -> dict[int, str]:

@@ -22,7 +22,7 @@ from hooks.execution import file_watch
 from hooks.execution.service import HookService
 from hooks.handlers.file_runner import FileRunner
 from hooks.handlers.file_updater import RunBlocking
-from hooks.handlers.host import Host, HostNotStarted
+from hooks.handlers.host import HostNotStarted, PythonRunner
 from hooks.handlers.host_code import HostCode
 from hooks.handlers.inprocess import InlineRunner
 from hooks.handlers.requirements import missing_requirement
@@ -81,7 +81,7 @@ class Generation:
         """
         self.config = config
         self.service: HookService | None = None  # set by `serve`
-        self.host: Host | None = None
+        self.host: PythonRunner | None = None
         self.runners: Mapping[HandlerType, Runner] = {}  # set by `serve`
         self.problems: tuple[LoadProblem, ...] = ()  # what this node could not load
         self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
@@ -114,14 +114,16 @@ class Generation:
         self.directory_path = config.directory if config.enabled else None
         self.directory_stamps = file_watch.stamps((), self.directory_path)  # before it is read
         self._directory = read_directory(self.directory_path, limits)
-        self._lazy_host: Host | None = None  # for webhooks that are added to the cluster later
+        self._lazy_host: PythonRunner | None = (
+            None  # for webhooks that are added to the cluster later
+        )
         if registry is None and config.enabled:
             if self._needs_host():
                 self.host = self._make_host()
             else:
                 self._lazy_host = self._make_host()
 
-    def _make_host(self) -> Host:
+    def _make_host(self) -> PythonRunner:
         env = self._env
         config = self.config
         code = HostCode(
@@ -136,7 +138,7 @@ class Generation:
                 **env.built_in,
             },
         )
-        return Host(code, env.port.log)
+        return PythonRunner(code, env.port.log)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the handlers and report started, then serve from `serve` until `stop`.

@@ -22,7 +22,7 @@ from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
 from hooks.execution.service import HookService
-from hooks.handlers.host import Host, HostNotStarted
+from hooks.handlers.host import HostNotStarted, PythonRunner
 from hooks.replicated import worker_hooks
 from hooks.webhooks import state as webhook_state
 from tremula.runtime.loading.registry import Registry
@@ -78,7 +78,7 @@ class HookRuntime:
         return self._current.runners
 
     @property
-    def host(self) -> Host | None:
+    def host(self) -> PythonRunner | None:
         return self._current.host
 
     @property

@@ -46,7 +46,7 @@ from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import registrations, worker_hooks
-from hooks.routing import Decision, Verdict
+from hooks.routing import Decision, RoutingVerdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from pubsub.consumer_groups import idle_floors, sleeping
@@ -168,13 +168,13 @@ class HookService:
         """Narrow the filter of a template to the data that it reads on this node. Hot path."""
         is_template = handler.filter == TEMPLATE_FILTER
         if is_template and not delivery.triggered and self.template_ignores(handler, delivery):
-            return Decision(Verdict.FILTER, handler.filter)
+            return Decision(RoutingVerdict.FILTER, handler.filter)
         return self._filters.decide(handler, delivery)
 
     def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
         shown = self.port.filter_view(handler.name, delivery)
         if shown is None:
-            return Decision(Verdict.MATCH)
+            return Decision(RoutingVerdict.MATCH)
         return self._filters.decide_and_cache(handler, shown)
 
     def template_ignores(self, handler: HandlerDefinition, delivery: Delivery) -> bool:

@@ -15,7 +15,7 @@ import trio
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
 from hooks.handlers import managed_file
-from hooks.handlers.managed_file import Target
+from hooks.handlers.managed_file import TargetFile
 from hooks.handlers.placeholders import FILE_VARIABLE, insert_path
 from hooks.handlers.renderers import NamedValue, Rendering, render
 from hooks.handlers.shell import KEEP_VARIABLE, OutputTail
@@ -56,16 +56,16 @@ class ManagedFile(NamedTuple):
 
     handler: HandlerDefinition
     store: Store
-    target: Target
+    target: TargetFile
     environment: Mapping[str, str]  # of the commands
     source: bytes | None = None  # the template, if it does not come from a regular file
     timeout_setting: str = "`timeout`"  # how the user raises the time limit of the commands
 
 
-def target_of(handler: HandlerDefinition, writer: str, limits: HookLimits) -> Target:
+def target_of(handler: HandlerDefinition, writer: str, limits: HookLimits) -> TargetFile:
     """Describe the file of a file handler."""
     settings = FileSettings.of(handler.settings)
-    return Target(
+    return TargetFile(
         path=str(settings.path),
         writer=writer,
         mode=settings.mode,

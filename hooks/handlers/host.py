@@ -31,11 +31,11 @@ from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
-from tremula.runtime.runner.protocol import Request
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import TAINTED, Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.job_pool import JobPool
@@ -52,13 +52,18 @@ class HostNotStarted(Exception):
     """The configured modules failed to load, or the interpreter failed to start."""
 
 
-class _HostCall(Call):
+class _HostCall(SupervisedCall):
     """An attempt that a pool runs, possibly followed by a series of further events."""
 
     cancels_task = True
 
     def __init__(
-        self, attempt: Attempt, request: Request, on_end: OnEnd, pool: Pool, limits: HookLimits
+        self,
+        attempt: Attempt,
+        request: AttemptRequest,
+        on_end: OnEnd,
+        pool: Pool,
+        limits: HookLimits,
     ) -> None:
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
@@ -117,7 +122,7 @@ def _ignore(outcome: Outcome | None) -> None:
     pass
 
 
-class Host(Runner, Observer):
+class PythonRunner(Runner, Observer):
     """Runs Python handlers. Start `run` first."""
 
     hooks: HookPool
@@ -252,7 +257,7 @@ class Host(Runner, Observer):
         found = (each.policy for each in self.code.functions if each.handler_id == handler_id)
         return Policy(*next(found, ()))
 
-    def plan_of(self, function_id: str | None) -> Plan | None:
+    def plan_of(self, function_id: str | None) -> FunctionPlan | None:
         return self.code.plan_of(function_id)
 
     def problem_of(self, handler: HandlerDefinition) -> str | None:

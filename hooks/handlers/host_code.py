@@ -22,7 +22,7 @@ from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory, Spawn
 from tremula.errors import unwrap_single
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.registry import RegisteredFunction
 from tremula.runtime.loading.sources import CodeSources, SourceProblem
 from tremula.runtime.supervisor.template import Template, start_template
@@ -48,7 +48,7 @@ class HostCode:
     is_declared: bool = False  # whether its runtime is "declared"
     template: Template | None = None
 
-    def plan_of(self, function_id: str | None) -> Plan | None:
+    def plan_of(self, function_id: str | None) -> FunctionPlan | None:
         """Return how a function runs. Hot path."""
         return self.template.plan_by_route.get((None, function_id)) if self.template else None
 

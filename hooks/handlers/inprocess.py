@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from hooks.attempts.attempt import Attempt, JobOutput, Series
+from hooks.attempts.attempt import Attempt, AttemptSeries, JobOutput
 from hooks.attempts.runner import Runner
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
@@ -82,7 +82,7 @@ class InlineRunner(Runner):
             return replace(outcome, took_us=int(1e6 * (trio.current_time() - began)))
         return outcome
 
-    async def _execute_series(self, first: Attempt, series: Series) -> Outcome:
+    async def _execute_series(self, first: Attempt, series: AttemptSeries) -> Outcome:
         """Run an attempt and the events that were queued behind it, and return the last outcome.
 
         The series ends at the first failure, or after SERIES_MS_MAX. Each attempt gets the

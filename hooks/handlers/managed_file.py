@@ -34,7 +34,7 @@ _WRITE_IN_PLACE_ERRORS: Final = (errno.EBUSY, errno.EACCES, errno.EPERM, errno.E
 _ATTEMPTS: Final = 5  # in case other processes write the file at the same time
 
 
-class Target(NamedTuple):
+class TargetFile(NamedTuple):
     """The file that a handler writes, and what the handler may do to it."""
 
     path: str
@@ -64,7 +64,7 @@ class _ConcurrentChange(Exception):
     """Another process wrote the file after it was read."""
 
 
-def update_file(target: Target, content: bytes) -> bool:
+def update_file(target: TargetFile, content: bytes) -> bool:
     """Bring the file up to date. Return False if it already was.
 
     Raises OSError on failure, including when the handler may not write this file.
@@ -83,13 +83,13 @@ def update_file(target: Target, content: bytes) -> bool:
     raise OSError("another process keeps changing it")
 
 
-def is_outdated(target: Target, content: bytes) -> bool:
+def is_outdated(target: TargetFile, content: bytes) -> bool:
     """Return whether `update_file` would change the file's content. Raises OSError as that does."""
     existing, wanted, _ = _plan(target, content)
     return existing is None or existing.content != wanted
 
 
-def write_candidate(target: Target, content: bytes) -> str:
+def write_candidate(target: TargetFile, content: bytes) -> str:
     """Write the future file next to the present one, and return its path. The caller removes it."""
     _, wanted, mode = _plan(target, content)
     folder, name = os.path.split(target.path)
@@ -100,12 +100,12 @@ def write_candidate(target: Target, content: bytes) -> str:
     return path
 
 
-def is_reload_pending(target: Target) -> bool:
+def is_reload_pending(target: TargetFile) -> bool:
     """Return whether the file has changed since the last successful reload command."""
     return os.path.lexists(_reload_marker_path(target))
 
 
-def update_for_reload(target: Target, content: bytes) -> bool:
+def update_for_reload(target: TargetFile, content: bytes) -> bool:
     """Like `update_file`, but first record the pending reload, so that a crash cannot lose it."""
     path, was_pending = _reload_marker_path(target), is_reload_pending(target)
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
@@ -118,7 +118,7 @@ def update_for_reload(target: Target, content: bytes) -> bool:
         raise
 
 
-def clear_pending_reload(target: Target) -> None:
+def clear_pending_reload(target: TargetFile) -> None:
     """Record that the reload command has succeeded."""
     remove(_reload_marker_path(target))
 
@@ -129,7 +129,7 @@ def remove(path: str) -> None:
         os.unlink(path)
 
 
-def _plan(target: Target, content: bytes) -> tuple[_ExistingFile | None, bytes, int]:
+def _plan(target: TargetFile, content: bytes) -> tuple[_ExistingFile | None, bytes, int]:
     """Return the existing file, and the whole content and the mode that it should have."""
     existing = _read_existing(target)
     if target.is_block:
@@ -145,7 +145,7 @@ def _plan(target: Target, content: bytes) -> tuple[_ExistingFile | None, bytes, 
     return existing, content, target.mode or (MODE_DEFAULT if existing is None else existing.mode)
 
 
-def _is_ours(target: Target, existing: bytes, content: bytes) -> bool:
+def _is_ours(target: TargetFile, existing: bytes, content: bytes) -> bool:
     if target.overwrites or existing == content or existing.strip() in (b"", b"[]"):
         return True
     if existing.startswith(MARK):
@@ -161,11 +161,11 @@ def _marker_path(path: str) -> str:
     return os.path.join(folder, f".{name}.tremula")
 
 
-def _reload_marker_path(target: Target) -> str:
+def _reload_marker_path(target: TargetFile) -> str:
     return f"{_marker_path(target.path)}-reload"
 
 
-def _create_marker(target: Target) -> None:
+def _create_marker(target: TargetFile) -> None:
     """Create the marker file that shows a handler owns the file. Only its existence matters."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
@@ -179,7 +179,7 @@ def _create_marker(target: Target) -> None:
         )
 
 
-def _read_existing(target: Target) -> _ExistingFile | None:
+def _read_existing(target: TargetFile) -> _ExistingFile | None:
     """Read the existing file, if any. Raise OSError if it is a link, special or too large."""
     try:
         status = os.lstat(target.path)
@@ -198,7 +198,7 @@ def _read_existing(target: Target) -> _ExistingFile | None:
     return _ExistingFile(content, status)
 
 
-def _write(target: Target, content: bytes, mode: int, existing: _ExistingFile | None) -> None:
+def _write(target: TargetFile, content: bytes, mode: int, existing: _ExistingFile | None) -> None:
     try:
         _replace(target, content, mode, existing)
     except OSError as error:
@@ -207,7 +207,7 @@ def _write(target: Target, content: bytes, mode: int, existing: _ExistingFile | 
         _write_in_place(target.path, content, mode, existing)
 
 
-def _replace(target: Target, content: bytes, mode: int, existing: _ExistingFile | None) -> None:
+def _replace(target: TargetFile, content: bytes, mode: int, existing: _ExistingFile | None) -> None:
     folder, name = os.path.split(target.path)
     temporary = os.path.join(folder, f".{name}.{target.writer.replace('/', '_')}.new")
     descriptor = _create_temporary(temporary)

@@ -24,8 +24,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub.group_state import job_tables
-from tremula.client.api.jobs.work.attempt import Attempt as ClaimedJob
-from tremula.client.api.jobs.work.attempt import margin_s
+from tremula.client.api.jobs.work.attempt import ClaimedAttempt, margin_s
 from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import compiled
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -47,7 +46,7 @@ class JobAttempts:
 
     async def run(
         self,
-        claimed: ClaimedJob,
+        claimed: ClaimedAttempt,
         handler: HandlerDefinition | None,
         free: Mapping[str, trio.CapacityLimiter],
         scope: trio.CancelScope,
@@ -92,7 +91,7 @@ class JobAttempts:
         if handler is not None and job_tables.is_dead(self._port.connection, job.id):
             self._history.metrics_of(handler.name).dead_letters += 1
 
-    async def _execute(self, claimed: ClaimedJob, handler: HandlerDefinition) -> Outcome:
+    async def _execute(self, claimed: ClaimedAttempt, handler: HandlerDefinition) -> Outcome:
         job = claimed.job
         port, metrics = self._port, self._history.metrics_of(handler.name)
         try:

@@ -20,7 +20,7 @@ from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort
 from pubsub.group_state import job_tables as tables
 from tremula.client.api.jobs.handle import UNSETTLED_ERROR, Job
-from tremula.client.api.jobs.work.attempt import LOST, Attempt
+from tremula.client.api.jobs.work.attempt import LOST, ClaimedAttempt
 from tremula.client.api.jobs.work.worker import Work
 from tremula.errors import Fenced, TremulaError
 from tremula.jobs.definition import Policy
@@ -57,7 +57,7 @@ class NodeExecutor:
         """`limiters` limits each handler's attempts across this executor and draining ones."""
         self.queue = queue
         self.handlers = tuple(handlers)
-        self.in_flight: dict[Attempt, trio.CancelScope] = {}
+        self.in_flight: dict[ClaimedAttempt, trio.CancelScope] = {}
         self.ended = trio.Event()
         self._port = port
         self._attempts = attempts
@@ -134,17 +134,17 @@ class NodeExecutor:
         """Set no limit in `Work`. The limiters enforce `concurrency`, also across reloads."""
         return _UNLIMITED
 
-    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+    def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         attempt.margin_s = max(attempt.margin_s, LEASE_MARGIN_S)
         attempt.begin(is_timed=False)  # the runners time a job as they do an event
         self.in_flight[attempt] = trio.CancelScope()
         nursery.start_soon(self._run_attempt, attempt)
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: ClaimedAttempt) -> None:
         if scope := self.in_flight.get(attempt):
             scope.cancel()
 
-    async def _run_attempt(self, attempt: Attempt) -> None:
+    async def _run_attempt(self, attempt: ClaimedAttempt) -> None:
         handler = self._routes.find(attempt.job.name)
         try:
             await self._attempts.run(attempt, handler, self._limiters, self.in_flight[attempt])

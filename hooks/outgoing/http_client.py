@@ -23,7 +23,7 @@ import h11
 import trio
 
 from hooks.outgoing.address_guard import Network, destination_problem
-from hooks.outgoing.http_connection import ERRORS, Connection
+from hooks.outgoing.http_connection import ERRORS, OutgoingConnection
 from tremula.net import connecting
 
 USER_AGENT: Final = "Tremula"
@@ -72,17 +72,19 @@ class _IdleConnections:
     """The connections that are kept for reuse. Each operation takes constant time."""
 
     def __init__(self) -> None:
-        self._by_age: dict[Connection, tuple[_Origin, float]] = {}  # with the time of expiry
-        self._by_origin: dict[_Origin, dict[Connection, None]] = {}
+        self._by_age: dict[
+            OutgoingConnection, tuple[_Origin, float]
+        ] = {}  # with the time of expiry
+        self._by_origin: dict[_Origin, dict[OutgoingConnection, None]] = {}
         self.added = trio.Event()
 
-    def add(self, origin: _Origin, connection: Connection) -> None:
+    def add(self, origin: _Origin, connection: OutgoingConnection) -> None:
         self._by_age[connection] = origin, trio.current_time() + IDLE_S
         self._by_origin.setdefault(origin, {})[connection] = None
         self.added.set()
         self.trim(IDLE_MAX)
 
-    def take(self, origin: _Origin) -> Connection | None:
+    def take(self, origin: _Origin) -> OutgoingConnection | None:
         """Remove and return the newest connection to an origin that the server has not closed."""
         self.trim(IDLE_MAX)
         while origin in self._by_origin:
@@ -102,7 +104,7 @@ class _IdleConnections:
             connection.socket.close()
         return None
 
-    def _remove(self, connection: Connection) -> None:
+    def _remove(self, connection: OutgoingConnection) -> None:
         origin, _ = self._by_age.pop(connection)
         del self._by_origin[origin][connection]
         if not self._by_origin[origin]:
@@ -171,7 +173,7 @@ class Sender:
         found = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
         return Response(head.status_code, found, bytes(content[:bytes_max]))
 
-    async def _connect(self, origin: _Origin) -> Connection:
+    async def _connect(self, origin: _Origin) -> OutgoingConnection:
         """Connect to the first address that accepts, if all addresses pass the guard."""
         has_tls, host, port = origin
         tls = self._tls_context() if has_tls else None
@@ -189,7 +191,7 @@ class Sender:
         except OSError as error:  # without the addresses, which a webhook's owner would see
             problem = os.strerror(error.errno) if error.errno else str(error)
             raise NotSent(f"{host}:{port}: {problem}") from None
-        return Connection(trio.socket.from_stdlib_socket(sock), tls, host)
+        return OutgoingConnection(trio.socket.from_stdlib_socket(sock), tls, host)
 
     async def _new_socket(self, family: int) -> socket.socket:
         # The kernel gives each new file the lowest free number.

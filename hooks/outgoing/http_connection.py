@@ -20,7 +20,7 @@ ERRORS: Final = (trio.BrokenResourceError, h11.RemoteProtocolError)
 _READ_BYTES: Final = 16 * 1024
 
 
-class Connection:
+class OutgoingConnection:
     """Sends one request at a time. After an error or a cancellation, it must be closed."""
 
     def __init__(

@@ -50,7 +50,7 @@ CREATE UNIQUE INDEX IF NOT EXISTS deliveries_once
 """
 
 
-class Key(NamedTuple):
+class AttemptKey(NamedTuple):
     """Identifies an attempt of a handler, so that a repeated checkpoint stores it only once."""
 
     revision: int
@@ -111,7 +111,7 @@ def record(apply: Apply, handler: str, records: Iterable[AttemptRecord]) -> None
         )
 
 
-def contains(connection: apsw.Connection, handler: str, key: Key) -> bool:
+def contains(connection: apsw.Connection, handler: str, key: AttemptKey) -> bool:
     """Return whether an attempt with this key is stored. Hot path."""
     query = (
         "SELECT 1 FROM deliveries"

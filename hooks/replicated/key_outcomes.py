@@ -26,7 +26,7 @@ from hooks.replicated.key_feeds import RESET_KEY, Feed
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
-from pubsub.consumer_groups.checkpoint import Outcome
+from pubsub.consumer_groups.checkpoint import CheckpointOutcome
 from pubsub.group_state import worker_losses
 from pubsub.group_state.group_tables import DeadLetter
 from tremula.events.key_changes import (
@@ -102,7 +102,7 @@ class KeyCheckpoint:
             elif (event := self._apply.event_at(revision)) and event.topic == KEY_CHANGED:
                 failing_keys.hold(self._apply, self._feed, event, error)
 
-    def finish(self, outcome: Outcome) -> list[DeadLetter]:
+    def finish(self, outcome: CheckpointOutcome) -> list[DeadLetter]:
         """Settle the keys of an accepted checkpoint. Return the failures that are new."""
         apply, feed = self._apply, self._feed
         failed = sorted((*outcome.dead_letters, *outcome.skipped))
@@ -150,7 +150,7 @@ class KeyCheckpoint:
             failing_keys.recover(apply, offer.held)
         return feed
 
-    def _uncount(self, outcome: Outcome) -> None:
+    def _uncount(self, outcome: CheckpointOutcome) -> None:
         """Take failed events out of the group's totals, because their keys are retried."""
         for refused in outcome.dead_letters:  # a redrive would bring back an old value
             groups.delete_dead_letters(self._apply, self._feed.group, [refused.revision])

@@ -40,7 +40,7 @@ AND NOT EXISTS (
 """A node's schedules whose active definition is no longer in any file."""
 
 
-class Change(NamedTuple):
+class ScheduleChange(NamedTuple):
     """A change to one schedule that a node has to declare."""
 
     name: str
@@ -86,7 +86,7 @@ def declare(
 
 def changes(
     connection: apsw.Connection, node: str, wanted: Mapping[str, dict[str, Any]], is_complete: bool
-) -> list[Change]:
+) -> list[ScheduleChange]:
     """Return the differences between a node's files and what it has declared.
 
     Unless all files were read (`is_complete`), a missing schedule does not count as removed.
@@ -97,12 +97,12 @@ def changes(
     known = dict(rows)
     unsettled = {name for (name,) in connection.execute(_UNSETTLED, (node,))}
     found = [
-        Change(name, definition)
+        ScheduleChange(name, definition)
         for name, definition in wanted.items()
         if name in unsettled or known.get(name) != msgpack.packb(definition)
     ]
     gone = [name for name in known if name not in wanted] if is_complete else []
-    return found + [Change(name, None) for name in gone]
+    return found + [ScheduleChange(name, None) for name in gone]
 
 
 def differing(connection: apsw.Connection) -> list[list[str]]:

@@ -19,7 +19,7 @@ import msgpack
 
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
-from hooks.schedules.state import Schedule
+from hooks.schedules.state import ScheduleRow
 from hooks.schedules.timing import (
     Timing,
     due_ms,
@@ -108,7 +108,7 @@ def _times(name: str, timing: Timing, slot_ms: int | None) -> list[int | None]:
     return [slot_ms, due_ms(name, timing, slot_ms), local_time_ms(timing, slot_ms)]
 
 
-def _firings(schedule: Schedule, timing: Timing, wall_ms: int, limit: int) -> list[list[Any]]:
+def _firings(schedule: ScheduleRow, timing: Timing, wall_ms: int, limit: int) -> list[list[Any]]:
     """Return up to `limit` firings of a due schedule."""
     name, missed = schedule.name, schedule.definition.get("missed", LATEST)
     first_ms = schedule.slot_ms

@@ -76,7 +76,7 @@ IDEMPOTENT_SINCE: Final = 10
 """From this entry version, an identical definition does not reset a schedule."""
 
 
-class Schedule(NamedTuple):
+class ScheduleRow(NamedTuple):
     """A row of the table."""
 
     name: str
@@ -148,15 +148,17 @@ def mark_older_submissions(apply: Apply, previous_version: int) -> None:
 
 
 def _adopt_marks(
-    apply: Apply, known: Schedule, new: dict[str, Any], ignores_start: bool
-) -> Schedule:
+    apply: Apply, known: ScheduleRow, new: dict[str, Any], ignores_start: bool
+) -> ScheduleRow:
     """Keep a schedule from starting over when an upgraded program adds it again."""
     if not is_identical(with_marks(known.definition), with_marks(new), ignores_start):
         return known
     return _replace_definition(apply, known, {**known.definition, "effects": new["effects"]})
 
 
-def _replace_definition(apply: Apply, known: Schedule, definition: dict[str, Any]) -> Schedule:
+def _replace_definition(
+    apply: Apply, known: ScheduleRow, definition: dict[str, Any]
+) -> ScheduleRow:
     if definition != known.definition:
         query = "UPDATE schedules SET definition = ? WHERE name = ?"
         apply.connection.execute(query, (msgpack.packb(definition), known.name))
@@ -329,7 +331,7 @@ def job_ended(apply: Apply, job_id: int, error: str | None) -> None:
         )
 
 
-def find(connection: apsw.Connection, name: str) -> Schedule | None:
+def find(connection: apsw.Connection, name: str) -> ScheduleRow | None:
     """Return a schedule, or None."""
     found = connection.execute("SELECT * FROM schedules WHERE name = ?", (name,)).fetchone()
     return None if found is None else _schedule(found)
@@ -369,7 +371,7 @@ def unknown(name: object) -> Rejection:
 
 def page(
     connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX, search: str = ""
-) -> list[Schedule]:
+) -> list[ScheduleRow]:
     """Return a page of schedules by name, limited in bytes. An empty page marks the end."""
     rows = connection.execute(
         "SELECT * FROM schedules WHERE name > ? AND instr(lower(name), lower(?))"
@@ -379,7 +381,7 @@ def page(
     return _decode_rows(rows)
 
 
-def due(connection: apsw.Connection, wall_ms: int) -> list[Schedule]:
+def due(connection: apsw.Connection, wall_ms: int) -> list[ScheduleRow]:
     """Return as many due schedules as one operation can fire."""
     rows = connection.execute(
         "SELECT * FROM schedules WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?",
@@ -449,7 +451,7 @@ def _fire(
     return True
 
 
-def _would_pile_up(connection: apsw.Connection, schedule: Schedule) -> bool:
+def _would_pile_up(connection: apsw.Connection, schedule: ScheduleRow) -> bool:
     """Return whether a function's schedule has no worker, and its last job still waits."""
     if schedule.definition.get("missed") == "all":
         return False
@@ -461,7 +463,7 @@ def _would_pile_up(connection: apsw.Connection, schedule: Schedule) -> bool:
     return bool(waiting.get)
 
 
-def _record_outcome(apply: Apply, schedule: Schedule, error: str | None) -> None:
+def _record_outcome(apply: Apply, schedule: ScheduleRow, error: str | None) -> None:
     """Record a success, or a final failure that may pause the schedule."""
     execute = apply.connection.execute
     if error is None:
@@ -480,7 +482,7 @@ def _record_outcome(apply: Apply, schedule: Schedule, error: str | None) -> None
         apply.warn("a schedule paused after failures", schedule=schedule.name, failures=failures)
 
 
-def _apply_effects(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
+def _apply_effects(apply: Apply, schedule: ScheduleRow, slot_ms: int) -> Any:
     """Apply the schedule's effects atomically, with the firing's name as the correlation id."""
     meta, firing = apply.meta, f"{schedule.name}@{slot_ms}"
     apply.meta = compress_meta(schedule.actor, firing, None, 1, None)
@@ -528,7 +530,7 @@ def _pause(apply: Apply, name: str) -> None:
     )
 
 
-def _find_or_reject(apply: Apply, name: Any, digest: Any = None) -> Schedule | Rejection:
+def _find_or_reject(apply: Apply, name: Any, digest: Any = None) -> ScheduleRow | Rejection:
     known = find(apply.connection, name) if isinstance(name, str) else None
     if known is not None and digest not in (None, known.digest):
         detail = f'schedule "{name}" was replaced meanwhile: review it and try again'
@@ -546,7 +548,7 @@ def _reject_if_in_file(apply: Apply, name: Any) -> Rejection | None:
     )
 
 
-def _decode_rows(rows: Iterable[Any]) -> list[Schedule]:
+def _decode_rows(rows: Iterable[Any]) -> list[ScheduleRow]:
     """Decode rows until READ_BYTES_MAX is reached, including the row that exceeds it."""
     found, size = [], 0
     for row in rows:
@@ -557,8 +559,8 @@ def _decode_rows(rows: Iterable[Any]) -> list[Schedule]:
     return found
 
 
-def _schedule(row: Any) -> Schedule:
-    stored = Schedule(*row)
+def _schedule(row: Any) -> ScheduleRow:
+    stored = ScheduleRow(*row)
     definition = msgpack.unpackb(stored.definition, strict_map_key=False)
     return stored._replace(definition=definition, is_paused=bool(stored.is_paused))
 

@@ -17,7 +17,7 @@ _JSON: Final = "application/json"
 _EVENT_PATH: Final = "/api/v1/events/"
 
 
-class Content(NamedTuple):
+class RequestContent(NamedTuple):
     """The headers and body that depend on the events."""
 
     headers: Mapping[str, str]
@@ -46,7 +46,7 @@ def format_content(
     settings: Mapping[str, Any],
     template: str | None,
     token: str,
-) -> Content:
+) -> RequestContent:
     """Format events with the text of a template, or without one in the configured form."""
     if template is None:
         return format_events(deliveries, cluster_id, settings)
@@ -55,7 +55,7 @@ def format_content(
 
 def format_events(
     deliveries: Sequence[Delivery], cluster_id: str, settings: Mapping[str, Any]
-) -> Content:
+) -> RequestContent:
     """Format events as Standard Webhooks or CloudEvents.
 
     A handler that takes batches always gets a list, even of one event.
@@ -68,12 +68,14 @@ def format_events(
     content_type = _JSON
     if form == Form.CLOUDEVENTS:
         content_type = f"application/cloudevents{'-batch' if is_batch else ''}+json"
-    return Content({"Content-Type": content_type}, _encode(events if is_batch else events[0]))
+    return RequestContent(
+        {"Content-Type": content_type}, _encode(events if is_batch else events[0])
+    )
 
 
 def format_template(
     template: object, delivery: Delivery, cluster_id: str, settings: Mapping[str, Any], token: str
-) -> Content:
+) -> RequestContent:
     """Format an event with a template."""
     gateway = settings["gateway_url"]
     given = {
@@ -81,7 +83,9 @@ def format_template(
         "url": _event_url(delivery, gateway) if gateway else None,
         "token": token,
     }
-    return Content({"Content-Type": _JSON}, _encode(templating.fill(template, delivery, given)))
+    return RequestContent(
+        {"Content-Type": _JSON}, _encode(templating.fill(template, delivery, given))
+    )
 
 
 def _standard(
@@ -109,7 +113,7 @@ def _cloud_event(
 _CONTENT: Final = ("data", "data_base64", "datacontenttype", "dataschema")
 
 
-def _binary(delivery: Delivery, cluster_id: str, gateway: str | None) -> Content:
+def _binary(delivery: Delivery, cluster_id: str, gateway: str | None) -> RequestContent:
     structured = _cloud_event(delivery, cluster_id, gateway)
     headers, body = cloudevents.to_binary(cloudevents.from_structured(structured))
     if not (gateway or delivery.event.is_system):
@@ -117,7 +121,9 @@ def _binary(delivery: Delivery, cluster_id: str, gateway: str | None) -> Content
     content_type = headers.pop("content-type", None)
     if content_type is None and not isinstance(structured.get("data"), str | None):
         content_type = _JSON  # the event has no content type, but receivers need one to parse JSON
-    return Content({**headers, **({"Content-Type": content_type} if content_type else {})}, body)
+    return RequestContent(
+        {**headers, **({"Content-Type": content_type} if content_type else {})}, body
+    )
 
 
 def _event_url(delivery: Delivery, gateway: str) -> str:

@@ -43,12 +43,12 @@ _LOOKUPS_MAX: Final = 2_048
 """Threads for DNS queries. With trio's default of 40, a few hung queries would block the rest."""
 
 
-def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:
+def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> WebhookSender:
     """Create the handler host's webhook sender."""
     threads = trio.to_thread.current_default_thread_limiter()
     threads.total_tokens = max(threads.total_tokens, _LOOKUPS_MAX)
     for_owners = _open_sender(nursery, arguments.get("owner_networks", ()), _OwnerSender)
-    return Webhooks(_open_sender(nursery, arguments["open_networks"]), for_owners=for_owners)
+    return WebhookSender(_open_sender(nursery, arguments["open_networks"]), for_owners=for_owners)
 
 
 def _open_sender(
@@ -90,7 +90,7 @@ class _Request(NamedTuple):
     shown_body: bytes  # for the record of a test delivery: without the token
 
 
-class Webhooks:
+class WebhookSender:
     """Sends the events of all of a node's webhooks."""
 
     def __init__(

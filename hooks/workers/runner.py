@@ -55,7 +55,7 @@ _MISTAKEN_CALL: Final = "a parameter of the type Change and the option `keys` ne
 _TOO_OLD: Final = Failed("the hook's worker is too old for calls: upgrade it to 0.7", final=True)
 
 
-class _Call(NamedTuple):
+class _SentAttempt(NamedTuple):
     on_end: OnEnd
     allows_effects: bool
     attempt: Attempt
@@ -76,8 +76,8 @@ class WorkerRunner(Runner):
         self.redact = redact
         self._send = send
         self._limits = limits
-        self._calls: dict[int, _Call] = {}
-        self._unsent: dict[int, _Call] = {}
+        self._calls: dict[int, _SentAttempt] = {}
+        self._unsent: dict[int, _SentAttempt] = {}
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self._last_id = 0
         self._is_draining = False
@@ -98,7 +98,7 @@ class WorkerRunner(Runner):
             allows_effects = not _hides_trace(attempt.delivery, shown[-1])
             attempt = replace(attempt, deliveries=shown, traceparent=None)
         self._last_id = call_id = self._last_id + 1
-        self._unsent[call_id] = _Call(on_end, allows_effects, attempt, (*shown, *following))
+        self._unsent[call_id] = _SentAttempt(on_end, allows_effects, attempt, (*shown, *following))
         self._send_calls()
         return partial(self._stop, call_id)
 

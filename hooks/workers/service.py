@@ -21,7 +21,7 @@ from hooks.execution.service import HookService
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX
 from hooks.ports import ClusterPort
 from hooks.replicated import worker_hooks
-from hooks.routing import Decision, Verdict
+from hooks.routing import Decision, RoutingVerdict
 from hooks.workers.runner import WorkerRunner
 from tremula.runtime.api.delivery import Delivery
 
@@ -118,7 +118,11 @@ class WorkerService(HookService):
     def _decide_filter(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
         """Show a filter only what the worker may read. The runner fails any other event."""
         shown = self._redact(delivery)
-        return Decision(Verdict.MATCH) if shown is None else self._filters.decide(handler, shown)
+        return (
+            Decision(RoutingVerdict.MATCH)
+            if shown is None
+            else self._filters.decide(handler, shown)
+        )
 
     def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
         """Decide whether a handler in `after` gets an event, and so has to be waited for.
@@ -127,4 +131,8 @@ class WorkerService(HookService):
         data.
         """
         is_whole = self._redact(delivery) is delivery
-        return super()._decide_awaited(handler, delivery) if is_whole else Decision(Verdict.MATCH)
+        return (
+            super()._decide_awaited(handler, delivery)
+            if is_whole
+            else Decision(RoutingVerdict.MATCH)
+        )

@@ -93,7 +93,7 @@ class _EffectUnit(NamedTuple):
         return (self.revision, *self.others)
 
 
-class Outcome(NamedTuple):
+class CheckpointOutcome(NamedTuple):
     """The results of a checkpoint besides its progress."""
 
     refused: list[list[Any]]  # [[partition, revision, code, detail], ...]
@@ -170,7 +170,7 @@ def record(
     effects: Any,
     chains: Any = None,
     rules: CommitRules | None = None,
-) -> Outcome | Rejection:
+) -> CheckpointOutcome | Rejection:
     """Apply a `checkpoint`, and return the outcomes of its events."""
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -217,7 +217,9 @@ def record(
         if each.revision not in refused_revisions
         and not stored[item.partition].ignores(each.revision)
     ]
-    return Outcome(refused + conflicts.rows, [letter for _, letter in letters], skipped, executed)
+    return CheckpointOutcome(
+        refused + conflicts.rows, [letter for _, letter in letters], skipped, executed
+    )
 
 
 def _settle_failures(

@@ -68,7 +68,7 @@ SUMMARIES_SINCE: Final = 4  # from this entry version a step scans summaries ins
 IMMEDIATE_SINCE: Final = 10  # from this one a replay of one event ends when it starts
 
 
-class Replay(NamedTuple):
+class ReplayRow(NamedTuple):
     """One row of `replays`."""
 
     id: int
@@ -128,7 +128,7 @@ def start(
         return capacity_problem
     replay_id = int(apply.connection.execute("SELECT next_replay_id FROM replay_state").get or 1)
     apply.connection.execute("INSERT OR REPLACE INTO replay_state VALUES(0, ?)", (replay_id + 1,))
-    replay = Replay(
+    replay = ReplayRow(
         id=replay_id,
         group_id=row.id,
         from_revision=from_revision,
@@ -216,7 +216,7 @@ def due(connection: apsw.Connection, elapsed_ms: int) -> list[int]:
     rows: Iterable[Any] = connection.execute(
         "SELECT * FROM replays WHERE state = 'running' ORDER BY id"
     )
-    return [replay.id for replay in map(Replay._make, rows) if replay.is_due(elapsed_ms)]
+    return [replay.id for replay in map(ReplayRow._make, rows) if replay.is_due(elapsed_ms)]
 
 
 def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
@@ -231,13 +231,13 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
     )  # fmt: skip
     listed: list[dict[str, Any]] = []
     for name, *columns in rows:
-        replay = Replay._make(columns)._asdict()
+        replay = ReplayRow._make(columns)._asdict()
         listed.append({"group": name, **{column: replay[column] for column in shown}})
     return listed
 
 
 def _select_events(
-    apply: Apply, replay: Replay, own: Pattern, allowed: int
+    apply: Apply, replay: ReplayRow, own: Pattern, allowed: int
 ) -> tuple[list[Event], int]:
     """Return the next events to replay, and the revision at which to continue.
 
@@ -277,7 +277,7 @@ def _select_events(
 
 
 def _select_events_legacy(
-    connection: apsw.Connection, replay: Replay, own: Pattern, allowed: int
+    connection: apsw.Connection, replay: ReplayRow, own: Pattern, allowed: int
 ) -> tuple[list[Event], int]:
     """Choose events as `_select_events` does, for entries of older releases."""
     narrowed = None if replay.pattern is None else Pattern(replay.pattern)
@@ -337,12 +337,12 @@ def _options_problem(options: Any) -> str | None:
     return None
 
 
-def _load(connection: apsw.Connection, replay_id: int) -> Replay | None:
+def _load(connection: apsw.Connection, replay_id: int) -> ReplayRow | None:
     row: Any = connection.execute("SELECT * FROM replays WHERE id = ?", (replay_id,)).fetchone()
-    return None if row is None else Replay._make(row)
+    return None if row is None else ReplayRow._make(row)
 
 
-def _store(connection: apsw.Connection, replay: Replay) -> None:
+def _store(connection: apsw.Connection, replay: ReplayRow) -> None:
     connection.execute(
         "INSERT OR REPLACE INTO replays VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", replay
     )

@@ -47,7 +47,7 @@ _STATUS: Final = (
 )
 
 
-class Status(NamedTuple):
+class SleepStatus(NamedTuple):
     """The state of an enrolled group, from which a node decides whether to join it."""
 
     name: str
@@ -176,23 +176,23 @@ def matching(apply: Apply, topic: str) -> Iterator[str]:
         yield from (name for (name,) in apply.connection.execute(query, (pattern,)))
 
 
-def status(connection: apsw.Connection, group: str) -> Status | None:
+def status(connection: apsw.Connection, group: str) -> SleepStatus | None:
     """Return the status of a group, or None if it is not enrolled."""
     row = connection.execute(
         f"{_STATUS} FROM consumer_groups AS g JOIN group_sleepers AS s ON s.group_id = g.id"
         " WHERE name = ?",
         (group,),
     ).fetchone()
-    return None if row is None else Status(*row)
+    return None if row is None else SleepStatus(*row)
 
 
-def runnable(connection: apsw.Connection) -> list[Status]:
+def runnable(connection: apsw.Connection) -> list[SleepStatus]:
     """Return the enrolled groups that are awake and not stopped."""
     rows = connection.execute(
         f"{_STATUS} FROM {_SLEEPERS} WHERE state > {ASLEEP}"
         f" AND NOT {group_settings.is_stopped_sql('s.group_id')}"
     )
-    return [Status(*row) for row in rows]
+    return [SleepStatus(*row) for row in rows]
 
 
 def awake(connection: apsw.Connection) -> list[str]:

@@ -16,7 +16,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.group_state import released_reservations, reservations
-from pubsub.group_state.reservations import Conflict, Span
+from pubsub.group_state.reservations import Conflict, KeySpan
 from tremula.events import sources
 from tremula.jobs.states import RUNNING
 from tremula.limits.keys import RESERVATION_COOLDOWN_MS_MAX, RESERVATION_MS_MAX
@@ -154,23 +154,23 @@ def _on_conflict(
     _record(apply, conflict, is_protected=reservations.reserve(apply, conflict))
 
 
-def _changed(apply: Apply, reads: dict[Span, read_sets.Read]) -> set[Span]:
+def _changed(apply: Apply, reads: dict[KeySpan, read_sets.Read]) -> set[KeySpan]:
     """Find out which reads have changed, by checking them separately."""
     if len(reads) == 1:
         return set(reads)
     ranges = [span for span in reads if span.is_range]
     parts = [[span] for span in reads if not span.is_range]
     parts += [[span] for span in ranges] if len(ranges) <= _SEPARATE_RANGES_MAX else [ranges]
-    changed: set[Span] = set()
+    changed: set[KeySpan] = set()
     for part in parts:
         if apply.run(read_sets.CHECK, [[reads[span] for span in part]]):
             changed.update(part)
     return changed
 
 
-def _span_of(read: read_sets.Read) -> Span:
+def _span_of(read: read_sets.Read) -> KeySpan:
     start, end = read_sets.bounds(read)
-    return Span(end is not None, start, end or "")
+    return KeySpan(end is not None, start, end or "")
 
 
 def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> None:

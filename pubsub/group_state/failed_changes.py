@@ -18,7 +18,7 @@ import msgpack
 
 from pubsub.apply import Apply
 from pubsub.group_state import dead_letter_copies
-from pubsub.group_state.job_tables import Job, find
+from pubsub.group_state.job_tables import JobRow, find
 from tremula.events.addressing import EVENT_TYPE, KEY_CHANGES
 from tremula.jobs.states import COMPLETED, DEAD, RUNNING
 from tremula.values.arguments import is_count
@@ -173,7 +173,7 @@ def admit_job(apply: Apply, group_id: int, job_id: int, *, force: bool) -> bool:
     return change is None or force or not change.is_superseded
 
 
-def end_job(apply: Apply, group_id: int, job_id: int, state: int) -> list[Job]:
+def end_job(apply: Apply, group_id: int, job_id: int, state: int) -> list[JobRow]:
     """Record the end of a job. Return the redriven jobs that it has overtaken, which must die."""
     connection = apply.connection
     if apply.version < SINCE:

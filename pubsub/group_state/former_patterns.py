@@ -19,7 +19,7 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.group_state import inheritance
 from pubsub.group_state.group_tables import Group
-from pubsub.group_state.inheritance import Position
+from pubsub.group_state.inheritance import GroupPosition
 from tremula.events.topics import compiled, pattern_covers, patterns_overlap, split_patterns
 from tremula.limits.events import GROUP_PATTERNS_MAX
 
@@ -29,7 +29,7 @@ class FormerPattern(NamedTuple):
 
     pattern: str
     until: int
-    position: Position
+    position: GroupPosition
 
     def includes(self, topic: str, revision: int) -> bool:
         return revision <= self.until and compiled(self.pattern).matches(topic)
@@ -45,7 +45,7 @@ def load(connection: apsw.Connection, group: str, after: int = 0) -> list[Former
     found = []
     for pattern, until, packed in rows:
         floors, *waiting = msgpack.unpackb(packed)
-        position = Position(max(floors), floors, frozenset(), dict(waiting))
+        position = GroupPosition(max(floors), floors, frozenset(), dict(waiting))
         found.append(FormerPattern(pattern, until, position))
     return found
 
@@ -71,7 +71,7 @@ def unread(
             yield name, pattern, floor
 
 
-def positions_for(apply: Apply, group: Group, pattern: str) -> list[Position]:
+def positions_for(apply: Apply, group: Group, pattern: str) -> list[GroupPosition]:
     """Return what a group has completed of a pattern, which it may have lost."""
     position = inheritance.position_of(apply.connection, group)
     known = _patterns_of(apply, group, position)
@@ -87,7 +87,7 @@ def merge(
     patterns: Collection[str],
     floor_max: int,
     omitted: Collection[str],
-) -> Position:
+) -> GroupPosition:
     """Make the patterns of `sources` the group's former ones, and return where it must restart."""
     by_pattern: dict[str, list[FormerPattern]] = {}
     completions: set[int] = set()
@@ -108,10 +108,12 @@ def merge(
     lowest = min([*floors, *waiting])
     needed = sum(each.until >= lowest for each in former)
     _store(apply, group, former[: needed + GROUP_PATTERNS_MAX])
-    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+    return GroupPosition(max([*floors, *completions]), floors, frozenset(completions), waiting)
 
 
-def _lowest(former: Sequence[FormerPattern], floor_max: int, resumed: Collection[str]) -> Position:
+def _lowest(
+    former: Sequence[FormerPattern], floor_max: int, resumed: Collection[str]
+) -> GroupPosition:
     """Return the lowest position of the patterns that are unfinished or `resumed`."""
     floors = [floor_max] * max((len(each.position.floors) for each in former), default=1)
     waiting: dict[int, int] = {}
@@ -121,10 +123,10 @@ def _lowest(former: Sequence[FormerPattern], floor_max: int, resumed: Collection
             floor = position.floors[number % len(position.floors)]
             if floor < until or pattern in resumed:
                 floors[number] = min(floors[number], floor)
-    return Position(max(floors), floors, frozenset(), waiting)
+    return GroupPosition(max(floors), floors, frozenset(), waiting)
 
 
-def _patterns_of(apply: Apply, group: Group, position: Position) -> Iterator[FormerPattern]:
+def _patterns_of(apply: Apply, group: Group, position: GroupPosition) -> Iterator[FormerPattern]:
     """Yield a group's current and former patterns, each with a position reached for it.
 
     A former pattern appears twice: as it was stored, and with the group's progress since then.

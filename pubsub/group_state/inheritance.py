@@ -60,7 +60,7 @@ TABLES_BY_GROUP: Final = (
 )
 
 
-class Position(NamedTuple):
+class GroupPosition(NamedTuple):
     """The events that a group has completed."""
 
     last_revision: int
@@ -87,10 +87,10 @@ class Fold(NamedTuple):
 
     partition: int
     mark: int
-    waiting: Mapping[int, int]  # as in `Position`
+    waiting: Mapping[int, int]  # as in `GroupPosition`
 
 
-NOTHING: Final = Position(0, (0,), frozenset())
+NOTHING: Final = GroupPosition(0, (0,), frozenset())
 
 
 def slot_of(key: str) -> int:
@@ -98,7 +98,7 @@ def slot_of(key: str) -> int:
     return partition_of(key, PARTITIONS_MAX)
 
 
-def inherited(connection: apsw.Connection, group: str, after: int = 0) -> Position:
+def inherited(connection: apsw.Connection, group: str, after: int = 0) -> GroupPosition:
     """Return a group's inherited position, or NOTHING if it covers no revision above `after`."""
     row = connection.execute(
         "SELECT last_revision, position FROM group_inheritances"
@@ -109,9 +109,9 @@ def inherited(connection: apsw.Connection, group: str, after: int = 0) -> Positi
 
 
 @lru_cache(8)  # with many waiting events, this takes milliseconds
-def _unpack(last_revision: int, packed: bytes) -> Position:
+def _unpack(last_revision: int, packed: bytes) -> GroupPosition:
     floors, completions, *waiting = msgpack.unpackb(packed, use_list=False)
-    return Position(last_revision, floors, frozenset(completions), dict(waiting))
+    return GroupPosition(last_revision, floors, frozenset(completions), dict(waiting))
 
 
 def _store(
@@ -196,12 +196,12 @@ def latecomers(connection: apsw.Connection, groups: Sequence[Group]) -> list[Gro
     return [group for group in groups if starts[group] > reached]
 
 
-def position_of(connection: apsw.Connection, group: Group) -> Position:
+def position_of(connection: apsw.Connection, group: Group) -> GroupPosition:
     """Return what a group has completed or inherited."""
     return union([stored_position(connection, group), inherited(connection, group.name)])
 
 
-def union(positions: Sequence[Position], partitions: int = 1) -> Position:
+def union(positions: Sequence[GroupPosition], partitions: int = 1) -> GroupPosition:
     """Return the events that any position covers, with at least so many floors."""
     # All counts are powers of two, so each of the finest partitions is part of one coarser one.
     finest = max(partitions, *(len(each.floors) for each in positions))
@@ -217,10 +217,12 @@ def union(positions: Sequence[Position], partitions: int = 1) -> Position:
         for revision, slot in position.waiting.items()
         if not any(each.covers_slot(slot, revision) for each in positions)
     }
-    return Position(max([*floors, *completions]), floors, frozenset(completions), waiting)
+    return GroupPosition(max([*floors, *completions]), floors, frozenset(completions), waiting)
 
 
-def rebuild(apply: Apply, group: Group, partitions: int, positions: Sequence[Position]) -> None:
+def rebuild(
+    apply: Apply, group: Group, partitions: int, positions: Sequence[GroupPosition]
+) -> None:
     """Give a group new partitions, in which all is completed that one of `positions` covers.
 
     Neither it nor its pending sources may have members.
@@ -257,11 +259,11 @@ def _end_pending(apply: Apply, group: Group) -> None:
     apply.connection.execute(query, (group.id,))
 
 
-def stored_position(connection: apsw.Connection, group: Group) -> Position:
+def stored_position(connection: apsw.Connection, group: Group) -> GroupPosition:
     """Return what a group has completed itself, without what it has inherited."""
     floors = [partition.floor for partition in tables.load_partitions(connection, group.id)]
     rows: list[Any] = connection.execute(
         "SELECT revision FROM group_completions WHERE group_id = ?", (group.id,)
     ).fetchall()
     completions = [revision for (revision,) in rows]
-    return Position(max(floors + completions), floors, frozenset(completions))
+    return GroupPosition(max(floors + completions), floors, frozenset(completions))

@@ -2,11 +2,11 @@
 
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from tremula.limits.events import JOB_FAILURES_MAX
 
 
-def store_error(apply: Apply, job: Job, error: str) -> None:
+def store_error(apply: Apply, job: JobRow, error: str) -> None:
     """Add an error to a job's history, with the log of its last attempt."""
     execute = apply.connection.execute
     log, last = execute(

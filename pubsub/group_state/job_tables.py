@@ -172,7 +172,7 @@ COLUMNS: Final = (
 )
 
 
-class Job(NamedTuple):
+class JobRow(NamedTuple):
     """A job without its content, as listings show it."""
 
     id: int
@@ -240,7 +240,7 @@ def waiting_names(connection: apsw.Connection, group: str) -> list[str]:
     return [str(name) for (name,) in rows]
 
 
-class Backlog(NamedTuple):
+class QueueBacklog(NamedTuple):
     """The jobs of a queue that are due but have not started."""
 
     ready: int
@@ -248,7 +248,7 @@ class Backlog(NamedTuple):
     oldest_ms: int  # the longest wait so far, without delays and backoff
 
 
-def backlog_of(connection: apsw.Connection, queue: str, wall_ms: int) -> Backlog:
+def backlog_of(connection: apsw.Connection, queue: str, wall_ms: int) -> QueueBacklog:
     """Measure a queue's backlog. This reads every job in it."""
     row: Any = connection.execute(
         "SELECT count(*) FILTER (WHERE state = ?1), count(*) FILTER (WHERE state = ?2),"
@@ -257,7 +257,7 @@ def backlog_of(connection: apsw.Connection, queue: str, wall_ms: int) -> Backlog
         " AND group_id = (SELECT id FROM consumer_groups WHERE name = ?4)",
         (READY, HELD, wall_ms, QUEUE_PREFIX + queue),
     ).get
-    return Backlog(*row)
+    return QueueBacklog(*row)
 
 
 def count_due(connection: apsw.Connection, queue: str) -> int:
@@ -269,7 +269,7 @@ def count_due(connection: apsw.Connection, queue: str) -> int:
     return int(connection.execute(query, (READY, HELD, QUEUE_PREFIX + queue)).get)
 
 
-class Content(NamedTuple):
+class SubmittedData(NamedTuple):
     """The submitted data of a job."""
 
     payload: bytes
@@ -292,11 +292,11 @@ def job_event_meta(
     )
 
 
-def find(connection: apsw.Connection, group_id: int, job_id: int) -> Job | None:
+def find(connection: apsw.Connection, group_id: int, job_id: int) -> JobRow | None:
     row = connection.execute(
         f"SELECT {COLUMNS} FROM jobs WHERE id = ? AND group_id = ?", (job_id, group_id)
     ).fetchone()
-    return None if row is None else Job(*row)
+    return None if row is None else JobRow(*row)
 
 
 def failures_of(connection: apsw.Connection, job_id: int) -> list[Failure]:
@@ -331,23 +331,23 @@ def moved_to(connection: apsw.Connection, queue: str, job_ids: list[int]) -> lis
     return [str(name).removeprefix(QUEUE_PREFIX) for (name,) in rows]
 
 
-def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> Job | None:
+def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> JobRow | None:
     """Return the unfinished job with this unique key, if any."""
     row = connection.execute(
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ? AND ended_ms IS NULL"
         " ORDER BY id DESC LIMIT 1",
         (group_id, unique_key),
     ).fetchone()
-    return None if row is None else Job(*row)
+    return None if row is None else JobRow(*row)
 
 
-def content_of(connection: apsw.Connection, job_id: int) -> Content:
+def content_of(connection: apsw.Connection, job_id: int) -> SubmittedData:
     """Load the content of an existing job."""
     packed = connection.execute("SELECT content FROM job_contents WHERE id = ?", (job_id,)).get
-    return Content(*msgpack.unpackb(packed))
+    return SubmittedData(*msgpack.unpackb(packed))
 
 
-def summary_of(connection: apsw.Connection, job_id: int) -> Content:
+def summary_of(connection: apsw.Connection, job_id: int) -> SubmittedData:
     """Load the content of an existing job for its outcome, which must not cost more for a large
     job. The payload and headers longer than a name may be missing."""
     packed = connection.execute(
@@ -355,7 +355,7 @@ def summary_of(connection: apsw.Connection, job_id: int) -> Content:
         " (SELECT content FROM job_contents WHERE id = ?1))",
         (job_id,),
     ).get
-    return Content(*msgpack.unpackb(packed))
+    return SubmittedData(*msgpack.unpackb(packed))
 
 
 def has_erased_content(connection: apsw.Connection, job_id: int) -> bool:
@@ -363,7 +363,7 @@ def has_erased_content(connection: apsw.Connection, job_id: int) -> bool:
     return bool(connection.execute(f"{IS_ERASED} AND id = ?", (job_id,)).get)
 
 
-def store_summary(connection: apsw.Connection, job_id: int, content: Content) -> None:
+def store_summary(connection: apsw.Connection, job_id: int, content: SubmittedData) -> None:
     """Store what `summary_of` returns for a large job."""
     headers = (content.headers or {}).items()
     short = {name: text for name, text in headers if len(text) <= NAME_BYTES_MAX}
@@ -371,7 +371,7 @@ def store_summary(connection: apsw.Connection, job_id: int, content: Content) ->
     connection.execute("INSERT INTO job_summaries VALUES(?, ?)", (job_id, packed))
 
 
-def store_content(connection: apsw.Connection, job_id: int, content: Content) -> int:
+def store_content(connection: apsw.Connection, job_id: int, content: SubmittedData) -> int:
     """Store the content of a job, and return its size in bytes."""
     packed = msgpack.packb(content)
     connection.execute("INSERT OR REPLACE INTO job_contents VALUES(?, ?)", (job_id, packed))
@@ -396,7 +396,9 @@ def edit(
     return True
 
 
-def replace_content(connection: apsw.Connection, group_id: int, job: Job, content: Content) -> None:
+def replace_content(
+    connection: apsw.Connection, group_id: int, job: JobRow, content: SubmittedData
+) -> None:
     """Store other content for a job, which then has no summary."""
     size_bytes = store_content(connection, job.id, content)
     connection.execute("DELETE FROM job_summaries WHERE id = ?", (job.id,))
@@ -443,7 +445,7 @@ def result_bytes_max(version: int) -> int:
     return RESULT_BYTES_MAX if version >= LARGE_RESULTS_SINCE else OLDER_RESULT_BYTES_MAX
 
 
-def deletable(connection: apsw.Connection, jobs: list[Job], version: int) -> list[Job]:
+def deletable(connection: apsw.Connection, jobs: list[JobRow], version: int) -> list[JobRow]:
     """Return as many of the first jobs as one command may delete.
 
     The limit is in bytes, because SQLite reads every page that it frees.

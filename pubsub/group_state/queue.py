@@ -39,7 +39,7 @@ from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, Pe
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_errors import store_error
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.worker_limits import MARK, WorkerLimits
 from tremula.events.event import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
 from tremula.jobs.backoff import Retries
@@ -400,7 +400,7 @@ class Queue(CompetingGroup):
         self.store()
         return requeued
 
-    def requeue(self, job: Job) -> bool:
+    def requeue(self, job: JobRow) -> bool:
         """Requeue a job, or return False if it is not dead. The caller stores the queue."""
         connection = self._apply.connection
         if not group_tables.delete_dead_letter(connection, self.id, job.id):
@@ -416,12 +416,12 @@ class Queue(CompetingGroup):
         self.dead_held -= 1
         return True
 
-    def cancel(self, job: Job) -> None:
+    def cancel(self, job: JobRow) -> None:
         """Cancel a job that is not running."""
         rates.withdraw(self._apply, job.id)
         self._end([job.id], CANCELLED)
 
-    def reschedule(self, job: Job, delay_ms: int) -> None:
+    def reschedule(self, job: JobRow, delay_ms: int) -> None:
         """Reschedule a waiting job to start after `delay_ms`.
 
         A failed job stays first for its key.
@@ -436,7 +436,7 @@ class Queue(CompetingGroup):
             self.release_keys(job.order_key, None)
 
     def change(
-        self, job: Job, priority: str | int | None = None, delay_ms: int | None = None
+        self, job: JobRow, priority: str | int | None = None, delay_ms: int | None = None
     ) -> bool:
         """Change the priority or start time of a waiting job.
 
@@ -454,7 +454,7 @@ class Queue(CompetingGroup):
             self.reschedule(job, delay_ms)
         return True
 
-    def make_ready(self, job: Job) -> None:
+    def make_ready(self, job: JobRow) -> None:
         """Make a job available to workers, unless its rate holds it."""
         self._apply.wakeups.ready_jobs += 1
         # A job with an order key joins its rate's line in a claim, once it is first of its key.
@@ -469,13 +469,13 @@ class Queue(CompetingGroup):
                 "INSERT OR REPLACE INTO job_ready_times VALUES(?, ?)", (job.id, self._apply.wall_ms)
             )
 
-    def _exceeds_max_age(self, job: Job, policy: dict[str, Any], delay_ms: int) -> bool:
+    def _exceeds_max_age(self, job: JobRow, policy: dict[str, Any], delay_ms: int) -> bool:
         """Check whether a job will exceed its maximum age after this delay."""
         age_max_ms = policy.get("max_age_ms")
         age_ms = self._apply.wall_ms - job.submitted_ms
         return age_max_ms is not None and age_ms + delay_ms > age_max_ms
 
-    def _schedule(self, job: Job, delay_ms: int | None, attempt: int) -> None:
+    def _schedule(self, job: JobRow, delay_ms: int | None, attempt: int) -> None:
         due_ms = None if delay_ms is None else self._apply.steady_ms + delay_ms
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, due_ms = ?, attempt = ?, held_by = NULL WHERE id = ?",
@@ -488,7 +488,7 @@ class Queue(CompetingGroup):
         if job.unique_key is not None:
             debounce_order.release_behind(self._apply, self.id, job.id)
 
-    def _dead_letter_job(self, job: Job, error: str) -> None:
+    def _dead_letter_job(self, job: JobRow, error: str) -> None:
         dead_letter = DeadLetter(job.id, job.attempt, error)
         self.dead_held += group_tables.store_dead_letters(
             self._apply, self.id, [(0, dead_letter)], copy=False
@@ -556,12 +556,12 @@ class Queue(CompetingGroup):
                 (unique_ms + apply.steady_ms - apply.wall_ms, job_id),
             )
 
-    def job(self, job_id: int) -> Job:
+    def job(self, job_id: int) -> JobRow:
         job = tables.find(self._apply.connection, self.id, job_id)
         assert job is not None, "the caller has leased or read it"
         return job
 
-    def store_job_failure(self, job: Job, error: str) -> None:
+    def store_job_failure(self, job: JobRow, error: str) -> None:
         """Count a failed attempt, and store its error."""
         statistics = self._apply.job_statistics
         statistics.record_failure(self.queue, job.name, job.started_ms, self._apply.wall_ms)

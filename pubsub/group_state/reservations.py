@@ -59,7 +59,7 @@ _COVERING: Final = (
 _COOLDOWN_GROWTH: Final = 4
 
 
-class Span(NamedTuple):
+class KeySpan(NamedTuple):
     """A key or a range."""
 
     is_range: bool
@@ -73,8 +73,8 @@ class Conflict(NamedTuple):
     source: str
     revision: int
     reserve_ms: int
-    writable: set[Span]  # what it has read, and has the permission to write
-    changed: set[Span]
+    writable: set[KeySpan]  # what it has read, and has the permission to write
+    changed: set[KeySpan]
 
     @property
     def run_ms(self) -> int:
@@ -164,23 +164,28 @@ def clear(apply: Apply) -> None:
     apply.connection.execute("DELETE FROM reservations")
 
 
-def _primary_keys(conflict: Conflict, spans: Iterable[Span]) -> list[tuple[Any, ...]]:
+def _primary_keys(conflict: Conflict, spans: Iterable[KeySpan]) -> list[tuple[Any, ...]]:
     return [(*span, conflict.source, conflict.is_slow) for span in sorted(spans)]
 
 
-def _load(apply: Apply, conflict: Conflict) -> dict[Span, _Row]:
+def _load(apply: Apply, conflict: Conflict) -> dict[KeySpan, _Row]:
     keys = _primary_keys(conflict, conflict.writable)
     found = apply.connection.executemany(f"SELECT * FROM reservations WHERE {_ONE}", keys)
-    return {Span._make(row[:3]): _Row._make(row[5:]) for row in found}
+    return {KeySpan._make(row[:3]): _Row._make(row[5:]) for row in found}
 
 
-def _delete(apply: Apply, conflict: Conflict, spans: set[Span]) -> None:
+def _delete(apply: Apply, conflict: Conflict, spans: set[KeySpan]) -> None:
     keys = _primary_keys(conflict, spans)
     apply.connection.executemany(f"DELETE FROM reservations WHERE {_ONE}", keys)
 
 
 def _store(
-    apply: Apply, conflict: Conflict, spans: set[Span], rows: dict[Span, _Row], *, conflicts: int
+    apply: Apply,
+    conflict: Conflict,
+    spans: set[KeySpan],
+    rows: dict[KeySpan, _Row],
+    *,
+    conflicts: int,
 ) -> None:
     execute, now_ms = apply.connection.execute, apply.elapsed_ms
     until_ms = now_ms + conflict.reserve_ms

@@ -22,8 +22,8 @@ import msgpack
 from pubsub import history, log
 from pubsub.event_summaries import SummaryCache
 from pubsub.group_state.group_tables import Group
-from pubsub.index.event_query import Source, ranges
-from pubsub.index.event_terms import TOPIC, Term
+from pubsub.index.event_query import IndexPart, ranges
+from pubsub.index.event_terms import TOPIC, IndexTerm
 from pubsub.lookup import EventLookup
 from tremula.events import ancestry
 from tremula.events.addressing import ADDRESSED, recipient
@@ -58,7 +58,7 @@ class _Matches(NamedTuple):
 
 def backlog(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     group: str,
     pattern: str,
     floor: int,
@@ -75,7 +75,7 @@ def backlog(
 
 def waiting_among(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     group: Group,
     floor: int,
     last: int | None,
@@ -104,7 +104,7 @@ def waiting_among(
 
 def _find(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     summaries: SummaryCache,
     group: str,
     pattern: str,
@@ -132,7 +132,7 @@ def _find(
 
 def _find_indexed(
     state: apsw.Connection,
-    source: Source,
+    source: IndexPart,
     topics: Sequence[str],
     group: str,
     pattern: str,
@@ -147,7 +147,7 @@ def _find_indexed(
             continue
         if topic == KEY_CHANGED and pattern != KEY_CHANGED:  # many, and only for hooks on keys
             continue
-        term = Term(TOPIC, topic)
+        term = IndexTerm(TOPIC, topic)
         found = source.revisions(term, first, last, BACKLOG_COUNTED_MAX, descending=False)
         examined = len(found)
         if topic in ADDRESSED:

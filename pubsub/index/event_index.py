@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.index.event_terms import REVISION_MASK, RecentIndex, Term
+from pubsub.index.event_terms import REVISION_MASK, IndexTerm, RecentIndex
 from tremula.limits.events import INDEX_RUN_TOPICS_BYTES_MAX, INDEX_RUN_TOPICS_MAX
 
 FORMAT: Final = 3
@@ -76,7 +76,7 @@ class Stretch(NamedTuple):
     last_revision: int
 
 
-class Run(NamedTuple):
+class PostingRun(NamedTuple):
     """A sorted list of postings on disk."""
 
     id: int
@@ -87,7 +87,7 @@ class Run(NamedTuple):
     stretches: tuple[Stretch, ...]  # sorted
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> "Run":
+    def from_row(cls, row: Sequence[Any]) -> "PostingRun":
         """Build a run from a row of the `SELECT_RUN` query."""
         number, level, first, last, blocks, stretches = row
         unpacked = tuple(Stretch(*each) for each in msgpack.unpackb(stretches))
@@ -103,7 +103,7 @@ class Run(NamedTuple):
         return [each for each in clipped if each]
 
 
-class Position(NamedTuple):
+class IndexPosition(NamedTuple):
     """The last revision in the runs, with data that identifies the event there."""
 
     cluster_id: str
@@ -123,28 +123,28 @@ def create(connection: apsw.Connection, cluster_id: str) -> None:
         connection.execute("INSERT INTO position VALUES(0, ?, 0, 0, 0)", (cluster_id,))
 
 
-def position(connection: apsw.Connection) -> Position | None:
+def position(connection: apsw.Connection) -> IndexPosition | None:
     """Return the position of the index, or None if the database has another format."""
     if connection.pragma("user_version") != FORMAT:
         return None
     row = connection.execute("SELECT cluster_id, revision, log_index, wall_ms FROM position")
-    return Position(*row.fetchone())  # type: ignore[misc]
+    return IndexPosition(*row.fetchone())  # type: ignore[misc]
 
 
-def runs(connection: apsw.Connection, first: int = 0, last: int = 1 << 62) -> list[Run]:
+def runs(connection: apsw.Connection, first: int = 0, last: int = 1 << 62) -> list[PostingRun]:
     """Return the live runs that overlap revisions `first` to `last`, oldest first."""
     rows = connection.execute(
         f"{SELECT_RUN} WHERE state = ? AND first_revision <= ? AND last_revision >= ?"
         " ORDER BY first_revision",
         (LIVE, last, first),
     )
-    return [Run.from_row(row) for row in rows]
+    return [PostingRun.from_row(row) for row in rows]
 
 
 class RunSource:
     """A run on disk."""
 
-    def __init__(self, connection: apsw.Connection, run: Run) -> None:
+    def __init__(self, connection: apsw.Connection, run: PostingRun) -> None:
         self.first_revision = run.first_revision
         self.last_revision = run.last_revision
         self._connection = connection
@@ -157,7 +157,7 @@ class RunSource:
         return None if packed is None else list(msgpack.unpackb(packed))
 
     def revisions(
-        self, term: Term, low: int, high: int, limit: int, *, descending: bool = False
+        self, term: IndexTerm, low: int, high: int, limit: int, *, descending: bool = False
     ) -> list[int]:
         """Return the revisions from `low` to `high` that may have the term.
 
@@ -193,7 +193,7 @@ class RunSource:
             del found[limit:]
         return found
 
-    def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
+    def among(self, term: IndexTerm, candidates: Sequence[int]) -> list[int]:
         """Return the candidates that may have the term. They must ascend within the run."""
         connection, run, number = self._connection, self._run, term.hash
         low, high = candidates[0], candidates[-1]
@@ -219,7 +219,7 @@ class RunSource:
                 found.append(revision)
         return found
 
-    def estimate(self, term: Term, low: int, high: int) -> int:
+    def estimate(self, term: IndexTerm, low: int, high: int) -> int:
         """Estimate how many revisions `revisions` would find, without reading them."""
         connection, run, number = self._connection, self._run, term.hash
         low, high = max(low, run.first_revision), min(high, run.last_revision)
@@ -259,16 +259,16 @@ def new_run(
     last: int,
     listed: bytes | None,
     stretches: Sequence[Stretch],
-) -> Run:
+) -> PostingRun:
     row = connection.execute(
         "INSERT INTO runs(state, level, first_revision, last_revision, blocks, topics, stretches)"
         " VALUES(?, ?, ?, ?, 0, ?, ?) RETURNING id",
         (state, level, first, last, listed, msgpack.packb(stretches)),
     ).get
-    return Run(int(row), level, first, last, 0, tuple(stretches))
+    return PostingRun(int(row), level, first, last, 0, tuple(stretches))
 
 
-def append(connection: apsw.Connection, run: Run, postings: list[int]) -> Run:
+def append(connection: apsw.Connection, run: PostingRun, postings: list[int]) -> PostingRun:
     """Append sorted postings to a run, in blocks of about equal size."""
     blocks = -(-len(postings) // BLOCK_POSTINGS)
     size = -(-len(postings) // blocks)
@@ -292,7 +292,7 @@ def mark_dead(connection: apsw.Connection, ids: Iterable[int]) -> None:
     connection.executemany("UPDATE runs SET state = ? WHERE id = ?", rows)
 
 
-def block_of(connection: apsw.Connection, run: Run, posting: int) -> int:
+def block_of(connection: apsw.Connection, run: PostingRun, posting: int) -> int:
     """Return the number of the block that would contain a posting."""
     found = connection.execute(
         "SELECT block FROM fences WHERE run = ? AND posting <= ? ORDER BY posting DESC LIMIT 1",

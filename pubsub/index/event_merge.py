@@ -22,7 +22,7 @@ from pubsub.index.event_index import (
     GROWING,
     LIVE,
     SELECT_RUN,
-    Run,
+    PostingRun,
     Stretch,
     append,
     block_of,
@@ -50,7 +50,7 @@ class Merger:
         self._connection = connection
         self._merges: dict[int, _Merge] = {}
         for row in connection.execute(f"{SELECT_RUN} WHERE state = ?", (GROWING,)).fetchall():
-            run = Run.from_row(row)
+            run = PostingRun.from_row(row)
             self._merges[run.level] = _Merge(connection, run)
         self._dead = [
             row[0]
@@ -111,7 +111,7 @@ class Merger:
         for level in range(LEVEL_MAX):
             if level + 1 in self._merges:
                 continue
-            neighbours: list[Run] = []
+            neighbours: list[PostingRun] = []
             for run in every:
                 alike = run.level == level and not self._is_merging(run)
                 # Postings omit the high bits of a revision, so those must be equal within a run.
@@ -122,7 +122,7 @@ class Merger:
                     self._merges[level + 1] = self._begin(neighbours)
                     break
 
-    def _begin(self, inputs: list[Run]) -> _Merge:
+    def _begin(self, inputs: list[PostingRun]) -> _Merge:
         listed: set[str] | None = set()
         for run in inputs:
             known = event_index.RunSource(self._connection, run).topics()
@@ -134,7 +134,7 @@ class Merger:
             run = new_run(self._connection, GROWING, level, first, last, topics, sorted(stretches))
         return _Merge(self._connection, run)
 
-    def _is_merging(self, run: Run) -> bool:
+    def _is_merging(self, run: PostingRun) -> bool:
         return any(merge.covers(run) for merge in self._merges.values())
 
     def _delete(self) -> None:
@@ -155,7 +155,7 @@ class Merger:
 class _Merge:
     """A running merge of adjacent runs."""
 
-    def __init__(self, connection: apsw.Connection, target: Run) -> None:
+    def __init__(self, connection: apsw.Connection, target: PostingRun) -> None:
         self._connection = connection
         self._target = target
         self._inputs = [
@@ -172,7 +172,7 @@ class _Merge:
         left = set(_join_stretches(self._inputs)).difference(target.stretches)
         self._readers += [_StretchReader(stretch, written) for stretch in left]
 
-    def covers(self, run: Run) -> bool:
+    def covers(self, run: PostingRun) -> bool:
         first, last = self._target.first_revision, self._target.last_revision
         return first <= run.first_revision and run.last_revision <= last
 
@@ -210,7 +210,7 @@ class _RunReader:
 
     __slots__ = ("_at", "_connection", "_next", "_postings", "_run", "last")
 
-    def __init__(self, connection: apsw.Connection, run: Run, written: int) -> None:
+    def __init__(self, connection: apsw.Connection, run: PostingRun, written: int) -> None:
         self._connection = connection
         self._run = run
         self._next = block_of(connection, run, written + 1)
@@ -238,7 +238,7 @@ class _RunReader:
         return postings[at : self._at]
 
 
-def _join_stretches(runs: Sequence[Run]) -> list[Stretch]:
+def _join_stretches(runs: Sequence[PostingRun]) -> list[Stretch]:
     """Return the stretches of adjacent runs, joining contiguous ones, longest first."""
     joined: list[Stretch] = []
     for number, first, last in sorted(stretch for run in runs for stretch in run.stretches):

@@ -23,7 +23,15 @@ import apsw
 from pubsub import log
 from pubsub.index import event_index
 from pubsub.index.event_index import RunSource
-from pubsub.index.event_terms import ACTOR, CAUSATION, CORRELATION, KEY, TOPIC, RecentIndex, Term
+from pubsub.index.event_terms import (
+    ACTOR,
+    CAUSATION,
+    CORRELATION,
+    KEY,
+    TOPIC,
+    IndexTerm,
+    RecentIndex,
+)
 from tremula.events.event import Event, Identifier
 from tremula.events.topics import Pattern
 from tremula.limits.events import QUERY_TOPICS_MAX, READ_BYTES_MAX
@@ -58,7 +66,7 @@ class Filter(NamedTuple):
             and (self.accepts is None or self.accepts(event))
         )
 
-    def terms(self) -> list[Term]:
+    def terms(self) -> list[IndexTerm]:
         """Return the exact terms. A pattern is expanded to topics later, for each index part."""
         values = (
             (KEY, self.key),
@@ -66,10 +74,10 @@ class Filter(NamedTuple):
             (CORRELATION, self.correlation_id),
             (CAUSATION, self.causation_id),
         )
-        return [Term(kind, value) for kind, value in values if value is not None]
+        return [IndexTerm(kind, value) for kind, value in values if value is not None]
 
 
-class Page(NamedTuple):
+class MatchPage(NamedTuple):
     """A page of matching events, in the requested order."""
 
     events: list[Event]
@@ -77,7 +85,7 @@ class Page(NamedTuple):
     newest_revision: int  # of the log that was read
 
 
-class Source(Protocol):
+class IndexPart(Protocol):
     """A part of the index: the terms of a range of revisions."""
 
     first_revision: int
@@ -87,14 +95,14 @@ class Source(Protocol):
         """Return all topics, or None if there are too many."""
 
     def revisions(
-        self, term: Term, low: int, high: int, limit: int, *, descending: bool
+        self, term: IndexTerm, low: int, high: int, limit: int, *, descending: bool
     ) -> list[int]:
         """See `RunSource.revisions`."""
 
-    def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
+    def among(self, term: IndexTerm, candidates: Sequence[int]) -> list[int]:
         """See `RunSource.among`."""
 
-    def estimate(self, term: Term, low: int, high: int) -> int:
+    def estimate(self, term: IndexTerm, low: int, high: int) -> int:
         """See `RunSource.estimate`."""
 
 
@@ -110,22 +118,22 @@ class RecentSource:
         return sorted(self._recent.topics)  # a single call, because the writer may add topics
 
     def revisions(
-        self, term: Term, low: int, high: int, limit: int, *, descending: bool
+        self, term: IndexTerm, low: int, high: int, limit: int, *, descending: bool
     ) -> list[int]:
         found = self._recent.revisions(term, low, high)
         return found[::-1] if descending else found
 
-    def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
+    def among(self, term: IndexTerm, candidates: Sequence[int]) -> list[int]:
         known = frozenset(self._recent.revisions(term, candidates[0], candidates[-1]))
         return [each for each in candidates if each in known]
 
-    def estimate(self, term: Term, low: int, high: int) -> int:
+    def estimate(self, term: IndexTerm, low: int, high: int) -> int:
         return len(self._recent.revisions(term, low, high))
 
 
-def sources(connection: apsw.Connection | None, recent: RecentIndex | None) -> list[Source]:
+def sources(connection: apsw.Connection | None, recent: RecentIndex | None) -> list[IndexPart]:
     """Return the parts of the index, oldest first. Queries scan what no part covers."""
-    found: list[Source] = []
+    found: list[IndexPart] = []
     reached = 0
     if connection is not None:
         for run in event_index.runs(connection):
@@ -139,7 +147,7 @@ def sources(connection: apsw.Connection | None, recent: RecentIndex | None) -> l
 
 def query(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     wanted: Filter,
     low: int,
     high: int,
@@ -148,7 +156,7 @@ def query(
     bytes_max: int,
     examined_max: int,
     descending: bool = False,
-) -> Page:
+) -> MatchPage:
     """Return one page of matching events from revision `low` to `high`, inclusive.
 
     The page has at most `limit` events, and at most `bytes_max` of stored size unless the first
@@ -166,7 +174,7 @@ def query(
                 continue
             if wanted.matches(event):
                 if events and event.size_bytes > bytes_left:
-                    return Page(events, event.revision, newest)
+                    return MatchPage(events, event.revision, newest)
                 events.append(event)
                 bytes_left -= event.size_bytes
                 if len(events) >= limit or bytes_left <= 0:
@@ -176,16 +184,16 @@ def query(
         examined += cost
         if examined >= examined_max:
             return _page(events, edge + step, low, high, newest)
-    return Page(events, None, newest)
+    return MatchPage(events, None, newest)
 
 
-def _page(events: list[Event], next_revision: int, low: int, high: int, newest: int) -> Page:
-    return Page(events, next_revision if low <= next_revision <= high else None, newest)
+def _page(events: list[Event], next_revision: int, low: int, high: int, newest: int) -> MatchPage:
+    return MatchPage(events, next_revision if low <= next_revision <= high else None, newest)
 
 
 def _search(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     wanted: Filter,
     low: int,
     high: int,
@@ -212,10 +220,10 @@ def _search(
 
 
 def ranges(
-    parts: Sequence[Source], low: int, high: int, *, descending: bool
-) -> list[tuple[int, int, Source | None]]:
+    parts: Sequence[IndexPart], low: int, high: int, *, descending: bool
+) -> list[tuple[int, int, IndexPart | None]]:
     """Split the revisions from `low` to `high` at the boundaries of the index parts."""
-    cut: list[tuple[int, int, Source | None]] = []
+    cut: list[tuple[int, int, IndexPart | None]] = []
     at = low
     for source in parts:
         first, last = max(source.first_revision, at), min(source.last_revision, high)
@@ -231,19 +239,19 @@ def ranges(
 
 
 def _clauses(
-    source: Source, exact: Sequence[Term], pattern: Pattern | None
-) -> list[list[Term]] | None:
+    source: IndexPart, exact: Sequence[IndexTerm], pattern: Pattern | None
+) -> list[list[IndexTerm]] | None:
     """Return term lists such that a match has one term of each, or None if the index cannot
     help."""
     clauses = [[term] for term in exact]
     if pattern is not None:
         segments = pattern.text.split(".")
         if "*" not in segments and ">" not in segments:
-            clauses.append([Term(TOPIC, pattern.text)])
+            clauses.append([IndexTerm(TOPIC, pattern.text)])
         else:
             known = source.topics() if pattern.text != ">" else None
             if known is not None:
-                matching = [Term(TOPIC, topic) for topic in known if pattern.matches(topic)]
+                matching = [IndexTerm(TOPIC, topic) for topic in known if pattern.matches(topic)]
                 if len(matching) <= QUERY_TOPICS_MAX and len(matching) < len(known):
                     clauses.append(matching)
     return clauses or None
@@ -251,8 +259,8 @@ def _clauses(
 
 def _candidates(
     state: apsw.Connection,
-    source: Source,
-    clauses: list[list[Term]],
+    source: IndexPart,
+    clauses: list[list[IndexTerm]],
     first: int,
     last: int,
     limit: int,
@@ -313,7 +321,7 @@ def _retained(state: apsw.Connection, ascending: list[int]) -> list[int]:
     return left
 
 
-def _narrow(source: Source, terms: list[Term], candidates: list[int]) -> list[int]:
+def _narrow(source: IndexPart, terms: list[IndexTerm], candidates: list[int]) -> list[int]:
     """Keep the candidates that have one of the terms, or all if reading them is as cheap."""
     looked_up = _estimate(source, terms, candidates[0], candidates[-1])
     if looked_up > event_index.BLOCK_POSTINGS * max(len(candidates), _BATCH_MIN):
@@ -324,7 +332,7 @@ def _narrow(source: Source, terms: list[Term], candidates: list[int]) -> list[in
     return [each for each in candidates if each in named]
 
 
-def _estimate(source: Source, terms: list[Term], low: int, high: int) -> int:
+def _estimate(source: IndexPart, terms: list[IndexTerm], low: int, high: int) -> int:
     return sum(source.estimate(term, low, high) for term in terms)
 
 
@@ -406,7 +414,7 @@ def _read_chunk(state: apsw.Connection, ascending: Sequence[int]) -> tuple[list[
 
 def trace(
     state: apsw.Connection,
-    parts: Sequence[Source],
+    parts: Sequence[IndexPart],
     correlation_id: Identifier,
     *,
     limit: int,

@@ -32,7 +32,7 @@ _SEEDS: Final = tuple(crc32(b"tremula %d" % kind) for kind in range(_KINDS))
 _HASH_MASK: Final = 0x3FFF_FFFF  # 30 bits: postings fit an SQLite integer, and hashes sort fast
 
 
-class Term(NamedTuple):
+class IndexTerm(NamedTuple):
     """A field value by which an event can be found."""
 
     kind: int
@@ -148,7 +148,7 @@ class RecentIndex:
         fits = revision - self.first_revision < RUN_EVENTS
         return self.newest is None or (fits and revision <= self.first_revision | REVISION_MASK)
 
-    def revisions(self, term: Term, low: int, high: int) -> list[int]:
+    def revisions(self, term: IndexTerm, low: int, high: int) -> list[int]:
         """Return the revisions that may have the term, in order. Safe to call from any thread."""
         number = term.hash
         if self.shared_terms[term.kind] == number:

@@ -18,7 +18,7 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.group_state import deadlines, fairness, job_definitions, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from tremula.jobs.defaults import UNIQUENESS, with_defaults
 from tremula.jobs.states import COMPLETED, HELD, READY, RUNNING, SCHEDULED, priority_of, rank_of
@@ -102,7 +102,7 @@ def _fill_slice(apply: Apply, group_id: int, after_id: int, last_id: int) -> int
     return end_id
 
 
-def _fill(apply: Apply, queue: Queue, job: Job, defaults: dict[str, Any]) -> None:
+def _fill(apply: Apply, queue: Queue, job: JobRow, defaults: dict[str, Any]) -> None:
     if job.attempt or apply.jobs.has_begun(job.id):
         defaults = {name: defaults[name] for name in defaults if name not in _ONLY_BEFORE_START}
     own = _options_of(apply.connection, job)
@@ -122,7 +122,7 @@ def _fill(apply: Apply, queue: Queue, job: Job, defaults: dict[str, Any]) -> Non
     _add_times(apply, queue, queue.job(job.id), added)
 
 
-def _options_of(connection: apsw.Connection, job: Job) -> dict[str, Any]:
+def _options_of(connection: apsw.Connection, job: JobRow) -> dict[str, Any]:
     """Reconstruct which options a job has, apart from its uniqueness."""
     tag, overrides = connection.execute(
         "SELECT (SELECT tag FROM job_tags WHERE id = ?1),"
@@ -143,7 +143,7 @@ def _options_of(connection: apsw.Connection, job: Job) -> dict[str, Any]:
     return options | {name: value for name, value in stored.items() if value is not None}
 
 
-def _add_policy(apply: Apply, queue: Queue, job: Job, policy: dict[str, Any]) -> None:
+def _add_policy(apply: Apply, queue: Queue, job: JobRow, policy: dict[str, Any]) -> None:
     if policy:
         content = tables.content_of(apply.connection, job.id)
         content.policy.update(policy)
@@ -152,7 +152,7 @@ def _add_policy(apply: Apply, queue: Queue, job: Job, policy: dict[str, Any]) ->
             tables.store_summary(apply.connection, job.id, content)
 
 
-def _place(apply: Apply, queue: Queue, job: Job, options: dict[str, Any]) -> None:
+def _place(apply: Apply, queue: Queue, job: JobRow, options: dict[str, Any]) -> None:
     """Store a job's keys, tenant and priority, which decide when it is dispatched.
 
     A held (blocked) job becomes ready, and the next claim checks it again.
@@ -181,7 +181,7 @@ def _place(apply: Apply, queue: Queue, job: Job, options: dict[str, Any]) -> Non
     )
 
 
-def _add_times(apply: Apply, queue: Queue, job: Job, added: dict[str, Any]) -> None:
+def _add_times(apply: Apply, queue: Queue, job: JobRow, added: dict[str, Any]) -> None:
     """Count the delay, the expiry and the deadline as if the job had been submitted with them."""
     query = "SELECT ready_ms FROM job_ready_times WHERE id = ?"
     ready_ms = apply.connection.execute(query, (job.id,)).get or job.submitted_ms

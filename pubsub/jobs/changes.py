@@ -15,7 +15,7 @@ from pubsub.consumer_groups import competing_leases
 from pubsub.group_state import deadlines, failed_changes, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_errors import store_error
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import backfill
 from pubsub.jobs.queues import unknown_queue
@@ -76,12 +76,12 @@ def _start_or_delete(apply: Apply, steady_ms: int) -> int:
         " LIMIT ?",
         (steady_ms, JOBS_DUE_MAX),
     ).fetchall()
-    jobs = [Job(*row[1:]) for row in rows]
+    jobs = [JobRow(*row[1:]) for row in rows]
     rows = rows[: len(tables.deletable(apply.connection, jobs, apply.version))]
     queues: dict[int, Queue] = {}
     expired: dict[int, list[int]] = {}
     for group_id, *row in rows:
-        job = Job(*row)
+        job = JobRow(*row)
         if job.state != SCHEDULED:
             expired.setdefault(group_id, []).append(job.id)
             continue
@@ -115,7 +115,7 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     deadline_ms = apply.elapsed_ms + (GRACE_MS if grace_ms is None else grace_ms)
     running: dict[Queue, set[int]] = {}
 
-    def action(current_queue: Queue, job: Job) -> bool:
+    def action(current_queue: Queue, job: JobRow) -> bool:
         if grace_ms != 0 and (is_requested := _request_cancel(apply, job)) is not None:
             return is_requested
         is_new = _mark_cancelled(apply, current_queue, job)
@@ -135,7 +135,7 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
 def retry(apply: Apply, queue: Any, job_ids: Any, force: Any = None) -> Any:
     """Apply `job.retry`: make dead and scheduled jobs ready, and return how many."""
 
-    def retry_now(found: Queue, job: Job) -> bool:
+    def retry_now(found: Queue, job: JobRow) -> bool:
         if job.state == DEAD:
             if not failed_changes.admit_job(apply, found.id, job.id, force=bool(force)):
                 return False
@@ -190,7 +190,7 @@ def report_progress(
     return not found.is_cancelling(job_id)
 
 
-def cancel_one(apply: Apply, queue: Queue, job: Job) -> None:
+def cancel_one(apply: Apply, queue: Queue, job: JobRow) -> None:
     """Cancel a job. The worker of a running job gets the default grace period."""
     if _request_cancel(apply, job) is not None:
         return
@@ -198,7 +198,7 @@ def cancel_one(apply: Apply, queue: Queue, job: Job) -> None:
         competing_leases.shorten(apply, queue, {job.id}, apply.elapsed_ms + GRACE_MS)
 
 
-def _request_cancel(apply: Apply, job: Job) -> bool | None:
+def _request_cancel(apply: Apply, job: JobRow) -> bool | None:
     """Ask a workflow to end itself, and return whether that request is new.
 
     Return None if the job has to be cancelled in the ordinary way.
@@ -207,7 +207,7 @@ def _request_cancel(apply: Apply, job: Job) -> bool | None:
     return apply.jobs.request_cancel(job.id) if is_active else None
 
 
-def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
+def _mark_cancelled(apply: Apply, queue: Queue, job: JobRow) -> bool:
     """Cancel a job, or ask its worker to stop. Returns False if that has already happened."""
     if job.ended_ms is not None or job.is_cancelling:
         return False
@@ -225,16 +225,16 @@ def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
     return True
 
 
-def load_job(apply: Apply, job_id: int) -> tuple[Queue, Job] | None:
+def load_job(apply: Apply, job_id: int) -> tuple[Queue, JobRow] | None:
     """Load a job of any queue, unless it was deleted."""
     query = f"SELECT group_id, {tables.COLUMNS} FROM jobs WHERE id = ?"
     row = apply.connection.execute(query, (job_id,)).get
-    return None if row is None else (_queue_by_id(apply, row[0]), Job(*row[1:]))
+    return None if row is None else (_queue_by_id(apply, row[0]), JobRow(*row[1:]))
 
 
 def load_jobs(
     apply: Apply, queue: Any, job_ids: Any, known: Queue | None = None
-) -> list[tuple[Queue, Job]] | Rejection:
+) -> list[tuple[Queue, JobRow]] | Rejection:
     """Load jobs by id, each with its current queue, which differs for a job that was moved.
 
     There is one `Queue` object per queue, and the caller must store it. `known` is one that the
@@ -263,7 +263,7 @@ def load_jobs(
 
 
 def _for_each_job(
-    apply: Apply, queue: Any, job_ids: Any, action: Callable[[Queue, Job], bool]
+    apply: Apply, queue: Any, job_ids: Any, action: Callable[[Queue, JobRow], bool]
 ) -> int | Rejection:
     found = load_jobs(apply, queue, job_ids)
     if isinstance(found, Rejection):

@@ -6,9 +6,9 @@ from typing import Any, Protocol
 import apsw
 
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_tables import COLUMNS, Job
+from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.jobs.queues import unknown_queue
-from pubsub.jobs.search import Condition, condition_of, register_functions
+from pubsub.jobs.search import SqlCondition, condition_of, register_functions
 from pubsub.wall_clock import correction_at
 from tremula.jobs.states import COMPLETED, NAMES, dropped_result_note
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -86,7 +86,7 @@ def listing(
     rows = search.page(f"group_id, {COLUMNS}", after, min(limit, READ_ROWS_MAX))
     offset_ms = correction_at(connection).offset_ms
     return [
-        {"queue": search.queues[group_id], **Job(*row).describe(offset_ms)}
+        {"queue": search.queues[group_id], **JobRow(*row).describe(offset_ms)}
         for group_id, *row in rows
     ]
 
@@ -125,7 +125,7 @@ class _Search:
     """The queries for valid filters."""
 
     def __init__(
-        self, connection: apsw.Connection, queues: dict[int, str], condition: Condition
+        self, connection: apsw.Connection, queues: dict[int, str], condition: SqlCondition
     ) -> None:
         self.queues = queues  # by group id
         self._connection = connection
@@ -189,7 +189,7 @@ def _readable_queues(connection: apsw.Connection, access: Access | None) -> dict
     }
 
 
-def _job(connection: apsw.Connection, queue: str, job_id: int) -> tuple[str, Job] | Rejection:
+def _job(connection: apsw.Connection, queue: str, job_id: int) -> tuple[str, JobRow] | Rejection:
     """Return a job and its current queue, which differs if the job was moved."""
     location = tables.locate(connection, queue, job_id)
     if location is not None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from pubsub.apply import Apply
 from pubsub.group_state import debounce_order, fairness, rates
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import changes
 from pubsub.jobs.queues import is_full
@@ -59,7 +59,7 @@ def move(apply: Apply, queue: Any, job_ids: Any, to: Any) -> int | Rejection:
     return len(movable)
 
 
-def _move(apply: Apply, source: Queue, target: Queue, job: Job) -> None:
+def _move(apply: Apply, source: Queue, target: Queue, job: JobRow) -> None:
     """Move one job, and wake the jobs of the source queue that it has blocked.
 
     A held (blocked) job becomes ready, because the target checks its keys again. `turn` is its

@@ -6,7 +6,7 @@ from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables, leasing_groups
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_tables import COLUMNS, Job
+from pubsub.group_state.job_tables import COLUMNS, JobRow
 from pubsub.group_state.queue import Queue
 from pubsub.jobs.queues import unknown_queue
 from tremula.jobs.states import DEAD, RUNNING
@@ -26,7 +26,7 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
         (found.id, RUNNING, JOBS_CHANGED_MAX),
     ).fetchall()
-    chosen = tables.deletable(connection, [Job(*row) for row in rows], apply.version)
+    chosen = tables.deletable(connection, [JobRow(*row) for row in rows], apply.version)
     if jobs <= JOBS_CHANGED_MAX and len(chosen) == len(rows):
         tables.delete_queue(connection, found.id)
         row = group_tables.load_group(connection, found.name)

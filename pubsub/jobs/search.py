@@ -106,14 +106,14 @@ _CONTENT_FILTERS: Final = {
 _CHOICES: Final = {"state": NAMES, "order": ("oldest", "newest")}
 
 
-class Condition(NamedTuple):
+class SqlCondition(NamedTuple):
     """An SQL expression and its named parameters."""
 
     sql: str
     values: dict[str, Any]
 
 
-def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> Condition | Rejection:
+def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> SqlCondition | Rejection:
     """Combine all filters. For a restricted caller, the connection must have the function
     `may_read_content(group_id, id)`."""
     for name, value in filters.items():
@@ -136,7 +136,7 @@ def condition_of(filters: dict[str, Any], *, is_restricted: bool) -> Condition |
     if "text" in filters:
         values["all_bytes"] = bytes(range(256))
         values.update(_json_spellings(filters["text"]))
-    return Condition(" AND ".join(clauses), values)
+    return SqlCondition(" AND ".join(clauses), values)
 
 
 def _json_spellings(text: str) -> dict[str, str]:

@@ -15,7 +15,7 @@ from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import deadlines, fairness, job_definitions, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
-from pubsub.group_state.job_tables import Content, Job
+from pubsub.group_state.job_tables import JobRow, SubmittedData
 from pubsub.group_state.queue import Queue
 from pubsub.jobs import no_defaults
 from pubsub.jobs.backfill import record_overrides
@@ -79,7 +79,7 @@ def submit(
     elif defaults := job_definitions.defaults_of(apply.connection, group_id, name):
         options = with_defaults(options, defaults, name, payload)
     if not options:
-        content = Content(payload, content_type, headers, {}, apply.meta)
+        content = SubmittedData(payload, content_type, headers, {}, apply.meta)
         return _insert(apply, group_id, (queue, name), 0, options, content)
     delay_ms = _delay_ms(apply, options)
     if delay_ms > DELAY_MS_MAX:
@@ -104,7 +104,9 @@ def submit(
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
     if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
         policy["unique_ms"] = options["unique_ms"]
-    content = Content(payload, content_type, headers, policy, chains.meta_after(apply, delay_ms))
+    content = SubmittedData(
+        payload, content_type, headers, policy, chains.meta_after(apply, delay_ms)
+    )
     result = _insert(apply, group_id, (queue, name), delay_ms, options, content)
     if latest_ms is not None and not isinstance(result, Rejection):
         apply.connection.execute("INSERT INTO job_debounces VALUES(?, ?)", (result[0], latest_ms))
@@ -117,7 +119,7 @@ def _insert(
     names: tuple[str, str],
     delay_ms: int,
     options: dict[str, Any],
-    content: Content,
+    content: SubmittedData,
 ) -> list[Any] | Rejection:
     execute = apply.connection.execute
     if is_full(apply.connection, group_id, 1, len(content.payload)):
@@ -181,7 +183,9 @@ def _set_limits(
             queue.make_ready(job)
 
 
-def _debounce(apply: Apply, known: Job | None, options: dict[str, Any]) -> tuple[str | None, int]:
+def _debounce(
+    apply: Apply, known: JobRow | None, options: dict[str, Any]
+) -> tuple[str | None, int]:
     """Return the `if_exists` for a debounced submission, and its latest start on the steady clock.
 
     With None, the existing job stays as it is, and the new one begins another period.
@@ -204,7 +208,7 @@ def _debounce(apply: Apply, known: Job | None, options: dict[str, Any]) -> tuple
 
 def _find_duplicate(
     apply: Apply, group_id: int, unique_key: str | None, unique_ms: int | None
-) -> Job | None:
+) -> JobRow | None:
     """Return the job that holds the unique key: one that is unfinished, or was submitted within the
     window. The key is never released explicitly, because the job's row shows whether it is free."""
     if unique_key is None:
@@ -218,17 +222,17 @@ def _find_duplicate(
         (group_id, unique_key, apply.wall_ms - unique_ms),
     ).fetchone()
     if row is not None:
-        return Job(*row)
+        return JobRow(*row)
     row = apply.connection.execute(
         f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
         " ORDER BY ended_ms DESC, id DESC LIMIT 1",
         (group_id, unique_key),
     ).fetchone()
-    return Job(*row) if row is not None and apply.jobs.keeps_unique_key(row[0]) else None
+    return JobRow(*row) if row is not None and apply.jobs.keeps_unique_key(row[0]) else None
 
 
 def _resolve_duplicate(
-    apply: Apply, group_id: int, known: Job, delay_ms: int, if_exists: str
+    apply: Apply, group_id: int, known: JobRow, delay_ms: int, if_exists: str
 ) -> list[Any] | Rejection | None:
     """Apply `if_exists` and return the result, or None if a new job must be inserted.
 

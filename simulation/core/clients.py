@@ -14,7 +14,7 @@ from tremula.errors import DefiniteError, TremulaError
 TIMEOUT_S = 3.0
 
 
-class Client:
+class CoreClient:
     """Writes and reads registers on a random node, which may not be the leader."""
 
     def __init__(self, world: Hosts, number: int) -> None:

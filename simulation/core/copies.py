@@ -15,7 +15,7 @@ from simulation.core.hosts import Hosts
 from simulation.core.process import Process
 from simulation.core.toy import ToyState
 from simulation.fault_scenarios import Script, cut_between, heal_between
-from simulation.stage import Stage
+from simulation.stage import FaultStage
 
 
 class _Copy(NamedTuple):
@@ -23,7 +23,7 @@ class _Copy(NamedTuple):
     state: ToyState
 
 
-def move_disks(world: Hosts, stage: Stage, random: Random) -> Script:
+def move_disks(world: Hosts, stage: FaultStage, random: Random) -> Script:
     """Move some or all nodes to new disks at once. They lose nothing, but cannot know that."""
     names = random.sample(list(stage.names), random.choice([1, 2, len(stage.names)]))
     for name in names:
@@ -35,7 +35,7 @@ def move_disks(world: Hosts, stage: Stage, random: Random) -> Script:
         stage.start(name)
 
 
-def restore_old_copy(world: Hosts, stage: Stage, random: Random) -> Script:
+def restore_old_copy(world: Hosts, stage: FaultStage, random: Random) -> Script:
     """Let a bare majority continue, and replace one of its directories with an earlier copy. That
     node then meets only the minority, which may include a deposed leader."""
     names = random.sample(list(stage.names), len(stage.names))
@@ -66,7 +66,7 @@ def restore_old_copy(world: Hosts, stage: Stage, random: Random) -> Script:
         heal_between(stage, [name], stage.others(name))
 
 
-def _restore(world: Hosts, stage: Stage, process: Process, copy: _Copy) -> None:
+def _restore(world: Hosts, stage: FaultStage, process: Process, copy: _Copy) -> None:
     stage.crash(process.name)
     # No protocol survives a node that still counts on a forgotten vote or acknowledgement.
     relying = [each.name for each in world.processes.values() if _relies(each, process.name, copy)]

@@ -10,7 +10,7 @@ from simulation.core.hosts import Hosts
 from simulation.core.process import Crashed
 from simulation.fault_scenarios import Script, cut_between, heal_between
 from simulation.faults import Faults
-from simulation.stage import Stage
+from simulation.stage import FaultStage
 
 
 class CoreFaults(Faults):
@@ -65,7 +65,7 @@ class CoreFaults(Faults):
         heal_between(stage, with_leader, rest)
 
 
-class CoreStage(Stage):
+class CoreStage(FaultStage):
     """The processes of a core-level run."""
 
     def __init__(self, world: Hosts) -> None:

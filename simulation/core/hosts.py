@@ -9,9 +9,9 @@ from typing import Any
 
 from cluster.core.raft import peers
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import CLOCK_NOTE, Timing
+from cluster.core.raft.consensus import CLOCK_NOTE, RaftTiming
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.membership import Member, Membership
 from simulation.core.checkers import Checker
 from simulation.core.disk import DurableLog, SimulatedLog
@@ -34,13 +34,13 @@ class Hosts:
 
     faults: Faults
     core_class: type[Core]
-    driver_class: type[Driver]
+    driver_class: type[RaftDriver]
     is_fsync_reliable: bool
 
     def __init__(self, random: Random, options: Options, nodes: int, trace: Trace | None) -> None:
         self.random = random
         self.options = options
-        self.timing = Timing()
+        self.timing = RaftTiming()
         self.now = 0.0
         self.checker = Checker()
         self.history = History()

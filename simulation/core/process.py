@@ -12,9 +12,9 @@ from random import Random
 from typing import Protocol
 
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import Timing
+from cluster.core.raft.consensus import RaftTiming
 from cluster.core.raft.core import Bounds, Core
-from cluster.core.raft.driver import BATCH_S_MAX, BackgroundCommit, Driver
+from cluster.core.raft.driver import BATCH_S_MAX, BackgroundCommit, RaftDriver
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import Hello
@@ -36,7 +36,7 @@ class ProcessEnvironment(Protocol):
 
     checker: Checker
     core_class: type[Core]
-    driver_class: type[Driver]
+    driver_class: type[RaftDriver]
     faults: Faults
     invariants: Invariants
     is_fsync_reliable: bool
@@ -47,7 +47,7 @@ class ProcessEnvironment(Protocol):
     random: Random
     responses: Responses
     true_time: TrueTime
-    timing: Timing
+    timing: RaftTiming
 
     def at(self, time: float, action: Callable[[], None]) -> None: ...
     def after(self, delay: float, action: Callable[[], None]) -> None: ...
@@ -74,7 +74,7 @@ class Process:
         self.skew_ms = 0
         self.timers_late_s = 0.0
         self.core: Core | None = None
-        self.driver: Driver | None = None
+        self.driver: RaftDriver | None = None
         self.inbox: deque[tuple[str, Message]] = deque()
         self.busy_until = 0.0
         self.frozen_until = 0.0

@@ -13,10 +13,10 @@ from dataclasses import replace
 from random import Random
 
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from simulation import linearizability
 from simulation.core.churn import Churn
-from simulation.core.clients import Client
+from simulation.core.clients import CoreClient
 from simulation.core.faults import CoreFaults, CoreStage
 from simulation.core.hosts import Hosts
 from simulation.faults import draw_fault_schedule
@@ -37,7 +37,7 @@ class World(Hosts):
         nodes: int,
         *,
         core_class: type[Core] = Core,
-        driver_class: type[Driver] = Driver,
+        driver_class: type[RaftDriver] = RaftDriver,
         options: Options | None = None,
         honest: bool = True,
         kept: Collection[int] | None = None,
@@ -50,7 +50,7 @@ class World(Hosts):
         self.core_class = core_class
         self.driver_class = driver_class
         self.is_fsync_reliable = honest
-        self.clients = [Client(self, number) for number in range(self.options.clients)]
+        self.clients = [CoreClient(self, number) for number in range(self.options.clients)]
         self.fault_schedule = draw_fault_schedule(self.random, self.options)
         self.faults = CoreFaults(CoreStage(self), self.fault_schedule, kept)
         self.churn = Churn(self)

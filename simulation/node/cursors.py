@@ -45,7 +45,7 @@ FROM consumer_groups JOIN group_sleepers ON group_id = id WHERE state != {ACTIVE
 """
 
 
-class Partition(NamedTuple):
+class PartitionColumns(NamedTuple):
     """The checked columns of a partition."""
 
     token: int
@@ -54,13 +54,13 @@ class Partition(NamedTuple):
     completions: int  # above the floor
 
 
-class Group(NamedTuple):
+class GroupColumns(NamedTuple):
     """The checked columns of a group."""
 
     name: str
     token: int
     counts: tuple[int, int]  # completed, dead
-    partitions: dict[int, Partition]
+    partitions: dict[int, PartitionColumns]
     competing: CompetingState | None = None
     is_unstored: bool = False  # asleep or only woken; `SleeperChecker` checks its floor
 
@@ -75,7 +75,7 @@ class Claim(NamedTuple):
     floor: int
 
 
-class Step(NamedTuple):
+class GroupChanges(NamedTuple):
     """The changes to groups that some entries request."""
 
     moves: frozenset[str]  # groups that are sought or removed
@@ -92,7 +92,7 @@ class CursorChecker:
 
     def __init__(self) -> None:
         self.index = 1
-        self.groups: dict[int, Group] = {}  # by id: no id is used twice
+        self.groups: dict[int, GroupColumns] = {}  # by id: no id is used twice
         self._newest_id = 0
         self._sleepers = SleeperChecker()
 
@@ -115,7 +115,7 @@ class CursorChecker:
             step = step._replace(defined=step.defined.union(*heirs))
             self.check(step, read_groups(connection))
 
-    def check(self, step: Step, after: dict[int, Group]) -> None:
+    def check(self, step: GroupChanges, after: dict[int, GroupColumns]) -> None:
         """Check that a step changed only what it was allowed to."""
         for group_id, group in self.groups.items():
             if group_id in after:
@@ -132,23 +132,23 @@ class CursorChecker:
         self.groups = after
 
 
-def read_groups(connection: apsw.Connection) -> dict[int, Group]:
+def read_groups(connection: apsw.Connection) -> dict[int, GroupColumns]:
     """Read all groups of a state, except those of queues."""
-    groups: dict[int, Group] = {}
+    groups: dict[int, GroupColumns] = {}
     for group_id, name, last, completed, dead, number, *partition in connection.execute(_ROWS):
         group = groups.get(group_id)
         if group is None:
-            group = groups[group_id] = Group(name, last, (completed, dead), {})
-        group.partitions[number] = Partition(*partition)
+            group = groups[group_id] = GroupColumns(name, last, (completed, dead), {})
+        group.partitions[number] = PartitionColumns(*partition)
     for group_id, name, last, completed, dead, count, floor in connection.execute(_UNSTORED):
-        partitions = dict.fromkeys(range(count), Partition(0, None, floor, 0))
-        groups[group_id] = Group(name, last, (completed, dead), partitions, is_unstored=True)
+        partitions = dict.fromkeys(range(count), PartitionColumns(0, None, floor, 0))
+        groups[group_id] = GroupColumns(name, last, (completed, dead), partitions, is_unstored=True)
     for group_id, competing in read_competing(connection).items():
         groups[group_id] = groups[group_id]._replace(competing=competing)
     return groups
 
 
-def step_of(entries: Sequence[LogEntry]) -> Step:
+def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
     """Collect the changes to groups that `entries` request."""
     moves: list[str] = []
     defined: list[str] = []
@@ -171,7 +171,7 @@ def step_of(entries: Sequence[LogEntry]) -> Step:
             skips.append((args[0], args[1]))
         elif name == "group.advance":
             advances += [(args[0], Idle(*reader)) for reader in args[1]]
-    return Step(
+    return GroupChanges(
         frozenset(moves),
         claims,
         answers,
@@ -215,7 +215,7 @@ def _operations(entries: Iterable[LogEntry]) -> Iterator[tuple[str, list]]:  # t
                     yield as_settle(*operations.unwrapped(operation[2], operation[3]))
 
 
-def _check_group(before: Group, after: Group, step: Step) -> None:
+def _check_group(before: GroupColumns, after: GroupColumns, step: GroupChanges) -> None:
     name = before.name
     tokens = [partition.token for partition in after.partitions.values() if partition.owner]
     if len(set(tokens)) != len(tokens) or max(tokens, default=0) > after.token:
@@ -244,7 +244,9 @@ def _check_group(before: Group, after: Group, step: Step) -> None:
         raise Violation(f"group {name} counts {after.counts}, all checkpoints were fenced")
 
 
-def _check_competing_group(before: Group, after: Group, step: Step, *, moved: bool) -> None:
+def _check_competing_group(
+    before: GroupColumns, after: GroupColumns, step: GroupChanges, *, moved: bool
+) -> None:
     name, now = before.name, after.competing
     if now is None or before.competing is None:
         raise Violation(f"group {name} has no cursor any more")
@@ -261,7 +263,9 @@ def _check_competing_group(before: Group, after: Group, step: Step, *, moved: bo
             raise Violation(f"the floor of {name} went from {old_floor} back to {partition.floor}")
 
 
-def _advances(step: Step, group: str, before: Partition, claims: list[Claim]) -> list[Claim]:
+def _advances(
+    step: GroupChanges, group: str, before: PartitionColumns, claims: list[Claim]
+) -> list[Claim]:
     """Return the advances that a partition's floor can have reached, as claims."""
     floor, found = max([before.floor, *(claim.floor for claim in claims)]), []
     for to, reader in step.advances:
@@ -270,7 +274,7 @@ def _advances(step: Step, group: str, before: Partition, claims: list[Claim]) ->
     return found
 
 
-def _is_valid(claim: Claim, before: Partition) -> bool:
+def _is_valid(claim: Claim, before: PartitionColumns) -> bool:
     """Return whether the claim can be the owner's. A later token may stem from the same step."""
     if claim.token == before.token:
         return claim.member == before.owner
@@ -278,7 +282,12 @@ def _is_valid(claim: Claim, before: Partition) -> bool:
 
 
 def _check_partition(
-    where: str, before: Partition, after: Partition, valid: list[Claim], *, skipped: bool
+    where: str,
+    before: PartitionColumns,
+    after: PartitionColumns,
+    valid: list[Claim],
+    *,
+    skipped: bool,
 ) -> None:
     # A group that sleeps and is stored again in one step has partitions without owners or tokens.
     if after.token < before.token and (after.token or after.owner):

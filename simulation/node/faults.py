@@ -13,7 +13,7 @@ from simulation.fault_scenarios import Script
 from simulation.faults import CONDITION_TIMEOUT_S, Faults
 from simulation.node.machine import Infrastructure, Machine
 from simulation.options import Options
-from simulation.stage import Stage
+from simulation.stage import FaultStage
 from simulation.trace import Trace
 from simulation.triggered_faults import TRIGGERS
 
@@ -174,7 +174,7 @@ class FaultTarget(Protocol):
     def record(self, who: str, what: str) -> None: ...
 
 
-class NodeStage(Stage):
+class NodeStage(FaultStage):
     """The machines of a node-level run."""
 
     def __init__(self, world: FaultTarget) -> None:

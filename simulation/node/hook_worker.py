@@ -12,13 +12,13 @@ from tremula.client import Client
 from tremula.client.connection.link import Link
 from tremula.errors import TremulaError, from_wire
 from tremula.groups import worker_session as messages
-from tremula.groups.worker_session import Refusal
+from tremula.groups.worker_session import HookRefusal
 from tremula.protocol import NO_REQUEST
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome, outcome_to_wire
-from tremula.runtime.runner.protocol import DONE, RUN, STOP, Request
+from tremula.runtime.runner.protocol import DONE, RUN, STOP, AttemptRequest
 
-Handle = Callable[[Request, Delivery], Awaitable[Outcome]]
+Handle = Callable[[AttemptRequest, Delivery], Awaitable[Outcome]]
 
 
 class HookWorker:
@@ -26,7 +26,7 @@ class HookWorker:
     has lost its node."""
 
     def __init__(self, hooks: Sequence[dict[str, Any]], handle: Handle) -> None:
-        self.refusals: dict[str, Refusal] = {}
+        self.refusals: dict[str, HookRefusal] = {}
         self.standby: dict[str, str | None] = {}
         self.is_ready = False
         self.has_ended = False
@@ -74,7 +74,7 @@ class HookWorker:
             if kind == RUN:
                 call_id, request = fields
                 self._running[call_id] = trio.CancelScope(deadline=self._lease_until)
-                self._nursery.start_soon(self._attempt, call_id, Request(*request))
+                self._nursery.start_soon(self._attempt, call_id, AttemptRequest(*request))
             elif kind == STOP and fields[0] in self._running:
                 self._running[fields[0]].cancel()
             elif kind == messages.LEASE:
@@ -85,7 +85,7 @@ class HookWorker:
             elif kind == messages.ATTACHED:
                 heartbeat_ms, refusals, _ = fields
                 self._heartbeat_s = heartbeat_ms / 1000
-                self.refusals = {each.name: each for each in map(Refusal._make, refusals)}
+                self.refusals = {each.name: each for each in map(HookRefusal._make, refusals)}
                 self.send(messages.BEGUN)
             elif kind == messages.STANDBY:
                 name, reason = fields
@@ -102,7 +102,7 @@ class HookWorker:
     def take_change(self, kind: str, partition: int, token: int) -> None:
         """The node keeps track of the partitions."""
 
-    async def _attempt(self, call_id: int, request: Request) -> None:
+    async def _attempt(self, call_id: int, request: AttemptRequest) -> None:
         outcome = None
         with self._running[call_id]:
             await trio.lowlevel.checkpoint()

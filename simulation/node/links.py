@@ -24,7 +24,7 @@ from tremula.net.byte_session import PeerIdentity
 from tremula.net.channel import CONNECT_TIMEOUT_S
 from tremula.net.connecting import ATTEMPT_EVERY_S
 from tremula.net.dialer import Session
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
 from tremula.net.tls import Subject
 
@@ -111,7 +111,7 @@ class SimulatedSession:
 
     def __init__(self, links: Links, host: str, peer: str) -> None:
         self.host = host
-        kind = Kind.CLIENT if peer.startswith("client-") else Kind.NODE
+        kind = HolderKind.CLIENT if peer.startswith("client-") else HolderKind.NODE
         key_id = links.key_ids.get(peer, "")
         subject = Subject(name=peer, kind=kind, key_id=key_id) if links.has_certificates else None
         self.peer = PeerIdentity(f"{peer}:0", subject)

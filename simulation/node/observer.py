@@ -24,7 +24,7 @@ from cluster.core.raft.log import Change, LogEntry
 from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
 from cluster.core.raft.sqlite_log import SqliteLog
-from cluster.core.storage.datadir import Identity
+from cluster.core.storage.datadir import DirectoryIdentity
 from pubsub.log import Batch
 from simulation.invariants import Invariants
 from simulation.node import apply_cost
@@ -110,7 +110,7 @@ class Observer:
         self._cursors = CursorChecker()
         self.true_time = TrueTime()
         self.archive = Archive(lambda: trio.current_time() + self.true_time.slept_ms / 1000)
-        self.identity: Identity | None = None  # of the first node that opened its state
+        self.identity: DirectoryIdentity | None = None  # of the first node that opened its state
         self._founders = dict.fromkeys(founders, "")  # the uid of each one's first directory
         self.invariants = Invariants(
             self._disks, self._founders, trio.current_time, EPOCH_MS, note, self.true_time

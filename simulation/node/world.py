@@ -46,7 +46,7 @@ from simulation.node.workloads.incoming_webhooks import IncomingWebhooks
 from simulation.node.workloads.interference import Resends, Rollbacks
 from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
-from simulation.node.workloads.leases import Leases
+from simulation.node.workloads.leases import LeasesWorkload
 from simulation.node.workloads.locks import Locks
 from simulation.node.workloads.mirrors import Mirrors
 from simulation.node.workloads.operator import Operator
@@ -66,14 +66,14 @@ from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.schedule_files import ScheduleFiles
 from simulation.node.workloads.schedules import Schedules
 from simulation.node.workloads.scopes import Scopes
-from simulation.node.workloads.series import Series
+from simulation.node.workloads.series import SeriesWorkload
 from simulation.node.workloads.shared_keys import SharedKeys
 from simulation.node.workloads.subscribers import Subscribers
 from simulation.node.workloads.tokens import Tokens
 from simulation.node.workloads.transactions import Transactions
 from simulation.node.workloads.ttl import Ttl
 from simulation.node.workloads.vetoes import Vetoes
-from simulation.node.workloads.webhooks import Webhooks
+from simulation.node.workloads.webhooks import WebhooksWorkload
 from simulation.node.workloads.workflows import Workflows
 from simulation.options import Options
 from simulation.trace import Trace
@@ -108,7 +108,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "job_handlers": JobHandlers,
     "jobs": Jobs,
     "later": DelayedEvents,
-    "leases": Leases,
+    "leases": LeasesWorkload,
     "locks": Locks,
     "mirrors": Mirrors,
     "partitioned": Partitioned,
@@ -124,14 +124,14 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "schedule_files": ScheduleFiles,
     "schedules": Schedules,
     "scopes": Scopes,
-    "series": Series,
+    "series": SeriesWorkload,
     "shared_keys": SharedKeys,
     "subscribers": Subscribers,
     "tokens": Tokens,
     "transactions": Transactions,
     "ttl": Ttl,
     "vetoes": Vetoes,
-    "webhooks": Webhooks,
+    "webhooks": WebhooksWorkload,
     "workflows": Workflows,
     "hook_workers": HookWorkers,
     "programs": Programs,

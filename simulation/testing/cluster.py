@@ -22,7 +22,7 @@ from simulation.testing.expectations import By
 from simulation.testing.handlers import Attempt
 from simulation.testing.outside import CrashTrap, When
 from simulation.testing.programs import Main, Program
-from simulation.testing.run import CHAOS_KINDS, POLL_S, Run
+from simulation.testing.run import CHAOS_KINDS, POLL_S, ScenarioRun
 from simulation.testing.time_skipping import TimeSkipper
 from simulation.testing.virtual_loop import current_loop, in_trio
 from tremula.client import Client
@@ -38,7 +38,7 @@ TIMEOUT_S = 30.0
 class Cluster:
     """A simulated cluster. A fault lasts until `heal`, `restart` or the end of its duration."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: ScenarioRun) -> None:
         self._run = run
 
     # --- inspection ---

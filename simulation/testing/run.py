@@ -67,7 +67,7 @@ POLL_S = 0.02
 """Virtual seconds between two polls of the nodes."""
 
 
-class Run(Hosts):
+class ScenarioRun(Hosts):
     """One run. Its observer checks Tremula's own invariants throughout."""
 
     def __init__(
@@ -438,7 +438,7 @@ class Run(Hosts):
 class _HookMachine(Machine):
     """A machine that loads fresh hook modules at each start."""
 
-    def __init__(self, name: str, run: Run) -> None:
+    def __init__(self, name: str, run: ScenarioRun) -> None:
         super().__init__(name, run.site, run.initial_members, run.fork_random())
         self.labels = run.labels[name]
         self._run = run

@@ -17,7 +17,7 @@ from cluster.core.machine.state import CHECKSUMS
 from simulation.testing.cluster import Cluster
 from simulation.testing.handlers import HookModules, HookSource
 from simulation.testing.loop_choice import loop_used_by
-from simulation.testing.run import Run
+from simulation.testing.run import ScenarioRun
 from simulation.testing.step_crashes import crashing_steps
 from simulation.testing.time_skipping import skip_operation
 from simulation.testing.virtual_loop import repeatable_asyncio
@@ -36,7 +36,7 @@ class SimulatedCluster:
         self.crash_steps = crash_steps  # whether to inject crashes at the steps of workflows
         self.seed = seed  # determines every random choice
         self._runs = 0
-        self._last: Run | None = None
+        self._last: ScenarioRun | None = None
 
     def run(
         self,
@@ -83,7 +83,7 @@ class SimulatedCluster:
         modules = HookModules(hooks, outside or {}, reload)
         self._runs += 1
         seed = f"{self.seed}/{self._runs}"
-        run = self._last = Run(seed, every, modules, outside or {}, loop, callbacks)
+        run = self._last = ScenarioRun(seed, every, modules, outside or {}, loop, callbacks)
         run.attempts.crashes_jobs = self.crash_steps
         crashes = crashing_steps() if self.crash_steps else nullcontext()
         with skip_operation(), repeatable_asyncio(), crashes:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster.core.machine.registry import OPERATIONS, Operation
+from cluster.core.machine.registry import OPERATIONS, RegisteredOperation
 from cluster.core.node.hooks.port import HookPort
 from cluster.core.node.node import Node
 from cluster.core.node.timers import POLL_INTERVAL_S, all_timers
@@ -23,7 +23,7 @@ from hooks.ports import Unavailable
 from pubsub.apply import Apply
 from pubsub.group_state.queue import next_start_ms
 from simulation.node.machine import ProcessKilled
-from simulation.testing.run import POLL_S, Run
+from simulation.testing.run import POLL_S, ScenarioRun
 from tremula.limits.events import MESSAGE_ID_WINDOW_MS
 
 SKIP: Final = "time.skip"
@@ -50,7 +50,7 @@ def _skip(apply: Apply, ms: int, renewed: str) -> int:
 @contextmanager
 def skip_operation() -> Iterator[None]:
     """Give the nodes that start in this block an operation that real nodes do not have."""
-    OPERATIONS[SKIP] = Operation(_skip, 2, 2)
+    OPERATIONS[SKIP] = RegisteredOperation(_skip, 2, 2)
     try:
         yield
     finally:
@@ -60,7 +60,7 @@ def skip_operation() -> Iterator[None]:
 class TimeSkipper:
     """Simulates a run while something happens, and otherwise jumps to the next timer."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: ScenarioRun) -> None:
         self._run = run
         self._timers = [timer for timer in all_timers() if timer.is_steady]
         # The time that a node needs to notice something and to commit an operation about it.

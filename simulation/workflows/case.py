@@ -25,7 +25,7 @@ CANCELLED: Final = "cancelled"
 INTERRUPTED: Final = "interrupted"
 
 
-class Outcome(NamedTuple):
+class StatementOutcome(NamedTuple):
     """The outcome of a statement, as the function saw it."""
 
     name: str
@@ -48,7 +48,7 @@ class Case:
         self.runtime = runtime
         self.program = generate(seed, runtime)
         self.job_id = 0  # until the start is acknowledged
-        self.attempts: dict[int, list[Outcome]] = {}  # by fencing token
+        self.attempts: dict[int, list[StatementOutcome]] = {}  # by fencing token
         self.activity: list[Activity] = []
         self.reached: set[str] = set()
         self.passed_by_old_code: set[str] = set()

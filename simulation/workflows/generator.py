@@ -14,13 +14,13 @@ from simulation.workflows.programs import (
     Call,
     Children,
     Patched,
-    Program,
     Sleep,
     Statement,
     Step,
     Timeout,
     Try,
     Wait,
+    WorkflowProgram,
     calls_in,
 )
 
@@ -28,7 +28,7 @@ DEPTH_MAX: Final = 2  # of nested branches
 MAIN: Final = "main"  # the channel of the function's own task
 
 
-def generate(seed: int, runtime: str) -> Program:
+def generate(seed: int, runtime: str) -> WorkflowProgram:
     """Return a program for "asyncio", "trio" or "sync"."""
     return _Generator(Random(f"{runtime}/{seed}"), runtime).program()
 
@@ -41,7 +41,7 @@ class _Generator:
         self._numbers = itertools.count(1)
         self._restarts = 0
 
-    def program(self) -> Program:
+    def program(self) -> WorkflowProgram:
         earlier: tuple[Block, ...] = ()
         if self._chance(0.2):
             earlier = (self._block(MAIN, depth=1),)
@@ -58,16 +58,16 @@ class _Generator:
                 failing = self._beside((broken,), self._calls(MAIN))
                 if self._chance(0.4):
                     body += (Try(failing, (self._step("undo"),), reraises=True),)
-                    return Program((*earlier, body), "dead")
+                    return WorkflowProgram((*earlier, body), "dead")
                 body += failing
             case "deploy":
                 replaced = Wait(self._name("replaced"), "signal", "deploy", "after a deploy")
                 first = Patched(self._step("patch"))
                 body = (first, self._step(), *body, replaced, Patched(self._step("patch")))
         body += (self._step(), self._sleep())
-        return Program((*earlier, body), "completed")
+        return WorkflowProgram((*earlier, body), "completed")
 
-    def _cancelled(self, earlier: tuple[Block, ...], body: Block) -> Program:
+    def _cancelled(self, earlier: tuple[Block, ...], body: Block) -> WorkflowProgram:
         """Return a program that is cancelled at a random call, or else where it blocks."""
         blocked = self._blocked("silent")
         other: Block = (self._step(), self._step(), self._step())
@@ -79,7 +79,7 @@ class _Generator:
         cleanup: Block = (self._step("undo"), self._sleep())
         if self._chance(0.3):
             cleanup = self._beside(cleanup, (self._step("undo"),))
-        return Program((*earlier, (Try(body, cleanup),)), "cancelled", cancelled_at)
+        return WorkflowProgram((*earlier, (Try(body, cleanup),)), "cancelled", cancelled_at)
 
     def _beside(self, block: Block, other: Block) -> Block:
         """Return a block that usually has another branch beside it."""

@@ -23,7 +23,7 @@ from simulation.workflows.case import (
     QUEUE,
     Activity,
     Case,
-    Outcome,
+    StatementOutcome,
 )
 from simulation.workflows.programs import (
     MAX_ATTEMPTS,
@@ -68,7 +68,7 @@ def workflows_for(cases: Mapping[str, Case]) -> list[Any]:
         case = cases[case_id]
         if run.context.fencing_token in case.attempts:  # a dry run, which must leave no trace
             case = copy.deepcopy(case)
-        await _Interpreter(case, run, [Outcome(*each) for each in earlier]).run_part(part)
+        await _Interpreter(case, run, [StatementOutcome(*each) for each in earlier]).run_part(part)
 
     @workflow(QUEUE)
     async def async_program(run: Any, given: Any) -> None:
@@ -99,7 +99,7 @@ def workflows_for(cases: Mapping[str, Case]) -> list[Any]:
 class _Interpreter:
     """One call of the workflow function."""
 
-    def __init__(self, case: Case, run: Any, outcomes: list[Outcome]) -> None:
+    def __init__(self, case: Case, run: Any, outcomes: list[StatementOutcome]) -> None:
         self._case = case
         self._run = run
         self._outcomes = outcomes
@@ -149,9 +149,9 @@ class _Interpreter:
         try:
             value = await work
         except BaseException as error:
-            self._outcomes.append(Outcome(name, None, sorted(_kinds_of(error))))
+            self._outcomes.append(StatementOutcome(name, None, sorted(_kinds_of(error))))
             raise
-        self._outcomes.append(Outcome(name, value, []))
+        self._outcomes.append(StatementOutcome(name, value, []))
 
     async def _try(self, statement: Try) -> None:
         try:

@@ -11,7 +11,15 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-from simulation.workflows.case import CANCELLED, COMMITTED, FAILED, INTERRUPTED, SENT, Case, Outcome
+from simulation.workflows.case import (
+    CANCELLED,
+    COMMITTED,
+    FAILED,
+    INTERRUPTED,
+    SENT,
+    Case,
+    StatementOutcome,
+)
 from simulation.workflows.programs import (
     MAX_ATTEMPTS,
     Block,
@@ -120,9 +128,9 @@ class _Model:
             self._problems.append(f"{branches.name} raised {sorted(errors)}, not {sorted(raised)}")
         return errors
 
-    def _outcome_of(self, name: str) -> Outcome:
+    def _outcome_of(self, name: str) -> StatementOutcome:
         """A task that is cancelled before its start sees nothing."""
-        return self._outcomes.get(name, Outcome(name, None, [INTERRUPTED]))
+        return self._outcomes.get(name, StatementOutcome(name, None, [INTERRUPTED]))
 
     def _call(self, call: Call, past: set[str], is_cleanup: bool) -> set[str]:
         self._calls.add(call.name)
@@ -153,7 +161,7 @@ class _Model:
         names = list(self._outcomes)
         return any(CANCELLED in self._outcomes[each].errors for each in names[: names.index(name)])
 
-    def _step(self, outcome: Outcome, past: set[str]) -> None:
+    def _step(self, outcome: StatementOutcome, past: set[str]) -> None:
         commits = [each for each in self._commits if each.step == outcome.name]
         if [each.token for each in commits] != ([] if outcome.errors else [outcome.value]):
             self._problems.append(f"the function saw {outcome}, but the log has {commits}")
@@ -182,7 +190,7 @@ class _Model:
         if message != expected:
             self._problems.append(f"{wait.name} received {message} instead of {expected}")
 
-    def _children(self, children: Children, outcome: Outcome, past: set[str]) -> None:
+    def _children(self, children: Children, outcome: StatementOutcome, past: set[str]) -> None:
         if outcome.errors not in ([], [FAILED]):
             return  # they are cancelled, and the run does not wait for that
         name = children.name

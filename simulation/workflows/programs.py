@@ -85,7 +85,7 @@ Block = tuple[Statement, ...]
 
 
 @dataclass(frozen=True)
-class Program:
+class WorkflowProgram:
     """A workflow function, and what happens to its run."""
 
     parts: tuple[Block, ...]  # with `run.restart` between them

@@ -20,7 +20,7 @@ from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 
 class SecuredGateway(NamedTuple):
@@ -38,8 +38,8 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredGateway
     folder = tmp_path_factory.mktemp("guarded")
     now = datetime.now(UTC)
     create_ca(folder, "test", now)
-    issue(folder, "solo", kind=Kind.NODE, hosts=("127.0.0.1",), days=1, now=now)
-    issue(folder, "web", kind=Kind.CLIENT, hosts=(), days=1, now=now)
+    issue(folder, "solo", kind=HolderKind.NODE, hosts=("127.0.0.1",), days=1, now=now)
+    issue(folder, "web", kind=HolderKind.CLIENT, hosts=(), days=1, now=now)
     tls = '[tls]\nca = "ca.crt"\ncertificate = "solo.crt"\nkey = "solo.key"\n'
     (port,) = free_port_numbers(1)
     files = {"--ca": "ca.crt", "--certificate": "web.crt", "--key-file": "web.key"}

@@ -24,7 +24,7 @@ from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import TIMEOUT_S, gateway_process
 from tests.real.ports import free_port_numbers
 from tests.waiting import until_sync
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.tls import subject_of
 
 SITE = "https://app.example"
@@ -104,7 +104,7 @@ def test_the_gateway_serves_tls_with_its_own_certificate(node: str, tmp_path: Pa
     """Callers need no certificate, and one that never starts the handshake is disconnected."""
     now = datetime.now(UTC)
     create_ca(tmp_path, "test", now)
-    issue(tmp_path, "web", kind=Kind.NODE, hosts=("localhost",), days=1, now=now)
+    issue(tmp_path, "web", kind=HolderKind.NODE, hosts=("localhost",), days=1, now=now)
     (port,) = free_port_numbers(1)
     files = ("--tls-certificate", str(tmp_path / "web.crt"), "--tls-key", str(tmp_path / "web.key"))
     with gateway_process(node, f"0.0.0.0:{port}", *files):
@@ -128,7 +128,7 @@ def test_a_renewed_certificate_is_reloaded(node: str, tmp_path: Path) -> None:
     now = datetime.now(UTC)
     create_ca(tmp_path, "test", now)
     for name in ("web", "next"):
-        issue(tmp_path, name, kind=Kind.NODE, hosts=("localhost",), days=1, now=now)
+        issue(tmp_path, name, kind=HolderKind.NODE, hosts=("localhost",), days=1, now=now)
     context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     (port,) = free_port_numbers(1)

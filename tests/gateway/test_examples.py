@@ -17,7 +17,7 @@ from tests.gateway.examples import ExampleRunner
 from tests.gateway.gateways import gateway_process
 from tests.real.ports import free_port_numbers
 from tests.real.processes import CLIENT, RealCluster
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 HANDLER = """
 [[hooks.handlers]]
@@ -44,7 +44,7 @@ async def test_every_route_works_before_and_after_the_leader_dies(tmp_path: Path
         at = cluster.certificates
         assert at is not None
         now = datetime.now(UTC)
-        issue(at, "web", kind=Kind.NODE, hosts=("localhost",), days=1, now=now)
+        issue(at, "web", kind=HolderKind.NODE, hosts=("localhost",), days=1, now=now)
         tls = (
             "--ca", at / "ca.crt", "--certificate", at / f"{CLIENT}.crt",
             "--key-file", at / f"{CLIENT}.key",

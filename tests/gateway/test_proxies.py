@@ -28,7 +28,7 @@ from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT
 from tests.waiting import until_sync
 from tremula.limits.keys import VALUE_BYTES_MAX
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 NAME = "tremula.example.com"
 PAGE = (ROOT / "docs/guides/http.md").read_text()
@@ -121,7 +121,7 @@ def test_a_proxy_is_transparent(name: str, tmp_path: Path) -> None:
         pytest.skip(f"{name} is not installed: install it, or set TREMULA_{name.upper()}")
     now = datetime.now(UTC)
     create_ca(tmp_path, "test", now)
-    issue(tmp_path, "web", kind=Kind.NODE, hosts=(NAME,), days=1, now=now)
+    issue(tmp_path, "web", kind=HolderKind.NODE, hosts=(NAME,), days=1, now=now)
     (port,) = free_port_numbers(1)
     options = ("--host", NAME, "--trusted-proxy", "127.0.0.1")
     with running_node(tmp_path) as endpoint:

@@ -402,7 +402,9 @@ def check_retries_and_alarms(machine: Machine) -> None:
         assert (keys, messages, [*machine.alarms]) == ([], [], [])
         return
     (key,) = keys
-    assert "b'second'" in repr(idempotency.recall(connection, idempotency.Key(*key, 0, 0), "txn"))
+    assert "b'second'" in repr(
+        idempotency.recall(connection, idempotency.OperationKey(*key, 0, 0), "txn")
+    )
     assert messages
     assert [*machine.alarms] == [ALARM_MEMBER_ID]
 

@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hooks.handlers.host import Host
+from hooks.handlers.host import PythonRunner
 from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from tests.hooks.workbench import ListLog
@@ -19,7 +19,7 @@ def make_host(
     loop: str | None = None,
     limits: HookLimits = DEFAULT_LIMITS,
     **options: Any,
-) -> Host:
+) -> PythonRunner:
     sources = CodeSources(tuple(modules), tuple(files))
     environment = {**os.environ, "TREMULA_LOOP": loop or ""}
-    return Host(HostCode(sources, environment, (), limits, **options), log or ListLog())
+    return PythonRunner(HostCode(sources, environment, (), limits, **options), log or ListLog())

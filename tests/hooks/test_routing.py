@@ -6,7 +6,7 @@ from dataclasses import replace
 from hooks.configuration.definition import HandlerDefinition
 from hooks.routing import (
     Decision,
-    Verdict,
+    RoutingVerdict,
     decide_filter,
     decide_topic,
     is_published,
@@ -40,12 +40,16 @@ def test_decision_names_the_deciding_step() -> None:
     failing = definition(filter="json.nothing > 100")
     matching = definition(filter="json.total == 5")
     topics = ("hooks.cluster.*", "hooks.kv.delete_committed")
-    assert decide(anything, WRITE, ()) == Decision(Verdict.MATCH)
+    assert decide(anything, WRITE, ()) == Decision(RoutingVerdict.MATCH)
     assert decide(matching, WRITE, ()).matches
-    assert decide(elsewhere, WRITE, topics) == Decision(Verdict.PATTERN, "hooks.cluster.*")
-    assert decide(selective, WRITE, topics) == Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
-    assert decide(selective, WRITE, ("hooks.kv.*",)) == Decision(Verdict.FILTER, "json.total > 100")
-    assert decide(failing, WRITE, ()) == Decision(Verdict.ERROR, 'there is no "nothing"')
+    assert decide(elsewhere, WRITE, topics) == Decision(RoutingVerdict.PATTERN, "hooks.cluster.*")
+    assert decide(selective, WRITE, topics) == Decision(
+        RoutingVerdict.NOT_PUBLISHED, ", ".join(topics)
+    )
+    assert decide(selective, WRITE, ("hooks.kv.*",)) == Decision(
+        RoutingVerdict.FILTER, "json.total > 100"
+    )
+    assert decide(failing, WRITE, ()) == Decision(RoutingVerdict.ERROR, 'there is no "nothing"')
     assert not decide(failing, WRITE, ()).matches
 
 
@@ -69,12 +73,14 @@ def test_published_predicate_agrees_with_is_published() -> None:
 def test_triggered_event_bypasses_publish_topics() -> None:
     """A manually triggered event is routed even if its topic is not published."""
     assert decide(definition(), TRIGGERED, ("hooks.cluster.*",)).matches
-    assert decide(definition(filter="!event.triggered"), TRIGGERED, ()).kind is Verdict.FILTER
+    assert (
+        decide(definition(filter="!event.triggered"), TRIGGERED, ()).kind is RoutingVerdict.FILTER
+    )
 
 
 def test_condition_from_a_newer_release_is_an_error() -> None:
     """A condition that this release cannot parse is an error, rather than a match or a mismatch."""
     newer = replace(definition(), filter="data.key.ofTheFuture()")
     decision = decide_filter(newer, WRITE)
-    assert decision.kind is Verdict.ERROR
+    assert decision.kind is RoutingVerdict.ERROR
     assert "the condition is invalid in this release" in str(decision.detail)

@@ -13,7 +13,7 @@ from tests.real.processes import RealCluster
 from tremula import Client, ClientOptions, Effect, Event, open_client, outbox
 from tremula.outbox.drivers import Database
 from tremula.outbox.table import RefusedRow, RelayTable, Status
-from tremula.outbox.term import Term
+from tremula.outbox.term import RelayTerm
 
 RELAY_GRANTS = ("keys.read:outbox/", "keys.write:outbox/", "leases.use")
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -79,13 +79,13 @@ def drain(client: Client, url: str) -> None:
 
 
 @contextmanager
-def elected(client: Client, url: str) -> Iterator[tuple[RelayTable, Term]]:
+def elected(client: Client, url: str) -> Iterator[tuple[RelayTable, RelayTerm]]:
     """Yield a term that the test advances request by request, and resign afterwards."""
     with RelayTable(url) as table:
         prefix = f"outbox/{table.name():016x}"
         with client.election(f"{prefix}/relay").campaign() as held:
             table.claim(table.name(), held.token)
-            yield table, Term(client, table, held, prefix)
+            yield table, RelayTerm(client, table, held, prefix)
 
 
 def crash_before_deleting(client: Client, url: str) -> None:

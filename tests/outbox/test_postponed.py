@@ -3,12 +3,12 @@
 import pytest
 
 from tremula import Effect, delete, publish, put, signal_workflow, start_workflow, submit
-from tremula.outbox.postponed import Postponed
+from tremula.outbox.postponed import PostponedRows
 from tremula.outbox.rows import decode, encode
 
 
 def waiting(refused: Effect, *later: Effect) -> list[bool]:
-    postponed, operations = Postponed(), [decode(encode(each)) for each in (refused, *later)]
+    postponed, operations = PostponedRows(), [decode(encode(each)) for each in (refused, *later)]
     postponed.add(0, operations[0], "full", is_suspect=False)
     return [bool(postponed.hold(*row)) for row in enumerate(operations)][1:]
 

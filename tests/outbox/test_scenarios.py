@@ -28,7 +28,7 @@ from tests.real.ports import HOST
 from tests.real.processes import ROOT
 from tests.waiting import TIMEOUT_S, until_sync
 from tremula import Client, outbox
-from tremula.outbox.identity import Identity
+from tremula.outbox.identity import OutboxIdentity
 from tremula.outbox.table import RelayTable
 
 OUTCOMES = (False, True, True)  # a rollback, a commit, and a redelivery
@@ -132,7 +132,7 @@ def test_django_under_gunicorn(
     with listener, server, http, ThreadPoolExecutor(4) as pool, RelayTable(empty_url) as table:
         try:
             list(pool.map(order, range(12)))
-            election = Identity(client, table).election
+            election = OutboxIdentity(client, table).election
             until_sync(election.leader)
             leader = election.leader()
             os.kill(int(leader.value.split()[1]), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A `Laboratory` for the production `Core` and `Driver`, with a simulated log and a toy state.
+"""A `Laboratory` for the production `Core` and `RaftDriver`, with a simulated log and a toy state.
 
 Every message makes a round trip through msgpack, and each delivery is one driver step. A crash is a
 power loss: anything not committed to the log or checkpointed is lost.
@@ -14,9 +14,9 @@ import msgpack
 
 from cluster.core.machine import operations
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import Timing
+from cluster.core.raft.consensus import RaftTiming
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.membership import Member, Membership
 from cluster.core.raft.snapshot import SnapshotSource
 from simulation.core.disk import DurableLog, SimulatedLog
@@ -67,7 +67,7 @@ class HardenedLaboratory(Laboratory):
     def __init__(self, names: Iterable[str], core_class: type[Core] = Core) -> None:
         super().__init__(names)
         self._core_class = core_class
-        self._timing = Timing()
+        self._timing = RaftTiming()
         self.heartbeat_s = self._timing.heartbeat
         self.election_min_s = self._timing.election_min
         self.election_max_s = self._timing.election_max
@@ -76,7 +76,7 @@ class HardenedLaboratory(Laboratory):
         )
         self._durable_logs = {name: DurableLog() for name in self.names}
         self._states = {name: RecordingState(initial_members) for name in self.names}
-        self._drivers: dict[str, Driver] = {}
+        self._drivers: dict[str, RaftDriver] = {}
         self.power_on()
 
     def start(self, name: str) -> None:
@@ -92,7 +92,7 @@ class HardenedLaboratory(Laboratory):
             timing=self._timing,
             now=self.clock(name),
         )
-        self._drivers[name] = Driver(
+        self._drivers[name] = RaftDriver(
             core,
             state,
             lambda peer, message: self.post(name, peer, msgpack.packb(message)),

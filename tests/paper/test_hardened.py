@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.core.raft.log import LogEntry
-from cluster.core.raft.replication import BATCH_BYTES, Progress
+from cluster.core.raft.replication import BATCH_BYTES, ReplicationProgress
 from cluster.core.raft.sqlite_log import SqliteLog
 from tests.paper import schedules
 from tests.paper.hardened import HardenedLaboratory
@@ -45,7 +45,7 @@ def test_a_what_was_acknowledged_survives_the_leader(let_through: int) -> None:
     assert laboratory.applied("a") == laboratory.applied("b") == laboratory.applied("c")
 
 
-class _MovesBack(Progress):
+class _MovesBack(ReplicationProgress):
     """Moves `next` back on an acknowledgement, as stock does."""
 
     __slots__ = ()

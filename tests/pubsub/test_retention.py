@@ -225,7 +225,8 @@ def _check_compaction_notice(machine: SmallMachine, model: Model, pattern: str, 
 def test_a_topic_belongs_to_its_most_specific_rule(patterns: list[str], topic: str) -> None:
     """Matching all rules at once gives the same rule as trying them in order."""
     rules = [
-        retention_rules.Rule(each, 1, None, None) for each in sorted(patterns, key=specificity)
+        retention_rules.RetentionRow(each, 1, None, None)
+        for each in sorted(patterns, key=specificity)
     ]
     expected = next((rule for rule in rules if rule.matches(topic)), None)
     assert retention._RuleMatcher(rules).rule_of(topic) is expected

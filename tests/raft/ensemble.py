@@ -1,4 +1,5 @@
-"""A small test cluster: the production `Core` and `Driver` with simulated disks and a manual clock.
+"""A small test cluster: the production `Core` and `RaftDriver` with simulated disks and a manual
+clock.
 
 Links are FIFO sessions. A message is sent when its node steps, and arrives when the test calls
 `settle` or `deliver`. Every message passes through msgpack and `messages.check`.
@@ -16,9 +17,9 @@ import msgpack
 from cluster.core.machine import operations
 from cluster.core.raft import messages
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import Timing
+from cluster.core.raft.consensus import RaftTiming
 from cluster.core.raft.core import Bounds, Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.membership import Member, Membership
 from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import GROUP
@@ -27,7 +28,7 @@ from simulation.core.toy import ToyState
 
 EPOCH_MS = 1_700_000_000_000
 STEP_S = 0.01
-TIMING = Timing()
+TIMING = RaftTiming()
 UNTIL_TIMEOUT_S = 5.0
 """The timeout of `until`, which is far longer than an election."""
 
@@ -71,7 +72,7 @@ class Ensemble:
         self.bounds = bounds
         self.durable_logs = {name: DurableLog() for name in self.names}
         self.states = {name: ToyState(self.initial_members) for name in self.names}
-        self.drivers: dict[str, Driver] = {}
+        self.drivers: dict[str, RaftDriver] = {}
         self.traffic: list[Sent] = []
         self.with_waiters: set[str] = set()  # the nodes that have subscribers or the like
         self.held: set[tuple[str, str]] = set()
@@ -107,7 +108,7 @@ class Ensemble:
             now=self.now,
             is_copy=is_copy,
         )
-        self.drivers[name] = Driver(
+        self.drivers[name] = RaftDriver(
             core,
             self.states[name],
             lambda peer, message: self._post(name, peer, message),

@@ -15,13 +15,13 @@ from cluster.core.raft.peers import (
     MAGIC,
     VERSION,
     Hello,
-    Refusal,
+    PeerRefusal,
     check_peer,
     decode,
     is_replacement,
 )
 from tests.raft.ensemble import member
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.plaintext import SPEAKS_TLS
 from tremula.net.tls import Subject
 from tremula.net.tls_errors import plaintext_response
@@ -46,9 +46,9 @@ def code(own: Hello, other: Hello, subject: Subject | None = None) -> str | None
     "value", [hello("a"), hello("a", cluster_id=None, founders=[], members=[], members_index=0)]
 )
 def test_handshake_messages_round_trip(value: Hello) -> None:
-    """A `Hello` and a `Refusal` survive msgpack, which turns tuples into lists."""
+    """A `Hello` and a `PeerRefusal` survive msgpack, which turns tuples into lists."""
     assert decode(msgpack.unpackb(msgpack.packb(value.encode()))) == value
-    refusal = Refusal("wrong_cluster", "for people")
+    refusal = PeerRefusal("wrong_cluster", "for people")
     assert decode(msgpack.unpackb(msgpack.packb(refusal.encode()))) == refusal
 
 
@@ -62,7 +62,7 @@ GARBAGE = st.recursive(
 @given(GARBAGE)
 def test_decode_never_raises_on_garbage(value: Any) -> None:
     """`decode` never raises, whatever an unauthenticated peer sends."""
-    assert decode(value) is None or isinstance(decode(value), Hello | Refusal)
+    assert decode(value) is None or isinstance(decode(value), Hello | PeerRefusal)
 
 
 @given(st.integers(0, 6), GARBAGE)
@@ -95,7 +95,7 @@ def test_an_unknown_version_or_magic_is_rejected() -> None:
 def test_a_plaintext_peer_learns_that_tls_is_required() -> None:
     """A TLS port's response to plaintext decodes as a refusal that explains the mismatch."""
     (first, *_) = msgpack.Unpacker(BytesIO(plaintext_response(b"\x93")))
-    assert decode(first) == Refusal("tls", SPEAKS_TLS)
+    assert decode(first) == PeerRefusal("tls", SPEAKS_TLS)
 
 
 def test_members_and_joining_nodes_are_accepted() -> None:
@@ -119,10 +119,10 @@ def test_a_duplicate_name_is_refused() -> None:
 
 def test_a_certificate_is_valid_only_for_its_node() -> None:
     """A peer that presents another node's certificate or a client certificate is refused."""
-    node = Subject(name="b", kind=Kind.NODE)
+    node = Subject(name="b", kind=HolderKind.NODE)
     assert code(hello("a"), hello("b"), node) is None
     assert code(hello("a"), hello("c"), node) == "wrong_certificate"
-    client = Subject(name="b", kind=Kind.CLIENT)
+    client = Subject(name="b", kind=HolderKind.CLIENT)
     assert code(hello("a"), hello("b"), client) == "wrong_certificate"
 
 

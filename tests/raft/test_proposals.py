@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine.idempotency import Key
+from cluster.core.machine.idempotency import OperationKey
 from cluster.core.machine.operations import pack
 from cluster.core.machine.weights import weigh
 from cluster.core.raft import proposals
@@ -191,6 +191,6 @@ def test_transactions_with_ranges_share_no_entry(bytes_max: int) -> None:
 
 def test_an_idempotency_key_does_not_hide_a_costly_operation() -> None:
     """The key comes before the name in a packed operation."""
-    numbered: Any = [2**62, Key(bytes(16), bytes(16), bytes(16), 1, 1)]
+    numbered: Any = [2**62, OperationKey(bytes(16), bytes(16), bytes(16), 1, 1)]
     assert weigh(pack(2**62, numbered, "txn", [[], [["range", "", ""]]])) > ROWS_WEIGHT
     assert weigh(pack(2**62, numbered, "put", ["k", b""])) < ROWS_WEIGHT

@@ -1,18 +1,19 @@
-"""The leader's `Progress` for one follower: probing, the in-flight window and commit notices."""
+"""The leader's `ReplicationProgress` for one follower: probing, the in-flight window and commit
+notices."""
 
-from cluster.core.raft.replication import WINDOW_BYTES, Progress
+from cluster.core.raft.replication import WINDOW_BYTES, ReplicationProgress
 
 
-def matched(match: int) -> Progress:
+def matched(match: int) -> ReplicationProgress:
     """Return the progress of a peer that has acknowledged everything up to `match`."""
-    progress = Progress(match + 1, True)
+    progress = ReplicationProgress(match + 1, True)
     progress.acknowledged(match)
     return progress
 
 
 def test_a_new_peer_gets_one_probe_at_a_time() -> None:
     """A new peer gets one probe at a time until the first success, because its log may differ."""
-    progress = Progress(10, True)
+    progress = ReplicationProgress(10, True)
     assert progress.can_send(9)
     progress.sent_probe = True
     assert not progress.can_send(99)

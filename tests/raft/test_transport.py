@@ -15,7 +15,7 @@ from cluster.core.raft import peers
 from cluster.core.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
-from cluster.core.raft.peers import GROUP, Hello, Refusal
+from cluster.core.raft.peers import GROUP, Hello, PeerRefusal
 from cluster.core.raft.transport import GREETING_TIMEOUT_S, HELD_MAX, Transport
 from tests.raft.memory_network import MemoryNetwork, MemorySession
 from tests.waiting import until
@@ -34,7 +34,7 @@ class Node:
         self.uid = uid or f"uid-{name}"
         self.callbacks: list[tuple[str, Any]] = []
         self.received_messages: list[tuple[str, Message]] = []
-        self.refusal: Refusal | None = None
+        self.refusal: PeerRefusal | None = None
         self.elsewhere: dict[str, str] = {}
         self.transport = Transport(self, network, Random(1), server_tls=None, client_tls=None)
         self.sends_pong = False
@@ -45,7 +45,7 @@ class Node:
     def hello(self) -> Hello:
         return Hello(self.name, self.uid, f"{self.name}:1", "cluster", [], [], self.members_index)
 
-    def check_peer(self, other: Hello, subject: Subject | None) -> Refusal | None:
+    def check_peer(self, other: Hello, subject: Subject | None) -> PeerRefusal | None:
         return self.refusal or peers.check_peer(self.hello(), Membership([]), other, subject)
 
     def is_replacement(self, other: Hello) -> bool:
@@ -68,7 +68,7 @@ class Node:
     def received_addresses(self, source: str, message: Message) -> None:
         self.callbacks.append(("whereabouts", message["known"]))
 
-    def on_refused(self, address: str, refusal: Refusal) -> None:
+    def on_refused(self, address: str, refusal: PeerRefusal) -> None:
         self.callbacks.append(("refused", refusal.code))
 
     def on_unauthenticated(self, port: str, reason: str) -> None:
@@ -256,7 +256,7 @@ async def test_both_sides_learn_the_refusal_code(autojump_clock: MockClock) -> N
     """Both sides of a refused handshake get the same code, and no link comes up."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
-    b.refusal = Refusal("wrong_cluster", "b belongs to another cluster")
+    b.refusal = PeerRefusal("wrong_cluster", "b belongs to another cluster")
     async with running(a, b):
         a.transport.dial({"b": ["b:1"]})
         await until(lambda: ("refused", "wrong_cluster") in a.callbacks)

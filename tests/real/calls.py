@@ -12,7 +12,7 @@ import trio
 
 from tests.cluster.cli_node import run
 from tests.real.processes import RealCluster
-from tremula.client.connection.call import Call, NextStep, after_error
+from tremula.client.connection.call import ClientCall, NextStep, after_error
 from tremula.errors import DefiniteError, TremulaError
 
 
@@ -32,7 +32,7 @@ def first_refusal(request: str) -> Iterator[None]:
     Otherwise they retry until the deadline, and raise Timeout if an attempt is then in flight.
     """
 
-    def decide(call: Call, error: TremulaError) -> tuple[NextStep, TremulaError]:
+    def decide(call: ClientCall, error: TremulaError) -> tuple[NextStep, TremulaError]:
         if call.name == request and isinstance(error, DefiniteError):
             return NextStep.FINISH, error
         return after_error(call, error)

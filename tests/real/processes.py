@@ -33,7 +33,7 @@ from tests.waiting import TIMEOUT_S, until
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import TremulaError
 from tremula.net.address import Address
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.tls import client_context
 
 ROOT: Final = Path(__file__).parents[2]
@@ -399,14 +399,14 @@ def make_ca(directory: Path) -> None:
     """Create a CA for one cluster, and a client certificate."""
     now = datetime.now(UTC)
     create_ca(directory, "tests", now)
-    issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=CERTIFICATE_DAYS, now=now)
+    issue(directory, CLIENT, kind=HolderKind.CLIENT, hosts=(), days=CERTIFICATE_DAYS, now=now)
 
 
 def make_certificate(directory: Path, name: str) -> None:
     """Issue a node certificate with the CA in `directory`."""
     hosts = (HOST, "localhost")
     now = datetime.now(UTC)
-    issue(directory, name, kind=Kind.NODE, hosts=hosts, days=CERTIFICATE_DAYS, now=now)
+    issue(directory, name, kind=HolderKind.NODE, hosts=hosts, days=CERTIFICATE_DAYS, now=now)
 
 
 def live_processes() -> dict[int, int]:

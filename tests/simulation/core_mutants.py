@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster.core.raft.clock import ClusterClock
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Proposals
@@ -187,7 +187,7 @@ class CopiesNeverVote(Core):
         super()._receive_request_vote(now, sender, {**message, "unanimous": False})
 
 
-class NeverAppliesItsLastEntry(Driver):
+class NeverAppliesItsLastEntry(RaftDriver):
     """A follower waits for a second entry to complete its batch."""
 
     def _may_batch(self, now: float) -> bool:
@@ -195,7 +195,7 @@ class NeverAppliesItsLastEntry(Driver):
         return core.commit_index == core.applied_index + 1 and not core.has_waiters()
 
 
-class BatchesWithoutTimer(Driver):
+class BatchesWithoutTimer(RaftDriver):
     """A follower leaves its batch until the next message, which may never come."""
 
     def step(self, *arguments: Any) -> bool:
@@ -204,7 +204,7 @@ class BatchesWithoutTimer(Driver):
         return has_work
 
 
-class AcknowledgesDuringCommit(Driver):
+class AcknowledgesDuringCommit(RaftDriver):
     """Acknowledgements do not wait for a commit in a thread."""
 
     def _send_independent(self, queue: list[tuple[str, Message]]) -> None:
@@ -212,7 +212,7 @@ class AcknowledgesDuringCommit(Driver):
             self._send_all(queue)
 
 
-class VotesDuringCommit(Driver):
+class VotesDuringCommit(RaftDriver):
     """Votes do not wait for a commit in a thread."""
 
     def _send_independent(self, queue: list[tuple[str, Message]]) -> None:
@@ -220,7 +220,7 @@ class VotesDuringCommit(Driver):
         super()._send_independent(queue)
 
 
-class AcknowledgesWithEarlierCommit(Driver):
+class AcknowledgesWithEarlierCommit(RaftDriver):
     """A commit also releases the replies to entries that arrived while it was written."""
 
     def _finish_commit(self, *arguments: Any) -> None:
@@ -269,7 +269,7 @@ CORES: list[type[Core]] = [
     ACopyTrustsAnyLeader,
     CopiesNeverVote,
 ]
-DRIVERS: list[type[Driver]] = [
+DRIVERS: list[type[RaftDriver]] = [
     NeverAppliesItsLastEntry,
     BatchesWithoutTimer,
     AcknowledgesDuringCommit,

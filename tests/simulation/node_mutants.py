@@ -35,7 +35,7 @@ from cluster.core.raft.sqlite_log import SqliteLog
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.service import HookService
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Checkpoint, Progress
+from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.schedules import state as schedule_state
 from pubsub.apply import Apply
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
@@ -213,13 +213,13 @@ def a_resumed_reader_misses_an_event(patch: pytest.MonkeyPatch) -> None:
 
 def cursors_pass_running_handlers(patch: pytest.MonkeyPatch) -> None:
     """An event counts as complete as soon as it is read, before its handler has run."""
-    build = Progress.build
+    build = HandlerProgress.build
 
-    def build_at_once(self: Progress, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
+    def build_now(self: HandlerProgress, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
         self._floors_ms = -self._limits.floor_checkpoint_ms
         return build(self, now_ms, flush=flush)
 
-    patch.setattr(Progress, "build", build_at_once)
+    patch.setattr(HandlerProgress, "build", build_now)
     patch.setattr(PartitionWork, "floor_below", lambda self, reached, waiting: reached)
     # effects still apply, so an event is missed only if its handler never finishes
     patch.setattr(

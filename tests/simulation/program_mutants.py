@@ -9,7 +9,7 @@ from hooks.execution.transactions import conditional_writes
 from hooks.execution.transactions.conflicts import Transactions
 from hooks.execution.transactions.uncommitted import Uncommitted
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.group_state import reservations
@@ -41,7 +41,7 @@ PROGRAM_MUTANTS = [
          "chain.tentative or ", "", "out of order"),
         ("a_stale_attempt_counts", Transactions._repeat,
          "item.is_stale = True", "pass", "out of order|is not finished|no effect of"),
-        ("the_node_keeps_its_floor_after_a_conflict", Progress.on_conflicts,
+        ("the_node_keeps_its_floor_after_a_conflict", HandlerProgress.on_conflicts,
          "min(floor, lowest.get(p, floor + 1) - 1)", "floor", "goes back"),
         ("a_lost_race_is_a_dead_letter", conditional_writes.can_never_hold,
          "changed <= since", "True", "needless dead letter"),
@@ -51,7 +51,7 @@ PROGRAM_MUTANTS = [
          "return self._left_s(write) > 0", "return False", "starves"),
         ("each_function_has_its_own_order", HandlerWork.accept,
          ".order_key", ".order_key + delivery.topic", "group: . out of order"),
-        ("effects_wait_for_a_timer", Progress._is_awaited,
+        ("effects_wait_for_a_timer", HandlerProgress._is_awaited,
          "_is_costly(item) or ", "", "effects wait for a timer"),
         ("an_expired_call_commits", calls.finish,
          "is None:\n        return calls.OBSOLETE", "is None:\n        return None",

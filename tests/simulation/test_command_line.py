@@ -12,7 +12,7 @@ import pytest
 
 from simulation.command_line import _recipes, main
 from simulation.node.world import WORKLOADS
-from simulation.replay import Outcome, RunSpec, run
+from simulation.replay import RunSpec, SeedOutcome, run
 from simulation.shrinking import shrink
 
 Simulation = Callable[..., subprocess.CompletedProcess[str]]
@@ -33,8 +33,8 @@ def simulation(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPat
     return run
 
 
-def outcome(recipe: RunSpec, problem: str = "") -> Outcome:
-    return Outcome(recipe, 1.0, 1, 1, "", problem, problem)
+def outcome(recipe: RunSpec, problem: str = "") -> SeedOutcome:
+    return SeedOutcome(recipe, 1.0, 1, 1, "", problem, problem)
 
 
 def test_a_replay_shows_what_was_drawn_and_what_happened(simulation: Simulation) -> None:
@@ -118,7 +118,7 @@ def test_shrinking_leaves_only_the_faults_that_are_needed() -> None:
     needed = {3, 17}
     runs = 0
 
-    def attempt(recipe: RunSpec) -> Outcome:
+    def attempt(recipe: RunSpec) -> SeedOutcome:
         nonlocal runs
         runs += 1
         kept = set(recipe.faults or ())

@@ -17,7 +17,13 @@ from cluster.core.raft.log import LogEntry, MemoryTail
 from cluster.core.raft.membership import Member, Membership
 from pubsub import groups
 from simulation.invariants import Invariants
-from simulation.node.cursors import CursorChecker, Group, Partition, read_groups, step_of
+from simulation.node.cursors import (
+    CursorChecker,
+    GroupColumns,
+    PartitionColumns,
+    read_groups,
+    step_of,
+)
 from simulation.violation import Violation
 
 EPOCH_MS = 1_000_000
@@ -296,7 +302,9 @@ def test_majority_of_wrong_clocks_is_tolerated() -> None:
 
 # --- groups ---
 
-BEFORE = Group("g", 5, (10, 0), {0: Partition(4, "ann", 70, 1), 1: Partition(5, "bob", 80, 0)})
+BEFORE = GroupColumns(
+    "g", 5, (10, 0), {0: PartitionColumns(4, "ann", 70, 1), 1: PartitionColumns(5, "bob", 80, 0)}
+)
 
 
 def entry_of(*wanted: tuple[str, list[Any]]) -> LogEntry:
@@ -310,13 +318,13 @@ def checkpoint_of(member: str, token: int, floor: int) -> LogEntry:
     return entry_of(("group.checkpoint", ["g", member, [item], []]))
 
 
-def check_cursors(after: Group | None, *entries: LogEntry) -> None:
+def check_cursors(after: GroupColumns | None, *entries: LogEntry) -> None:
     cursors = CursorChecker()
     cursors.check(step_of([]), {1: BEFORE})
     cursors.check(step_of(entries), {} if after is None else {1: after})
 
 
-def changed(group: Group = BEFORE, **changes: Any) -> Group:
+def changed(group: GroupColumns = BEFORE, **changes: Any) -> GroupColumns:
     """Return the group with partition 0 changed."""
     return group._replace(
         partitions={**group.partitions, 0: group.partitions[0]._replace(**changes)}
@@ -340,7 +348,7 @@ KEEPALIVE = entry_of(("group.keepalive", ["ann"]))
         (None, entry_of(("group.remove", ["g"]))),
     ],
 )
-def test_legal_group_changes_pass(after: Group | None, entry: LogEntry) -> None:
+def test_legal_group_changes_pass(after: GroupColumns | None, entry: LogEntry) -> None:
     """Checkpoints by owners, moves with a new token, seeks and removals pass the checks."""
     check_cursors(after, entry)
 
@@ -358,12 +366,14 @@ def test_legal_group_changes_pass(after: Group | None, entry: LogEntry) -> None:
         ("under the token of ann", changed(owner="cat"), KEEPALIVE),
         ("issued a token twice", changed(token=5), KEEPALIVE),
         ("issued a token twice", changed(token=6), KEEPALIVE),
-        ("last token of group g went", Group("g", 4, (10, 0), {}), KEEPALIVE),
+        ("last token of group g went", GroupColumns("g", 4, (10, 0), {}), KEEPALIVE),
         ("other partitions", BEFORE._replace(partitions={}), KEEPALIVE),
         ("without a request", None, KEEPALIVE),
     ],
 )
-def test_illegal_group_changes_are_found(what: str, after: Group | None, entry: LogEntry) -> None:
+def test_illegal_group_changes_are_found(
+    what: str, after: GroupColumns | None, entry: LogEntry
+) -> None:
     """Violations are detected in the tables, regardless of the responses."""
     assert_violation(what, lambda: check_cursors(after, entry))
 

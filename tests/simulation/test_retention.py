@@ -11,7 +11,7 @@ import pytest
 
 from cluster.core.node.node import Node
 from pubsub import wall_clock
-from simulation.node.workloads.retention import FREE, HELD, Follower, Rule
+from simulation.node.workloads.retention import FREE, HELD, Follower, ModelRetentionRule
 from simulation.violation import Violation
 from tremula.events.event import Event
 
@@ -75,5 +75,5 @@ def test_rule_may_delete_old_or_excess_events(
     connection.execute(wall_clock.SCHEMA)  # no clock corrections
     machine = SimpleNamespace(connection=connection, steady_ms=400)
     node = cast(Node, SimpleNamespace(machine=machine))
-    rule = Rule(FREE, [FREE], max_age_ms, max_events)
+    rule = ModelRetentionRule(FREE, [FREE], max_age_ms, max_events)
     assert [event.revision for event in rule.removable(EVENTS, node)] == taken

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from simulation.trace import Kind, Span, Trace, TraceEntry, columns, spans
+from simulation.trace import Kind, TimelineSpan, Trace, TraceEntry, columns, spans
 
 NODES = ["n1", "n2", "n3"]
 
@@ -100,11 +100,11 @@ def test_a_node_is_dead_from_its_kill_to_its_start() -> None:
         TraceEntry(6.0, "n2", "log", "power loss: a word in its log"),
     ]
     assert spans(moments, NODES, 9.0) == [
-        Span("n1", "dead", 1.0, 2.0, "kill -9"),
-        Span("n3", "dead", 0.0, 3.0, "not started"),
-        Span("n2", "dead", 4.0, 5.0, "kill -9"),
-        Span("n1", "dead", 4.0, 9.0, "kill -9"),
-        Span("n3", "dead", 4.0, 9.0, "kill -9"),
+        TimelineSpan("n1", "dead", 1.0, 2.0, "kill -9"),
+        TimelineSpan("n3", "dead", 0.0, 3.0, "not started"),
+        TimelineSpan("n2", "dead", 4.0, 5.0, "kill -9"),
+        TimelineSpan("n1", "dead", 4.0, 9.0, "kill -9"),
+        TimelineSpan("n3", "dead", 4.0, 9.0, "kill -9"),
     ]
 
 
@@ -120,10 +120,10 @@ def test_a_leadership_ends_with_the_next_or_with_its_node() -> None:
     ]
     leaderships = [span for span in spans(moments, NODES, 9.0) if span.style == "leads"]
     assert leaderships == [
-        Span("n1", "leads", 1.0, 2.0, "leads term 1"),
-        Span("n3", "leads", 3.0, 3.5, "leads term 2"),
-        Span("n2", "leads", 2.0, 4.0, "leads term 3"),
-        Span("n1", "leads", 5.0, 5.5, "leads term 4"),
+        TimelineSpan("n1", "leads", 1.0, 2.0, "leads term 1"),
+        TimelineSpan("n3", "leads", 3.0, 3.5, "leads term 2"),
+        TimelineSpan("n2", "leads", 2.0, 4.0, "leads term 3"),
+        TimelineSpan("n1", "leads", 5.0, 5.5, "leads term 4"),
     ]
 
 
@@ -137,10 +137,10 @@ def test_a_fault_lasts_until_its_stated_end() -> None:
         TraceEntry(4.0, "n2", "fault", "slow disk", None, 99.0),
     ]
     assert spans(moments, NODES, 9.0) == [
-        Span("links", "fault", 1.0, 2.0, "a | bc"),
-        Span("n1", "fault", 1.5, 2.5, "freeze"),
-        Span("links", "fault", 3.0, 9.0, "a | bc"),
-        Span("n2", "fault", 4.0, 9.0, "slow disk"),
+        TimelineSpan("links", "fault", 1.0, 2.0, "a | bc"),
+        TimelineSpan("n1", "fault", 1.5, 2.5, "freeze"),
+        TimelineSpan("links", "fault", 3.0, 9.0, "a | bc"),
+        TimelineSpan("n2", "fault", 4.0, 9.0, "slow disk"),
     ]
 
 
@@ -159,9 +159,9 @@ def test_operation_spans_from_call_to_response() -> None:
         TraceEntry(7.0, "n1", "client", "ack k1=v-1-1 at 7"),
     ]
     assert spans(moments, NODES, 9.0) == [
-        Span("client-1", "unknown", 1.0, 2.0, "write k1 v-1-1 info Timeout"),
-        Span("client-1", "ok", 1.5, 2.5, "read k1  ok v-1-1"),
-        Span("client-2", "failed", 3.5, 4.0, "write k2 v-2-1 fail NotLeader"),
-        Span("client-2", "ok", 5.0, 6.0, "scan ok"),
-        Span("client-1", "unknown", 3.0, 9.0, "write k1 v-1-10 (no answer)"),
+        TimelineSpan("client-1", "unknown", 1.0, 2.0, "write k1 v-1-1 info Timeout"),
+        TimelineSpan("client-1", "ok", 1.5, 2.5, "read k1  ok v-1-1"),
+        TimelineSpan("client-2", "failed", 3.5, 4.0, "write k2 v-2-1 fail NotLeader"),
+        TimelineSpan("client-2", "ok", 5.0, 6.0, "scan ok"),
+        TimelineSpan("client-1", "unknown", 3.0, 9.0, "write k1 v-1-10 (no answer)"),
     ]

@@ -12,7 +12,7 @@ from cluster.core.raft.consensus import Consensus
 from cluster.core.raft.core import Core
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.proposals import Proposals
-from cluster.core.raft.replication import Progress
+from cluster.core.raft.replication import ReplicationProgress
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_control
 from pubsub.log import Tail
@@ -30,7 +30,7 @@ def a_rollback_keeps_the_cache(patch: pytest.MonkeyPatch) -> None:
 
 RAFT_MUTANTS = [
     # limits and backlogs
-    Mutant(edit("the_window_never_reopens", Progress.acknowledged,
+    Mutant(edit("the_window_never_reopens", ReplicationProgress.acknowledged,
                 "self.in_flight_bytes -= ", ""), "window is not empty"),
     Mutant(edit("a_bundle_is_split", Proposals.take,
                 "head.origin is not taken[-1].origin", "True"), "out of range|is missing"),

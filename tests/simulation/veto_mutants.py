@@ -18,7 +18,7 @@ from cluster.features.vetoes import operations as veto_operations
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.node_rules import NodeVetoRules, RequestReplyRunner
 from cluster.features.vetoes.operations import REFUSE
-from cluster.features.vetoes.proposed_changes import Item
+from cluster.features.vetoes.proposed_changes import ProposedItem
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
 from hooks.vetoes import rule as rule_module
@@ -83,13 +83,13 @@ def a_lagging_node_refuses_by_a_stale_rule(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(gate, "_wrapped", without_version)
 
 
-def _overlooks(what: str, is_hidden: Callable[[str, int, Item], bool]) -> Plant:
+def _overlooks(what: str, is_hidden: Callable[[str, int, ProposedItem], bool]) -> Plant:
     """Hide items from the rules, by the name of their request and their position in it."""
 
     def plant(patch: pytest.MonkeyPatch) -> None:
         items_of = gate.items_of
 
-        def some(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
+        def some(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedItem]:
             found = enumerate(items_of(name, args, machine))
             return (item for index, item in found if not is_hidden(name, index, item))
 

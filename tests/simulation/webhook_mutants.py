@@ -153,7 +153,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "a_lost_connection_is_final",
-            sending.Webhooks.run,
+            sending.WebhookSender.run,
             "TryAgain(Redactor(",
             "Refused(Redactor(",
         ),
@@ -181,7 +181,12 @@ WEBHOOK_MUTANTS = [
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("a_receiver_cannot_disable", sending.Webhooks.run, 'directive == "disable"', "False"),
+        edit(
+            "a_receiver_cannot_disable",
+            sending.WebhookSender.run,
+            'directive == "disable"',
+            "False",
+        ),
         "stayed enabled",
         pinned=WEBHOOKS,
     ),

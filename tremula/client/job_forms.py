@@ -66,7 +66,7 @@ class WorkerClients:
 
 
 class _TrioCaller:
-    """A `Caller` for the current trio loop, to be used from a function's thread."""
+    """A `PortalCalls` for the current trio loop, to be used from a function's thread."""
 
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()

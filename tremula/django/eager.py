@@ -18,7 +18,7 @@ from tremula.effects import Effect, items
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.testing.fake_cluster import FakeCluster
 from tremula.testing.fake_driver import direct_client
-from tremula.testing.fake_log import Trace
+from tremula.testing.fake_log import WriteCause
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import CHAIN_JOBS_MAX, JobAttempt
 
@@ -26,27 +26,27 @@ RESULTS_MAX: Final = 1_000  # that a process keeps
 RUNS_MAX: Final = 100  # of one task, which may snooze forever
 
 
-class _Call(NamedTuple):
+class _EnqueuedTask(NamedTuple):
     """An enqueued task."""
 
     backend: EagerBackend
     job_id: int
     result: Any
     chain: tuple[str, ...]  # the names of the tasks that have led to it, and its own
-    postponed: list[_Call]  # shared with the outermost call, which runs them
+    postponed: list[_EnqueuedTask]  # shared with the outermost call, which runs them
 
 
 _state: Final = FakeState()  # Django creates a backend for each thread
 _client: Final = direct_client(_state)
-_running: Final[ContextVar[_Call | None]] = ContextVar("running", default=None)
+_running: Final[ContextVar[_EnqueuedTask | None]] = ContextVar("running", default=None)
 
 
 class _Attempt(JobAttempt):
-    def commit(self, effects: Sequence[Effect], trace: Trace) -> None:
+    def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
         """Write to the state that `EagerBackend.client` reads."""
         state = FakeCluster._current._state if FakeCluster._current else _state
         with state.lock:
-            state.commit(items(effects), Trace(source=trace.source))
+            state.commit(items(effects), WriteCause(source=trace.source))
 
 
 class EagerBackend(TremulaBackend):
@@ -77,9 +77,9 @@ class EagerBackend(TremulaBackend):
             return
         caller = _running.get()
         if caller is None:
-            _run_chain(_Call(self, job_id, result, (job.name,), postponed=[]))
+            _run_chain(_EnqueuedTask(self, job_id, result, (job.name,), postponed=[]))
             return
-        call = _Call(self, job_id, result, (*caller.chain, job.name), caller.postponed)
+        call = _EnqueuedTask(self, job_id, result, (*caller.chain, job.name), caller.postponed)
         if job.name not in caller.chain:
             _run(call)
         elif job.state == "scheduled":
@@ -106,7 +106,7 @@ class EagerBackend(TremulaBackend):
         raise RuntimeError(f"{task.module_path} has not ended after {RUNS_MAX} runs")
 
 
-def _run_chain(first: _Call) -> None:
+def _run_chain(first: _EnqueuedTask) -> None:
     """Run a task and the calls that it postpones. Depth first finds an endless chain soonest."""
     __tracebackhide__ = True
     waiting = [first]
@@ -125,7 +125,7 @@ def _run_chain(first: _Call) -> None:
             _cancel(call.job_id)
 
 
-def _run(call: _Call) -> None:
+def _run(call: _EnqueuedTask) -> None:
     __tracebackhide__ = True
     token = _running.set(call)
     try:

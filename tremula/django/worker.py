@@ -45,7 +45,7 @@ from tremula.django.options import TaskContext, options_of, retry_on_of
 from tremula.django.project_hooks import imported_hooks
 from tremula.django.savepoints import savepoints
 from tremula.errors import TremulaError
-from tremula.jobs.definition import Dispatcher, Policy, parse_policy
+from tremula.jobs.definition import JobDispatcher, Policy, parse_policy
 from tremula.runtime.api.decorators import on_shutdown
 from tremula.runtime.api.exceptions import GiveUp, Retry, Snooze, Stopped, retry_delay_ms
 from tremula.runtime.calls.context import JobContext
@@ -56,7 +56,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import select_hooks
 from tremula.runtime.tasks.asyncio_thread import AsyncioTask
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
-from tremula.worker.program import Program
+from tremula.worker.program import WorkerProgram
 
 HAND_OVER_S: Final = 2
 NO_SIGNAL_NOTE: Final = "task_finished is not sent, even if this attempt was the last"
@@ -234,7 +234,7 @@ def program_of(
     *,
     selects_tasks: bool,
     identity: Sequence[object],
-) -> Program:
+) -> WorkerProgram:
     """Describe the workers to a supervisor. `hooks` has the patterns of `--hook`."""
 
     def load() -> list[Handler]:
@@ -256,7 +256,9 @@ def program_of(
 
     by_queue: dict[str | None, Worker] = {each.job_queue: each for each in workers}
     by_queue[None] = workers[0]  # for the hooks
-    return Program(command, load, lambda queue: by_queue[queue].connection_settings(), identity)
+    return WorkerProgram(
+        command, load, lambda queue: by_queue[queue].connection_settings(), identity
+    )
 
 
 async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
@@ -268,7 +270,11 @@ async def run_in_threads(workers: Sequence[Worker], how: Working) -> None:
         endpoints, tls, options = worker.connection_settings()
         async with open_trio_client(endpoints, tls=tls, options=options) as client:
             await work(
-                client, worker.job_queue, Dispatcher(worker.run_task, worker.policies()), stop, how
+                client,
+                worker.job_queue,
+                JobDispatcher(worker.run_task, worker.policies()),
+                stop,
+                how,
             )
 
     with on_stop_signal(lambda: token.run_sync_soon(stop.set)):

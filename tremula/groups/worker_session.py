@@ -26,7 +26,7 @@ Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit
 GROUPS_TOO_OLD: Final = "on_reset or a HookGroup needs release 0.7: finish the upgrade of all nodes"
 
 
-class Refusal(NamedTuple):
+class HookRefusal(NamedTuple):
     """Why a node has not accepted one of a worker's hooks."""
 
     name: str

@@ -33,7 +33,7 @@ _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 _NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
 
 
-class Call(NamedTuple):
+class CallArguments(NamedTuple):
     """The arguments that follow the context."""
 
     args: tuple[Any, ...]
@@ -146,14 +146,16 @@ class Arguments:
             return False
         return all(self._hint(name) is not Any or typed_json.is_json(given[name]) for name in given)
 
-    def decode(self, payload: object) -> Call:
+    def decode(self, payload: object) -> CallArguments:
         """Return the arguments in a payload. Raises TypeError or UnknownArgument."""
         given = payload if isinstance(payload, dict) else {}
         missing = [name for name in self._required if name not in given]
         if missing and self._guesser is None:
             raise TypeError(f'expected a JSON object with the argument "{missing[0]}"')
         if missing == self._required and not self._is_annotated:
-            return Call((), {})  # the decorator supplies them all, and the job reads its payload
+            return CallArguments(
+                (), {}
+            )  # the decorator supplies them all, and the job reads its payload
         if given is not payload and payload not in (None, b"", ""):
             raise TypeError(f"expected a JSON object of arguments, got {type(payload).__name__}")
         bound = self._with_injected.bind_partial()
@@ -167,20 +169,22 @@ class Arguments:
                 raise UnknownArgument(f'the function has no parameter "{name}"')
         if self._wrapper is None:
             bound.apply_defaults()
-            return Call(bound.args, bound.kwargs)
+            return CallArguments(bound.args, bound.kwargs)
         for call in self._forms_of(bound):
             with suppress(TypeError):
                 self._wrapper.bind(None, *call.args, **call.kwargs)
                 return call
-        return Call(bound.args, bound.kwargs)  # Python's own error says what the wrapper lacks
+        return CallArguments(
+            bound.args, bound.kwargs
+        )  # Python's own error says what the wrapper lacks
 
-    def _forms_of(self, bound: inspect.BoundArguments) -> Iterator[Call]:
+    def _forms_of(self, bound: inspect.BoundArguments) -> Iterator[CallArguments]:
         """Yield the ways to pass arguments to a wrapper, first those that add no defaults."""
         parameters = self._signature.parameters
         keywords = bound.kwargs
         if all(parameters[name].kind in _NAMED for name in keywords if name in parameters):
-            yield Call(bound.args, keywords)
-            yield Call((), dict(zip(parameters, bound.args, strict=False)) | keywords)
+            yield CallArguments(bound.args, keywords)
+            yield CallArguments((), dict(zip(parameters, bound.args, strict=False)) | keywords)
         args = []
         for name, each in parameters.items():
             if each.kind is Parameter.VAR_POSITIONAL:
@@ -190,7 +194,7 @@ class Arguments:
             elif name in bound.arguments or not is_required(each):
                 args.append(bound.arguments.get(name, each.default))
             keywords.pop(name, None)
-        yield Call(tuple(args), keywords)
+        yield CallArguments(tuple(args), keywords)
 
     def _hint(self, name: str) -> Any:
         """Resolved on first use, because it may name a class that is defined later, or never."""

@@ -42,7 +42,7 @@ class Policy(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Dispatcher:
+class JobDispatcher:
     """A job function that runs others, such as Django's tasks, and their policies by job name."""
 
     function: Callable[..., Any]

@@ -9,7 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 
 
-class Kind(StrEnum):
+class HolderKind(StrEnum):
     """The kind of a certificate's holder."""
 
     NODE = "node"

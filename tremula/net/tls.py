@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NoReturn
 
-from tremula.net.identity import CertificateError, Kind, key_id_of
+from tremula.net.identity import CertificateError, HolderKind, key_id_of
 from tremula.net.reloading import Reloader, ReloadingContext
 
 
@@ -24,7 +24,7 @@ class Subject:
 
     @property
     def is_node(self) -> bool:
-        return self.kind == Kind.NODE
+        return self.kind == HolderKind.NODE
 
 
 def server_context(

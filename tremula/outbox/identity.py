@@ -18,9 +18,9 @@ from tremula.client.facades.locks import BlockingHeldLock
 from tremula.effects import Effect, put
 from tremula.errors import LockTimeout
 from tremula.outbox.errors import OutboxError
-from tremula.outbox.origin import Origin
+from tremula.outbox.origin import OutboxOrigin
 from tremula.outbox.table import RelayTable, random_name
-from tremula.outbox.term import Replaced, Term
+from tremula.outbox.term import RelayTerm, Replaced
 
 TTL_MS: Final = 10_000  # how long a relay that has crashed stays elected
 ADOPT_HINT: Final = (
@@ -30,12 +30,12 @@ ADOPT_HINT: Final = (
 )
 COPIED: Final = "copied: the row may belong to the original database"
 _COPY_TOKEN: Final = -1  # marks a copy that looks like a replica
-_RETIRED: Final = Origin("moved")
+_RETIRED: Final = OutboxOrigin("moved")
 # Finds the digest of the origin at the end of a value from `candidate`.
 _DIGEST: Final = re.compile(r".* \[(\w{12})\]")
 
 
-class Identity:
+class OutboxIdentity:
     """The name and location of an outbox, and the cluster's record of that name, as read once."""
 
     def __init__(self, client: BlockingClient, table: RelayTable) -> None:
@@ -85,9 +85,9 @@ class Identity:
         if self._recorded is None:
             self._commit(held, _record(self.name, self.location.origin))
 
-    def begin_term(self, held: BlockingHeldLock) -> Term:
+    def begin_term(self, held: BlockingHeldLock) -> RelayTerm:
         self._table.claim(self.name, held.token)
-        term = Term(self._client, self._table, held, self.prefix)
+        term = RelayTerm(self._client, self._table, held, self.prefix)
         term.recover()
         return term
 
@@ -121,14 +121,14 @@ class Identity:
         if not is_active:
             raise Replaced
 
-    def _read_origin(self) -> Origin | None:
+    def _read_origin(self) -> OutboxOrigin | None:
         key = f"{self.prefix}/origin"
         entry = self._client.get(key)
         if entry is None:
             return None
         try:
             fields = json.loads(entry.value or b"")
-            return Origin(*[str(fields[name]) for name in Origin._fields])
+            return OutboxOrigin(*[str(fields[name]) for name in OutboxOrigin._fields])
         except (LookupError, TypeError, ValueError):
             raise OutboxError(f"another program has overwritten {key}; delete it") from None
 
@@ -137,5 +137,5 @@ def key_prefix(name: int) -> str:
     return f"outbox/{name:016x}"
 
 
-def _record(name: int, origin: Origin) -> Effect:
+def _record(name: int, origin: OutboxOrigin) -> Effect:
     return put(f"{key_prefix(name)}/origin", origin.encode())

@@ -16,7 +16,7 @@ from tremula.outbox.errors import OutboxError
 _Query = Callable[[str], Sequence[Any]]
 
 
-class Origin(NamedTuple):
+class OutboxOrigin(NamedTuple):
     """The database that stores an outbox. The cluster keeps this for each name."""
 
     database: str  # the same in a replica
@@ -34,11 +34,11 @@ class Origin(NamedTuple):
 class Location(NamedTuple):
     """The server and database that a connection has reached."""
 
-    origin: Origin
+    origin: OutboxOrigin
     is_read_only: bool = False
     replicated: str = ""  # MySQL's executed GTIDs, which name the servers that they came from
 
-    def is_copy_of(self, recorded: Origin) -> bool:
+    def is_copy_of(self, recorded: OutboxOrigin) -> bool:
         if self.origin.database != recorded.database:
             return True
         is_replica = self.origin.created == recorded.created or recorded.server in self.replicated
@@ -52,7 +52,7 @@ def locate(database: Database, query: _Query) -> Location:
     if database.dialect == "mysql":
         return _locate_mysql(query)
     try:  # containers see one file under different paths and device numbers
-        return Location(Origin(f"inode {database.path.stat().st_ino}"))
+        return Location(OutboxOrigin(f"inode {database.path.stat().st_ino}"))
     except OSError as error:
         raise OutboxError(f"{database.label}: {error.strerror}; check the URL") from None
 
@@ -67,7 +67,7 @@ def _locate_postgres(query: _Query) -> Location:
         " FROM pg_database WHERE datname = current_database()"
     )
     system = query("SELECT system_identifier FROM pg_control_system()")[0][0] if may_identify else 0
-    return Location(Origin(f"{system}/{database}", started), is_read_only)
+    return Location(OutboxOrigin(f"{system}/{database}", started), is_read_only)
 
 
 def _locate_mysql(query: _Query) -> Location:
@@ -77,6 +77,6 @@ def _locate_mysql(query: _Query) -> Location:
         " WHERE table_schema = database() AND table_name = 'tremula_outbox_relay')"
     )
     if "MariaDB" in version:  # it has no UUID, and takes creation times from local files
-        return Location(Origin(database, str(server_id)), is_read_only not in (0, "OFF"))
+        return Location(OutboxOrigin(database, str(server_id)), is_read_only not in (0, "OFF"))
     ((server, replicated),) = query("SELECT @@server_uuid, @@global.gtid_executed")
-    return Location(Origin(database, server, str(created)), bool(is_read_only), replicated)
+    return Location(OutboxOrigin(database, server, str(created)), bool(is_read_only), replicated)

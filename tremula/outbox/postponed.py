@@ -8,7 +8,7 @@ from tremula.requests import REQUESTS
 _ANY_KEY: Final = "any key"
 
 
-class Postponed:
+class PostponedRows:
     """Until the next round, a refused row holds its destination, and each waiting row its key.
 
     A refusal may concern only its row, as when a veto rule crashes on one payload. The next rounds

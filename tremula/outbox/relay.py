@@ -1,11 +1,11 @@
 """The relay: wait for the election, deliver rows, and start again after any failure.
 
 An application writes rows to the outbox table in its own transactions, and a relay sends them to
-the cluster. Of several relays, the elected one delivers (`_lead`), and the others stand by. `Term`
-does the delivery, from an election to the first error.
+the cluster. Of several relays, the elected one delivers (`_lead`), and the others stand by.
+`RelayTerm` does the delivery, from an election to the first error.
 
 The election goes by the outbox's *name*, a random number in the database. A copy of the database
-has the same name, so each relay keeps checking with `Identity` which database it has reached.
+has the same name, so each relay keeps checking with `OutboxIdentity` which database it has reached.
 """
 
 import os
@@ -19,10 +19,10 @@ from tremula.client.api.jobs.stop_signals import on_stop_signal
 from tremula.client.blocking import BlockingClient
 from tremula.errors import Closed, Forbidden, LockLost, TremulaError, Unauthorized
 from tremula.outbox.errors import OutboxError
-from tremula.outbox.identity import ADOPT_HINT, TTL_MS, Identity, key_prefix
+from tremula.outbox.identity import ADOPT_HINT, TTL_MS, OutboxIdentity, key_prefix
 from tremula.outbox.metrics import format_metrics, serve_metrics
 from tremula.outbox.table import RelayTable, Table
-from tremula.outbox.term import Replaced, Term, log
+from tremula.outbox.term import RelayTerm, Replaced, log
 
 LOCATE_S: Final = 1.0  # a pooler can switch servers, and a file be replaced, under a connection
 # A standby checks this often whether the elected relay reads another database. One that has merely
@@ -80,7 +80,7 @@ class Relay:
         if kind not in ("move", "new"):
             raise ValueError(f'expected "move" or "new", got {kind!r}')
         with RelayTable(self._url) as table:
-            identity = Identity(self._client, table)
+            identity = OutboxIdentity(self._client, table)
             if not (identity.has_moved or identity.is_led_elsewhere()):
                 return False
             if kind == "move":
@@ -125,7 +125,7 @@ class Relay:
             self._client.get(key, timeout="2s")
             if held := self._client.lock(key, ttl_ms=TTL_MS).try_acquire():
                 held.release()
-            Identity(self._client, table).refuse_copy()
+            OutboxIdentity(self._client, table).refuse_copy()
         except (Forbidden, Unauthorized) as error:
             raise OutboxError(f"{error}; {_GRANTS}") from error
         except TremulaError as error:  # an application must be able to start without the cluster
@@ -148,7 +148,7 @@ class Relay:
     def _relay(self, table: RelayTable, once: bool) -> None:
         """Campaign only while the database responds, so that a relay that is cut off yields."""
         while not self._stop.is_set():
-            identity = Identity(self._client, table)
+            identity = OutboxIdentity(self._client, table)
             identity.refuse_copy()
             if identity.location.is_read_only:
                 raise OutboxError(f"{table.database.label} is read-only; connect to the primary")
@@ -167,7 +167,7 @@ class Relay:
                 log.info("%s has restarted or failed over", table.database.label)
                 identity.take_new_name(held)
 
-    def _stand_by(self, table: RelayTable, identity: Identity, once: bool) -> None:
+    def _stand_by(self, table: RelayTable, identity: OutboxIdentity, once: bool) -> None:
         """Wait until the elected relay or the name changes, or `once` has nothing left to do."""
         leader = identity.election.leader()
         if leader is None:
@@ -197,7 +197,9 @@ class Relay:
                     raise OutboxError(problem)
                 log.warning("%s", problem)
 
-    def _lead(self, table: RelayTable, identity: Identity, term: Term, once: bool) -> None:
+    def _lead(
+        self, table: RelayTable, identity: OutboxIdentity, term: RelayTerm, once: bool
+    ) -> None:
         table.listen()
         log.info("relaying %s as %s/relay", table.database.label, identity.prefix)
         located = time.monotonic()

@@ -33,7 +33,7 @@ from tremula.client.facades.locks import BlockingHeldLock
 from tremula.jobs.validation import upgrade_advice
 from tremula.limits.keys import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_ROWS_MAX, OUTBOX_ROW_BYTES_MAX
 from tremula.outbox.errors import Locked, OutboxError
-from tremula.outbox.postponed import Postponed
+from tremula.outbox.postponed import PostponedRows
 from tremula.outbox.rows import decode
 from tremula.outbox.table import POSTPONED, RelayTable, Row
 
@@ -58,7 +58,7 @@ class Replaced(Exception):
     """Another relay has become active."""
 
 
-class Term:
+class RelayTerm:
     """The work of a relay from its election to its first error."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Term:
         # With two receipts, one batch is deleted while the next is sent. The first key is free.
         self._receipts = [f"{prefix}/receipt-{number}" for number in range(2)]
         self._refused: dict[str, list[Row]] = defaultdict(list)  # not yet marked, by reason
-        self._postponed = Postponed()
+        self._postponed = PostponedRows()
         self._resume_at = 0.0
         self.locked: Sequence[Row] = []  # delivered, but not yet deleted
 

@@ -85,7 +85,7 @@ class Codec(Protocol):
     def loads(self, data: bytes, /) -> Any: ...
 
 
-class Entry(Protocol):
+class KeyEntry(Protocol):
     """A stored key."""
 
     @property
@@ -101,7 +101,7 @@ class Transaction(Protocol):
 
     writes: list[Effect]
 
-    async def get(self, *keys: str) -> Mapping[str, Entry]:
+    async def get(self, *keys: str) -> Mapping[str, KeyEntry]:
         """Return those of the keys that exist, and make the commit depend on all of them."""
 
     async def is_empty(self, bounds: tuple[str, str]) -> bool:
@@ -189,7 +189,7 @@ class Layout:
         return prefix_range(self.space["index", index].pack(value) + END)
 
     async def prepare_entries(
-        self, txn: Transaction, schema: Schema, key: str, old: Entry | None, data: bytes | None
+        self, txn: Transaction, schema: Schema, key: str, old: KeyEntry | None, data: bytes | None
     ) -> tuple[list[Violation], list[str]]:
         """Add the changes of a record's index entries to a transaction.
 
@@ -228,14 +228,14 @@ class Layout:
         data = self.codec.dumps(value)
         return data.encode() if isinstance(data, str) else data
 
-    def updated(self, old: Entry | None, function: Callable[[Any], Any]) -> bytes | None:
+    def updated(self, old: KeyEntry | None, function: Callable[[Any], Any]) -> bytes | None:
         """Call the function of `update`, and encode its result. None leaves a record missing."""
         value = function(None if old is None else self.record(old).value)
         if value is None and old is not None:
             raise TypeError("the function of update must return the new value, got None")
         return None if value is None else self.encode(value)
 
-    def record(self, entry: Entry) -> Record:
+    def record(self, entry: KeyEntry) -> Record:
         """Decode a stored record."""
         value = self.codec.loads(entry.value or b"")
         return Record(self.records.unpack(entry.key), value, entry.mod_revision)
@@ -244,7 +244,7 @@ class Layout:
         """Return the value of a record's index entries."""
         return record_key.removeprefix(self.records.prefix).encode()
 
-    def record_key(self, entry: Entry) -> str:
+    def record_key(self, entry: KeyEntry) -> str:
         """Return the key of the record that an index entry or a cursor points to."""
         return self.records.prefix + (entry.value or b"").decode()
 
@@ -269,7 +269,7 @@ class Layout:
             raise
         return sorted(keys)
 
-    def violation(self, index: Index, record_key: str, taken: Entry) -> Violation:
+    def violation(self, index: Index, record_key: str, taken: KeyEntry) -> Violation:
         """Describe a record's claim to an entry of a unique index that another record owns."""
         value = self.space["index", index.name].unpack(taken.key.removesuffix(END))
         owner = unpack((taken.value or b"").decode())

@@ -26,7 +26,7 @@ from tremula.runtime.calls.context import attach
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import ON_ASYNCIO, errors_in
-from tremula.testing.fake_log import HOPS_EXCEEDED, NOT_SUPPORTED, Trace
+from tremula.testing.fake_log import HOPS_EXCEEDED, NOT_SUPPORTED, WriteCause
 from tremula.testing.fake_state import FakeState
 from tremula.values.read_sets import CONFLICT
 
@@ -111,14 +111,14 @@ class FakeAttempt(ABC, Generic[R]):
             raise outcome.cause or RuntimeError(f"{self._context.handler} failed: {outcome.error}")
         return settled
 
-    def commit(self, effects: Sequence[Effect], trace: Trace) -> None:
+    def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
         """Apply the effects of a success. The caller holds the state's lock."""
         if effects:
             self._state.commit(items(effects), trace)
 
-    def _trace(self) -> Trace:
+    def _trace(self) -> WriteCause:
         origin = self._context.origin
-        return Trace(
+        return WriteCause(
             correlation_id=origin.correlation_id,
             causation_id=origin.causation_id,
             hops=self._context.event.hops,

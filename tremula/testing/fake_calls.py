@@ -21,7 +21,7 @@ _IDEMPOTENCY_WINDOW_MS: Final = 86_400_000  # a node's default
 _EXPIRED_TEXT: Final = b"the hook had no result in time; the call has changed nothing"
 
 
-class Call(NamedTuple):
+class HookCallArguments(NamedTuple):
     """The arguments of `hook.call`."""
 
     topic: str | None
@@ -35,7 +35,7 @@ class Call(NamedTuple):
 
 class _FirstUse(NamedTuple):
     call_id: int
-    call: Call
+    call: HookCallArguments
     end_ms: int
 
 
@@ -48,7 +48,7 @@ class FakeCalls:
         self._log = log
         self._keys: dict[str, _FirstUse] = {}
 
-    def start(self, call: Call, idempotency_key: str | None) -> int:
+    def start(self, call: HookCallArguments, idempotency_key: str | None) -> int:
         """Return the id of the call, or that of the first one with its key."""
         if not 1 <= call.timeout_ms <= REPLY_MS_MAX:
             raise Rejected("malformed", f"call: the timeout must be from 1 to {REPLY_MS_MAX} ms")
@@ -78,7 +78,7 @@ class FakeCalls:
             if deadline_ms <= self._log.elapsed_ms:
                 self.finish(call_id, calls.EXPIRED, _EXPIRED_TEXT)
 
-    def _recall(self, key: str, call: Call) -> int | None:
+    def _recall(self, key: str, call: HookCallArguments) -> int | None:
         if not 0 < len(key.encode()) <= IDEMPOTENCY_KEY_BYTES_MAX:
             raise Malformed(f"an idempotency key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
         first = self._keys.get(key)

@@ -34,7 +34,7 @@ from tremula.runtime.tasks.callables import is_async
 from tremula.testing.fake_attempt import FakeAttempt, R
 from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
-from tremula.testing.fake_log import NO_TRACE, NOT_SUPPORTED, Trace
+from tremula.testing.fake_log import NO_TRACE, NOT_SUPPORTED, WriteCause
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import JobAttempt, claim_jobs, fire_schedules
@@ -60,7 +60,7 @@ class FakeCluster:
         self._errors: list[BaseException] = []  # of other threads, which must fail the test
         # Only the thread that holds the lock for NO_TRACE runs hooks. If a hook itself waits for a
         # call, that lock is taken, so the nested hooks run under a lock for that call's trace.
-        self._turns: defaultdict[Trace, threading.RLock] = defaultdict(threading.RLock)
+        self._turns: defaultdict[WriteCause, threading.RLock] = defaultdict(threading.RLock)
         with ExitStack() as stack:
             server = FakeServer(self._state.cluster_id, self._execute)
             stack.callback(server.close)
@@ -185,7 +185,7 @@ class FakeCluster:
             raise ValueError(f"run_hooks has not run a handler named {handler!r}")
         return dict(self._hooks.handlers[handler].dead_letters)
 
-    def _execute(self, name: str, args: list[Any], trace: Trace) -> object:
+    def _execute(self, name: str, args: list[Any], trace: WriteCause) -> object:
         if name == "call.wait":
             return self._wait_for_call(*args)
         if name == "reply.wait":

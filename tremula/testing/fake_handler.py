@@ -32,7 +32,7 @@ _RESET_TRANSACTIONS_MAX: Final = 10_000  # an `on_reset` that always continues w
 
 
 @dataclass(eq=False)
-class Item:
+class FakeItem:
     """An unfinished event."""
 
     delivery: Delivery
@@ -56,7 +56,7 @@ class FakeHandler:
 
     def __init__(self, state: FakeState, policy: HookPolicy) -> None:
         self.policy = policy
-        self.items: dict[int, Item] = {}  # by revision
+        self.items: dict[int, FakeItem] = {}  # by revision
         self.dead_letters: dict[int, str] = {}
         self.missing_topics: set[str] = set()  # of the events that a node would have emitted
         self.has_worker = True  # false after the block of its `hook_worker`
@@ -143,7 +143,7 @@ class FakeHandler:
         if self.policy.keys is not None:
             self._replace_failed_changes()
 
-    def is_obsolete(self, item: Item) -> bool:
+    def is_obsolete(self, item: FakeItem) -> bool:
         """Return whether it is a call that has ended, or a timer that was replaced or cancelled."""
         revision = item.delivery.revision
         if item.is_timer:
@@ -151,13 +151,13 @@ class FakeHandler:
         return item.delivery.is_call and revision not in self._state.calls.deadlines_ms
 
     def claim(
-        self, others: Sequence[FakeHandler], tried: Container[Item], *, is_timed: bool
-    ) -> list[Item]:
+        self, others: Sequence[FakeHandler], tried: Container[FakeItem], *, is_timed: bool
+    ) -> list[FakeItem]:
         """Start the next event or batch, if any. Debounce and throttle wait only if `is_timed`."""
         earlier = [each for each in others if each.policy.name in self.policy.after]
         now_ms = self._log.elapsed_ms
         held_keys: set[str] = set()
-        batch: list[Item] = []
+        batch: list[FakeItem] = []
         for revision, item in self.items.items():
             if item.is_filtered or self.is_obsolete(item):
                 continue
@@ -183,7 +183,7 @@ class FakeHandler:
     def due_times(self) -> list[int]:
         return [max(item.retry_ms, item.shaped_ms) for item in self.items.values()]
 
-    def settle(self, batch: Sequence[Item], outcome: Outcome) -> State:
+    def settle(self, batch: Sequence[FakeItem], outcome: Outcome) -> State:
         state: State = "completed"
         for item in batch:
             item.is_running = False
@@ -204,7 +204,7 @@ class FakeHandler:
         self._reset_transactions += 1
         if self._reset_transactions > _RESET_TRANSACTIONS_MAX:
             raise RuntimeError(f"on_reset has continued for {_RESET_TRANSACTIONS_MAX} transactions")
-        item = Item(self.feed.reset(), "", self._log.elapsed_ms, is_alone=True)
+        item = FakeItem(self.feed.reset(), "", self._log.elapsed_ms, is_alone=True)
         self.items = {item.delivery.revision: item, **self.items}
 
     def _needs_on_reset(self) -> bool:
@@ -212,7 +212,7 @@ class FakeHandler:
 
     def _replace_failed_changes(self) -> None:
         """Leave only the newest change of a failing key, with the value that was handled last."""
-        firsts: dict[str | None, Item] = {}  # by key
+        firsts: dict[str | None, FakeItem] = {}  # by key
         for item in list(self.items.values()):
             first = firsts.setdefault(item.delivery.event.key, item)
             if first is not item and first.failures and not first.is_running:
@@ -226,7 +226,7 @@ class FakeHandler:
             if first.is_filtered:
                 self._remove(firsts.pop(item.delivery.event.key))
 
-    def _fail(self, item: Item, failed: Failed, *, is_in_batch: bool) -> State:
+    def _fail(self, item: FakeItem, failed: Failed, *, is_in_batch: bool) -> State:
         item.is_alone = True
         if failed.never_blocks and self.policy.keys is None:  # its effects were rejected
             return self._give_up(item, failed.error, "dead")
@@ -251,7 +251,7 @@ class FakeHandler:
         state: State = "skipped" if self.policy.on_failure == "skip" else "dead"
         return self._give_up(item, failed.error, state)
 
-    def _give_up(self, item: Item, error: str, state: State) -> State:
+    def _give_up(self, item: FakeItem, error: str, state: State) -> State:
         revision = item.delivery.revision
         self.missing_topics.add("hooks.hook.failed")
         if item.delivery.is_call:
@@ -272,7 +272,7 @@ class FakeHandler:
         return to_delivery(event) if is_wanted else None
 
     def _accept(self, delivery: Delivery, *, is_timer: bool) -> None:
-        item = Item(delivery, self.policy.order_key(delivery), self._log.elapsed_ms, is_timer)
+        item = FakeItem(delivery, self.policy.order_key(delivery), self._log.elapsed_ms, is_timer)
         rules = self.policy.rules
         try:
             if not (is_timer or rules is None or rules.passes_filter(delivery)):
@@ -289,7 +289,7 @@ class FakeHandler:
             self._coalesce(item)
         self.items[delivery.revision] = item
 
-    def _coalesce(self, item: Item) -> None:
+    def _coalesce(self, item: FakeItem) -> None:
         last = next((each for each in reversed(self.items.values()) if each.key == item.key), None)
         if last is not None and not last.is_alone:
             self._remove(last)
@@ -299,5 +299,5 @@ class FakeHandler:
         debounced_ms = min(quiet_ms, item.first_ms + self.policy.debounce_ms_max)
         item.shaped_ms = max(debounced_ms, self._throttled_ms.get(item.key, 0))
 
-    def _remove(self, item: Item) -> None:
+    def _remove(self, item: FakeItem) -> None:
         del self.items[item.delivery.revision]

@@ -33,9 +33,9 @@ from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.testing.fake_attempt import FakeAttempt
-from tremula.testing.fake_calls import Call
-from tremula.testing.fake_handler import FakeHandler, Item, State
-from tremula.testing.fake_log import Trace, unsupported
+from tremula.testing.fake_calls import HookCallArguments
+from tremula.testing.fake_handler import FakeHandler, FakeItem, State
+from tremula.testing.fake_log import WriteCause, unsupported
 from tremula.testing.fake_loops import LoopCheck
 from tremula.testing.fake_policy import policies_of
 from tremula.testing.fake_state import FakeState, validate
@@ -69,7 +69,11 @@ class HookAttempt(FakeAttempt[HookRun]):
     """One attempt at an event or a batch. Implements `JobChannel`."""
 
     def __init__(
-        self, state: FakeState, client: BlockingClient, handler: FakeHandler, batch: Sequence[Item]
+        self,
+        state: FakeState,
+        client: BlockingClient,
+        handler: FakeHandler,
+        batch: Sequence[FakeItem],
     ) -> None:
         self._handler = handler
         self._batch = batch
@@ -107,7 +111,7 @@ class HookAttempt(FakeAttempt[HookRun]):
                 return Failed(error, final=True, never_blocks=True)
         return outcome
 
-    def commit(self, effects: Sequence[Effect], trace: Trace) -> None:
+    def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
         newest = self._batch[-1]
         revision = newest.delivery.revision
         if self._handler.is_obsolete(newest):
@@ -156,7 +160,7 @@ class FakeHooks:
         self._state = state
         self._client = client
         state.requests |= {
-            CALL: lambda *args: self._call(Call(*args), None),
+            CALL: lambda *args: self._call(HookCallArguments(*args), None),
             IDEMPOTENT: self._call_once,
             "timers.list": self._list_timers,
             "hook.resync": lambda name: self._find_on_keys(name).resync(),
@@ -238,7 +242,7 @@ class FakeHooks:
         hops = EFFECT_HOPS_MAX + max((each.policy.max_hops for each in handlers), default=0)
         # For each hop, `after` may need a round for each hook, and a split batch another.
         for _ in range(1 + 2 * len(handlers) * hops):
-            tried: set[Item] = set()
+            tried: set[FakeItem] = set()
             self._read(handlers)
             for handler in handlers:
                 while True:
@@ -300,7 +304,7 @@ class FakeHooks:
             raise unsupported("hooks.info for a hook without keys")
         return {"name": name, **self.handlers[name].key_details()}
 
-    def _call(self, call: Call, idempotency_key: str | None) -> list[int]:
+    def _call(self, call: HookCallArguments, idempotency_key: str | None) -> list[int]:
         policy = self._find(call.handler).policy
         topic = call.topic
         if topic is None:
@@ -317,7 +321,7 @@ class FakeHooks:
     def _call_once(self, key: str, context: bytes, name: str, args: list[Any]) -> list[int]:
         if name != CALL:
             raise unsupported(f'an idempotency key for "{name}"')
-        return self._call(Call(*args), key)
+        return self._call(HookCallArguments(*args), key)
 
     def _list_timers(self, handler: str, *args: Any) -> object:
         return self._state.topics.list_timers(self._find(handler).policy.name, *args)

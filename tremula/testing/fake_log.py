@@ -1,9 +1,9 @@
 """What all parts of a `FakeCluster` share: its clock, its events, and their chains of causes.
 
-The clock is `elapsed_ms`, which moves only when the test advances it. Each write has a `Trace`,
-which names the event that caused it, its *source* (the hook or job that wrote), and its *hops* (how
-many hooks have triggered each other up to it). As on a node, too many hops are refused, unless a
-hook has raised its `max_hops`.
+The clock is `elapsed_ms`, which moves only when the test advances it. Each write has a
+`WriteCause`, which names the event that caused it, its *source* (the hook or job that wrote), and
+its *hops* (how many hooks have triggered each other up to it). As on a node, too many hops are
+refused, unless a hook has raised its `max_hops`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def first_page(rows: list[Any], limit: int | None) -> tuple[list[Any], bool]:
     return rows[:size], len(rows) > size
 
 
-class Trace(NamedTuple):
+class WriteCause(NamedTuple):
     """The cause of a write, in the order of a request's fields."""
 
     correlation_id: int | str | None = None
@@ -43,12 +43,12 @@ class Trace(NamedTuple):
     namespace: object = None
     source: str | None = None
 
-    def after(self, delay_ms: int) -> Trace:
+    def after(self, delay_ms: int) -> WriteCause:
         """A long delay starts a new chain."""
         return self if delay_ms < NEW_CHAIN_DELAY_MS_MIN else self._replace(hops=0)
 
 
-NO_TRACE: Final = Trace()
+NO_TRACE: Final = WriteCause()
 
 
 class FakeLog:
@@ -59,7 +59,7 @@ class FakeLog:
         self.revision = 0
         self.events: list[Event] = []
         self.trace = NO_TRACE  # of the current request
-        self.traces: dict[int, Trace] = {}  # by revision
+        self.traces: dict[int, WriteCause] = {}  # by revision
         self.raised_hop_limits: dict[str | None, int] = {}  # by source
         self.due_by_wall_ms: dict[int, int] = {}  # the results of `delay_until`, as elapsed times
         self._tables: list[dict[Any, Any]] = []
@@ -97,20 +97,20 @@ class FakeLog:
             raise
 
     def append(
-        self, topic: str, key: str | None, data: tuple[Any, ...], trace: Trace | None = None
+        self, topic: str, key: str | None, data: tuple[Any, ...], trace: WriteCause | None = None
     ) -> int:
         """Add an event, by default with the trace of the current request."""
         trace = trace or self.trace
         self.events.append(self.make_event(self.next_revision(trace), topic, key, data, trace))
         return self.revision
 
-    def next_revision(self, trace: Trace) -> int:
+    def next_revision(self, trace: WriteCause) -> int:
         self.revision += 1
         self.traces[self.revision] = trace
         return self.revision
 
     def make_event(
-        self, revision: int, topic: str, key: str | None, data: tuple[Any, ...], trace: Trace
+        self, revision: int, topic: str, key: str | None, data: tuple[Any, ...], trace: WriteCause
     ) -> Event:
         return Event(
             revision, topic, key, data, actor=None, correlation_id=trace.correlation_id,
@@ -119,7 +119,7 @@ class FakeLog:
             size_bytes=sum(len(each) for each in data if isinstance(each, bytes)),
         )  # fmt: skip
 
-    def check_hops(self, trace: Trace) -> None:
+    def check_hops(self, trace: WriteCause) -> None:
         """Reject a write whose chain is too long for its source (docs/adr/0083-loops.md)."""
         limit = self.raised_hop_limits.get(trace.source, EFFECT_HOPS_MAX)
         if (trace.hops or 0) <= limit:
@@ -127,7 +127,7 @@ class FakeLog:
         if trace.source in self.raised_hop_limits or not self._follows_raised_limit(trace):
             raise Rejected(HOPS_EXCEEDED, f"a chain of more than {limit} effects")
 
-    def _follows_raised_limit(self, trace: Trace) -> bool:
+    def _follows_raised_limit(self, trace: WriteCause) -> bool:
         """Return whether a hook with a raised limit is among the last causes of a write.
 
         The hooks that react to its long chain get the default number of hops from there.

@@ -11,7 +11,7 @@ from typing import Any, Final
 from tremula import protocol
 from tremula.errors import Malformed, TremulaError
 from tremula.limits.keys import REQUEST_BYTES_MAX
-from tremula.testing.fake_log import Trace
+from tremula.testing.fake_log import WriteCause
 from tremula.testing.redirection import HOST
 
 _WAITS: Final = ("call.wait", "reply.wait")  # meanwhile, hooks may use the same connection
@@ -20,7 +20,9 @@ _WAITS: Final = ("call.wait", "reply.wait")  # meanwhile, hooks may use the same
 class FakeServer:
     """Has a thread for each connection and for each of the `_WAITS`, until `close`."""
 
-    def __init__(self, cluster_id: str, execute: Callable[[str, list[Any], Trace], object]) -> None:
+    def __init__(
+        self, cluster_id: str, execute: Callable[[str, list[Any], WriteCause], object]
+    ) -> None:
         self._info: dict[str, object] = {
             "node": "fake", "cluster_id": cluster_id, "request_bytes_max": REQUEST_BYTES_MAX,
             "accepts_source": True,
@@ -79,7 +81,9 @@ class FakeServer:
     def _respond(self, message: Any) -> bytes:
         request_id, name, args, *rest = message
         try:
-            trace = Trace(*rest[0][3:]) if any(rest) else Trace()  # after the session and timeout
+            trace = (
+                WriteCause(*rest[0][3:]) if any(rest) else WriteCause()
+            )  # after the session and timeout
             response = [protocol.OK, self._execute(name, args, trace)]
         except TremulaError as error:
             response = [protocol.ERROR, error.to_wire()]

@@ -22,7 +22,7 @@ from tremula.events.topics import is_reserved
 from tremula.outbox import rows
 from tremula.testing.fake_calls import FakeCalls
 from tremula.testing.fake_jobs import FakeJobs
-from tremula.testing.fake_log import NO_TRACE, FakeLog, Trace, unsupported
+from tremula.testing.fake_log import NO_TRACE, FakeLog, WriteCause, unsupported
 from tremula.testing.fake_store import FakeStore
 from tremula.testing.fake_topics import FakeTopics
 from tremula.values import read_sets
@@ -77,13 +77,13 @@ class FakeState:
             "job.cancel": self.jobs.cancel,
         }
 
-    def execute(self, name: str, args: Sequence[Any], trace: Trace = NO_TRACE) -> Any:
+    def execute(self, name: str, args: Sequence[Any], trace: WriteCause = NO_TRACE) -> Any:
         """Return the result of a request, or raise its error."""
         with self.lock, self._caused_by(trace):
             self.log.check_hops(trace)
             return self._apply(name, args)
 
-    def commit(self, items: Sequence[Sequence[Any]], trace: Trace) -> None:
+    def commit(self, items: Sequence[Sequence[Any]], trace: WriteCause) -> None:
         """Apply all effects of an attempt, each `[name, argument, ...]`, or none."""
         with self._caused_by(trace):
             self._apply_atomically(items)
@@ -105,7 +105,7 @@ class FakeState:
         self.jobs.forget_finished(jobs_kept)
 
     @contextmanager
-    def _caused_by(self, trace: Trace) -> Iterator[None]:
+    def _caused_by(self, trace: WriteCause) -> Iterator[None]:
         self.log.trace = trace
         yield
         self.topics.apply_due()  # a delay may be zero

@@ -22,7 +22,7 @@ from tremula.limits.events import (
     REPLY_MS_MAX,
 )
 from tremula.protocol import REPLY_UNTIL
-from tremula.testing.fake_log import FakeLog, Trace, first_page, unsupported
+from tremula.testing.fake_log import FakeLog, WriteCause, first_page, unsupported
 
 Headers = dict[str, str] | None
 Options = dict[str, Any] | None
@@ -38,7 +38,7 @@ class _Delayed(NamedTuple):
     topic: str
     key: str | None
     data: tuple[Any, ...]
-    trace: Trace
+    trace: WriteCause
 
 
 class _Request(NamedTuple):

@@ -26,7 +26,7 @@ from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
 from tremula.client.connection.drivers.engine import now
 from tremula.errors import Closed
-from tremula.jobs.definition import Dispatcher, is_job
+from tremula.jobs.definition import JobDispatcher, is_job
 from tremula.runtime.api.marks import MARK
 from tremula.runtime.interpreter.modules import OWN_PACKAGES
 from tremula.runtime.loading.declarations import is_marked
@@ -46,7 +46,7 @@ class _Worker:
     """The only worker of a queue. A second one would postpone the jobs that it does not know."""
 
     functions: dict[str, Any] = field(default_factory=dict)  # by job name
-    run_task: Dispatcher | None = None  # for a queue of Django tasks
+    run_task: JobDispatcher | None = None  # for a queue of Django tasks
     concurrency: int = 0
     running: ExitStack = field(default_factory=ExitStack)
 
@@ -249,10 +249,10 @@ def _is_hook_source(target: object) -> bool:
     return isinstance(target, ModuleType) or (is_marked(target) and not is_job(target))
 
 
-def _with_policy(task: Runnable, earlier: Dispatcher | None) -> Dispatcher:
+def _with_policy(task: Runnable, earlier: JobDispatcher | None) -> JobDispatcher:
     """Register only the tasks that the test has named, so that no other schedule fires."""
     policies = earlier.policies if earlier else {}
-    return Dispatcher(task.function, {**policies, task.name: task.policy})
+    return JobDispatcher(task.function, {**policies, task.name: task.policy})
 
 
 def _reserve_port(stack: ExitStack) -> int:

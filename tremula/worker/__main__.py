@@ -28,7 +28,7 @@ from tremula.runtime.supervisor.settings import (
     process_options,
 )
 from tremula.values.units import parse_duration
-from tremula.worker.program import Program
+from tremula.worker.program import WorkerProgram
 
 
 def main() -> None:
@@ -42,7 +42,7 @@ def main() -> None:
 
     logging.basicConfig(level=options.log_level, handlers=[worker_log_handler()])
     connection = cache(partial(_connection, options.endpoints))
-    program = Program(
+    program = WorkerProgram(
         command=[sys.executable, "-P", "-m", "tremula.worker", *sys.argv[1:]],
         load=partial(load_modules, options.modules, options.queue, options.hook),
         connection_of=lambda queue: connection(),

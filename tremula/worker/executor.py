@@ -14,7 +14,7 @@ from functools import partial
 import trio
 
 from tremula.client.api.jobs.handle import Job
-from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, Attempt
+from tremula.client.api.jobs.work.attempt import LOST, TIMEOUT, ClaimedAttempt
 from tremula.events.ancestry import ancestors_of
 from tremula.jobs.definition import Policy
 from tremula.jobs.states import MAX_ATTEMPTS_HEADER
@@ -22,23 +22,23 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed
 from tremula.runtime.runner import protocol
-from tremula.runtime.runner.protocol import Request, RouteKey
-from tremula.runtime.supervisor.call import CLEANUP_S, Call
+from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
+from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.job_pool import RESTART_DELAY_MS, JobPool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Route, Template
 
 
-class _JobCall(Call):
+class _JobCall(SupervisedCall):
     """`Work` enforces its time limit, which the function may still change."""
 
     def __init__(
-        self, attempt: Attempt, route: RouteKey, on_end: Callable[[Outcome | None], None]
+        self, attempt: ClaimedAttempt, route: RouteKey, on_end: Callable[[Outcome | None], None]
     ) -> None:
         job = attempt.job
         event = job.delivery.event
         max_attempts = event.headers.get(MAX_ATTEMPTS_HEADER, str(attempt.policy.max_attempts))
-        request = Request(
+        request = AttemptRequest(
             route=route,
             handler=event.topic,
             deliveries=[Delivery(event, event.topic, False, is_job=True)],
@@ -99,13 +99,13 @@ class ProcessExecutor:
     def __init__(self, pool: JobPool, settings: WorkerSettings) -> None:
         self._pool = pool
         self._settings = settings
-        self._calls: dict[Attempt, Call] = {}
+        self._calls: dict[ClaimedAttempt, SupervisedCall] = {}
 
     def policy_of(self, job: Job) -> Policy | None:
         route = self._route_of(job)
         return None if route is None else route.policy
 
-    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+    def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         route = self._route_of(attempt.job)
         if route is None:  # a reload has removed it
             token = trio.lowlevel.current_trio_token()
@@ -115,7 +115,7 @@ class ProcessExecutor:
         call.placement = self._pool.template.plan_by_route[route.key].placement
         self._pool.start(call)
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: ClaimedAttempt) -> None:
         if call := self._calls.get(attempt):
             call.is_overdue = attempt.stop_reason == TIMEOUT
             cleanup_s = {TIMEOUT: self._settings.grace_s, LOST: 0.0}
@@ -126,7 +126,7 @@ class ProcessExecutor:
         routes = self._pool.template.routes.get(job.queue)
         return None if routes is None else routes.find(job.name)
 
-    def _end(self, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _end(self, attempt: ClaimedAttempt, outcome: Outcome | None) -> None:
         job = attempt.job
         job.traceparent = self._calls.pop(attempt).traceparent or job.traceparent
         if isinstance(outcome, Failed) and outcome.kind is FailureKind.CRASH:

@@ -24,7 +24,7 @@ from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
 from tremula.worker.hook_worker import HookWorker
-from tremula.worker.program import Program
+from tremula.worker.program import WorkerProgram
 
 GRACE_S_MAX: Final = 1.0  # after a timeout, because the other hooks wait for their shared process
 
@@ -45,7 +45,7 @@ class HookVersions:
 
     def __init__(
         self,
-        program: Program,
+        program: WorkerProgram,
         limits: ProcessLimits,
         nursery: trio.Nursery,
         on_error: Callable[[WorkerError], None],

@@ -17,7 +17,7 @@ import trio
 from tremula.client import open_trio_client
 from tremula.client.api.jobs.work.hook_attachment import TOO_OLD, HookAttachment
 from tremula.client.connection.environment import ConnectionSettings
-from tremula.groups.worker_session import Refusal
+from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.template import Template
@@ -68,7 +68,7 @@ class HookWorker(HookAttachment):
             return "no contact with the cluster"
         return None
 
-    def _decide(self, by_cluster: Iterable[Refusal]) -> None:
+    def _decide(self, by_cluster: Iterable[HookRefusal]) -> None:
         super()._decide(by_cluster)
         if self.accepted and self.pool.template is None:
             self.pool.use(self.template)

@@ -7,7 +7,7 @@ from tremula.client.connection.environment import ConnectionSettings
 from tremula.runtime.loading.program import Handler
 
 
-class Program(NamedTuple):
+class WorkerProgram(NamedTuple):
     """The code of a worker."""
 
     command: Sequence[str]  # starts a process that calls `take_role` with this program

@@ -42,7 +42,7 @@ from tremula.worker.executor import ProcessExecutor, WorkerPool
 from tremula.worker.health import serve_health
 from tremula.worker.hook_versions import HookVersions
 from tremula.worker.log_thread import log_in_thread
-from tremula.worker.program import Program
+from tremula.worker.program import WorkerProgram
 from tremula.worker.source_watch import SourceWatch
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -51,7 +51,7 @@ EXIT_S_MIN: Final = 1.0  # for the shut-down callbacks, even if `drain_s` has el
 ECHO_S: Final = 0.25  # a wrapper script may pass on a signal that this process has received too
 
 
-def supervise(program: Program, settings: WorkerSettings) -> None:
+def supervise(program: WorkerProgram, settings: WorkerSettings) -> None:
     """Work until SIGTERM or Ctrl-C, and drain. Raises WorkerError or TremulaError.
 
     The program's command must call `take_role` before this.
@@ -85,7 +85,9 @@ def _policies(template: Template, queue: str) -> dict[str | None, Policy]:
 
 
 class _Supervisor:
-    def __init__(self, program: Program, settings: WorkerSettings, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, program: WorkerProgram, settings: WorkerSettings, nursery: trio.Nursery
+    ) -> None:
         self._program = program
         self._folder = linked_working_directory()
         self._files = preloading().share_files()  # Django has imported some of the code here too

@@ -24,14 +24,14 @@ from tremula.runtime.loading.decisions import DEFAULT_ISOLATION, declared_isolat
 from tremula.runtime.loading.program import Handler, WorkerError
 from tremula.runtime.loading.routes import checked_definition
 from tremula.runtime.runner.loops import TRIO
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.template_main import given_role
 from tremula.runtime.tasks.tracing import Span
-from tremula.worker.program import Program
+from tremula.worker.program import WorkerProgram
 
 
-def take_role(program: Program) -> None:
+def take_role(program: WorkerProgram) -> None:
     """Return only if this process is the supervisor."""
     if role := given_role():
         role.take(_WorkerSite(program))
@@ -59,7 +59,7 @@ class _WorkerSite(Site):
 
     fails_late_jobs = True
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: WorkerProgram) -> None:
         self.command = program.command
         self._program = program
         self._clients: dict[str | None, WorkerClients] = {}
@@ -80,10 +80,10 @@ class _WorkerSite(Site):
             log_failure(context, outcome)
         return outcome
 
-    def log(self, request: Request, event: Event, channel: JobChannel) -> Log:
+    def log(self, request: AttemptRequest, event: Event, channel: JobChannel) -> Log:
         return WorkerLog(event.revision, channel)
 
-    def start_span(self, request: Request, event: Event) -> Span | None:
+    def start_span(self, request: AttemptRequest, event: Event) -> Span | None:
         return start_attempt_span(request.queue, event, request.attempt) if request.queue else None
 
     async def start_runs(self, handlers: Sequence[Handler], channel: int) -> None:

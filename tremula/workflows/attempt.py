@@ -57,7 +57,7 @@ KEEP_RESULT_S: Final = 30.0  # how long a worker tries to record a step before i
 RESEND_S: Final = 1.0
 
 
-class Attempt:
+class RunAttempt:
     """A worker's lease of a run."""
 
     def __init__(

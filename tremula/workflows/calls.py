@@ -12,13 +12,13 @@ from typing import Any
 
 from tremula.values import typed_json
 from tremula.workflows.attempt import REFUSALS
-from tremula.workflows.entries import Entry
+from tremula.workflows.entries import ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep
 from tremula.workflows.types import StepFailed
 
 
-class Call(ABC):
+class JournaledCall(ABC):
     """One call of a method of the run. It corresponds to one entry of the journal."""
 
     has_side_effects = False
@@ -38,7 +38,7 @@ class Call(ABC):
         self.started_at: float | None = None  # of a step's attempt that is not recorded yet
 
     @property
-    def entry(self) -> Entry | None:
+    def entry(self) -> ReplayEntry | None:
         return self.journal.entries.get(self.name)
 
     @property
@@ -46,7 +46,7 @@ class Call(ABC):
         """Whether it must not start here, because sync code was interrupted in this process."""
         return False
 
-    def is_registered(self, entry: Entry) -> bool:
+    def is_registered(self, entry: ReplayEntry) -> bool:
         """Check whether a waiting entry is all that this call needs."""
         return True
 
@@ -59,14 +59,14 @@ class Call(ABC):
         await self.start()
 
     @abstractmethod
-    async def result(self, entry: Entry) -> Any:
+    async def result(self, entry: ReplayEntry) -> Any:
         """Return or raise the outcome as it is stored, so that a replay sees the same."""
 
-    def result_without_cancellation(self, entry: Entry) -> Any:
+    def result_without_cancellation(self, entry: ReplayEntry) -> Any:
         """Return or raise the outcome of an interrupted call that is no longer being cancelled."""
         raise StepFailed(self.name, entry.error or "")
 
-    async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> Entry:
+    async def record(self, request: str, *args: Any, last: tuple[Any, ...] = ()) -> ReplayEntry:
         """Write the call's entry with a request, and add it to the local journal. Hot path.
 
         If the cluster supports them, details for later replays go between `args` and `last`. They
@@ -88,7 +88,7 @@ class Call(ABC):
         except REFUSALS:
             journal.receipts += receipts
             raise
-        entry = Entry(self.name, self.kind, number, state, fingerprint=self.fingerprint)
+        entry = ReplayEntry(self.name, self.kind, number, state, fingerprint=self.fingerprint)
         journal.entries[self.name] = entry
         return entry
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import Any, Final
 
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import CANCELLED, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import CANCELLED, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import LookAhead
 
@@ -77,7 +77,7 @@ class Cancellation:
         """Check whether other branches have received the cancellation, and this one has not."""
         return task in self._unaware_tasks
 
-    async def start_or_cancel(self, call: Call) -> None:
+    async def start_or_cancel(self, call: JournaledCall) -> None:
         """Start a call that has no outcome, or record that the cancellation interrupts it."""
         if call.is_cleanup or not await self._interrupts(call):
             call.is_cancellable = not (call.is_cleanup or self._was_recorded or self._is_raised)
@@ -86,9 +86,9 @@ class Cancellation:
             call.is_cancellable = True
             await call.record_cancellation()
         else:  # Entry version 11 records a cancellation once. A replay comes here again.
-            self._journal.entries[call.name] = Entry(call.name, call.kind, 0, CANCELLED)
+            self._journal.entries[call.name] = ReplayEntry(call.name, call.kind, 0, CANCELLED)
 
-    async def _interrupts(self, call: Call) -> bool:
+    async def _interrupts(self, call: JournaledCall) -> bool:
         """Return whether the cancellation applies to a call that is about to start."""
         if self._is_raised:
             # A task that was started since then knows no more than those that wait for it.

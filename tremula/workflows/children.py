@@ -15,8 +15,8 @@ from tremula.jobs.validation import JOB_OPTIONS_SINCE_12
 from tremula.limits.workflows import CHILDREN_STARTED_MAX
 from tremula.values import zoned_json
 from tremula.workflows import fingerprints
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import COMPLETED, WAITING, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import COMPLETED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import StepFailed
 
@@ -24,7 +24,7 @@ PAGE_BYTES: Final = 512 * 1024  # of the children in one request, unless the fir
 _NEW_OPTIONS: Final = ("unique_key", *JOB_OPTIONS_SINCE_12)
 
 
-class ChildrenCall(Call):
+class ChildrenCall(JournaledCall):
     """A call of `run.map` or `run.gather`."""
 
     has_side_effects = True
@@ -45,7 +45,7 @@ class ChildrenCall(Call):
         self._result_type = result_type
         self._return_exceptions = return_exceptions
 
-    def is_registered(self, entry: Entry) -> bool:
+    def is_registered(self, entry: ReplayEntry) -> bool:
         return entry.children is not None and entry.children["started"] == entry.children["total"]
 
     async def start(self) -> None:
@@ -62,7 +62,7 @@ class ChildrenCall(Call):
         if entry.state != WAITING:
             await self.journal.reload(self.name)
 
-    async def result(self, entry: Entry) -> Any:
+    async def result(self, entry: ReplayEntry) -> Any:
         if entry.children is None:  # none has started
             raise StepFailed(self.name, entry.error or "")
         children = await self._read_children(entry.number, entry.children["total"])
@@ -107,7 +107,7 @@ class ChildrenCall(Call):
 class ChildCall(ChildrenCall):
     """A call of `run.child`."""
 
-    async def result(self, entry: Entry) -> Any:
+    async def result(self, entry: ReplayEntry) -> Any:
         results = await super().result(entry)
         return results[0]
 

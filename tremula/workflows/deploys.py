@@ -17,8 +17,8 @@ import json
 from collections.abc import Iterable
 from dataclasses import replace
 
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import CANCELLED, COMPLETED, READY, TIMED_OUT, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.replay import INTERRUPTION_MARGIN_S, PATCH_PREFIX
 from tremula.workflows.runtimes.base import LoopRuntime
@@ -26,7 +26,7 @@ from tremula.workflows.types import LookAhead, On
 from tremula.workflows.waits import WaitCall, sources_of, withdraw
 
 
-class PatchCall(Call):
+class PatchCall(JournaledCall):
     """A call of `run.patched`. All calls with one name share an entry, and so the answer."""
 
     def __init__(self, journal: Journal, name: str, look_ahead: LookAhead) -> None:
@@ -50,7 +50,7 @@ class PatchCall(Call):
         comes_later = await self._look_ahead(set(replay.unreached))
         return self.is_in_branch if comes_later is None else comes_later
 
-    async def result(self, entry: Entry) -> bool:
+    async def result(self, entry: ReplayEntry) -> bool:
         return entry.result == "true"
 
 
@@ -75,7 +75,7 @@ async def adopt_replaced_wait(call: WaitCall, root: object, look_ahead: LookAhea
         return
 
 
-def _can_replace(call: WaitCall, entry: Entry) -> bool:
+def _can_replace(call: WaitCall, entry: ReplayEntry) -> bool:
     """Return whether a new wait shares a source with an entry, and could have its outcome."""
     sources = sources_of(entry)
     if not any(on in call.sources for on in sources):
@@ -87,7 +87,9 @@ def _can_replace(call: WaitCall, entry: Entry) -> bool:
     return entry.state in (WAITING, READY, CANCELLED)
 
 
-async def repeat_unrecorded_timeout(call: Call, root: object, look_ahead: LookAhead) -> None:
+async def repeat_unrecorded_timeout(
+    call: JournaledCall, root: object, look_ahead: LookAhead
+) -> None:
     """Let a timer interrupt a step before it starts, if one has done so under release 0.4.
 
     That release did not record such a step. The evidence is that the journal continues with a call

@@ -14,8 +14,8 @@ from tremula.effects import Effect
 from tremula.limits.workflows import JOURNAL_ENTRIES_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.tasks.callables import errors_in
-from tremula.workflows.attempt import Attempt
-from tremula.workflows.calls import Call
+from tremula.workflows.attempt import RunAttempt
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import CANCELLED
 from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
@@ -36,7 +36,7 @@ class _DryRun(Execution):
 
     def __init__(self, real: Journal, wanted: set[str]) -> None:
         journal = copy.copy(real)
-        journal.attempt = Attempt(
+        journal.attempt = RunAttempt(
             real.attempt.runtime, real.attempt.queue, real.attempt.job_id, 0, None
         )
         journal.cursors = {}
@@ -45,14 +45,14 @@ class _DryRun(Execution):
         self._wanted = wanted
         self._calls = 0
 
-    def submit(self, call: Call) -> Any:
+    def submit(self, call: JournaledCall) -> Any:
         self._calls += 1
         if call.name in self._wanted or self._calls > JOURNAL_ENTRIES_MAX:
             self.is_found = call.name in self._wanted
             self.attempt.stop(Snooze())
         return super().submit(call)
 
-    async def _perform(self, call: Call) -> Any:
+    async def _perform(self, call: JournaledCall) -> Any:
         self.attempt.check()
         entry = call.entry
         if entry is None or not entry.has_ended or entry.is_interrupted:
@@ -63,7 +63,7 @@ class _DryRun(Execution):
             raise RunCancelled
         return await call.result(entry)
 
-    async def _decide_patch(self, call: Call) -> bool:
+    async def _decide_patch(self, call: JournaledCall) -> bool:
         return call.entry is not None and bool(await call.result(call.entry))
 
     async def _restart(self, submission: Effect) -> NoReturn:

@@ -35,7 +35,7 @@ A state of its own would not do: workers of release 0.4 take an unknown state fo
 
 
 @dataclass(slots=True)
-class Entry:
+class ReplayEntry:
     """The fields of a `JournalEntry` that a replay needs."""
 
     name: str
@@ -59,7 +59,7 @@ class Entry:
     warning: str | None = None
 
     @classmethod
-    def from_wire(cls, row: Mapping[str, Any]) -> Entry:
+    def from_wire(cls, row: Mapping[str, Any]) -> ReplayEntry:
         return cls(**{name: row[name] for name in _FIELDS if name in row})
 
     @property
@@ -71,7 +71,7 @@ class Entry:
         return self.state == FAILED and self.error == INTERRUPTED_ERROR
 
 
-_FIELDS: Final = [each.name for each in fields(Entry)]
+_FIELDS: Final = [each.name for each in fields(ReplayEntry)]
 
 
 def run_id_of(name: str, job_id: int, unique_key: str | None) -> str:

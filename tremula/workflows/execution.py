@@ -28,10 +28,10 @@ from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.tasks.callables import errors_in
 from tremula.workflows import deploys
 from tremula.workflows.attempt import REFUSALS
-from tremula.workflows.calls import Call
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.children import ChildrenCall
-from tremula.workflows.entries import CANCELLED, WAITING, Entry
+from tremula.workflows.entries import CANCELLED, WAITING, ReplayEntry
 from tremula.workflows.failures import CallHistory
 from tremula.workflows.journal import Journal
 from tremula.workflows.names import CallNames
@@ -75,7 +75,7 @@ class Execution:
 
         return await self.scheduler.run(main)
 
-    def submit(self, call: Call) -> Pending[Any]:
+    def submit(self, call: JournaledCall) -> Pending[Any]:
         """Return the awaitable for a call."""
         entry = call.entry
         if entry is not None and entry.kind != call.kind:
@@ -99,7 +99,7 @@ class Execution:
         self.unawaited[name] = None
         return partial(self.unawaited.pop, name, None)
 
-    def _open(self, call: Call) -> None:
+    def _open(self, call: JournaledCall) -> None:
         self.attempt.check()
         call.task = self._runtime.current_task()
         call.is_in_branch = call.task is not self._root
@@ -108,7 +108,7 @@ class Execution:
         self.journal.replay.reach(call.name, call.task)
         self.scheduler.open(call)
 
-    async def _perform(self, call: Call) -> Any:
+    async def _perform(self, call: JournaledCall) -> Any:
         """Return or raise the outcome of a call. Hot path."""
         if isinstance(call, ChildrenCall) and not call.jobs and call.entry is None:
             return []
@@ -130,13 +130,13 @@ class Execution:
             self.history.closed(call)
             self.scheduler.close(call, has_raised=has_raised)
 
-    async def _report_other_arguments(self, call: Call) -> None:
+    async def _report_other_arguments(self, call: JournaledCall) -> None:
         self.journal.warn(call.name, _OTHER_ARGUMENTS)
         if self._strict_replay:
             await self.journal.send_notes()
             raise self.attempt.give_up(f'"{call.name}": {_OTHER_ARGUMENTS}')
 
-    async def _work_until_ended(self, call: Call) -> Entry:
+    async def _work_until_ended(self, call: JournaledCall) -> ReplayEntry:
         try:
             if call.is_cleanup and self._must_finish(call):
                 entry = await self._runtime.shield(self._work(call))
@@ -153,7 +153,7 @@ class Execution:
         self.scheduler.note_expired_timers()
         return entry
 
-    def _must_finish(self, call: Call) -> bool:
+    def _must_finish(self, call: JournaledCall) -> bool:
         """Check whether a branch's cleanup continues when a sibling's exception cancels the branch.
 
         A wait after an ordinary failure does not, because it may be a fallback that never ends.
@@ -163,7 +163,7 @@ class Execution:
             return False
         return call.has_side_effects or not isinstance(handled, Exception)
 
-    async def _work(self, call: Call) -> Entry:
+    async def _work(self, call: JournaledCall) -> ReplayEntry:
         while True:
             entry = call.entry
             if entry is not None and entry.has_ended:
@@ -179,14 +179,14 @@ class Execution:
             if call.entry is entry:
                 await self.cancellation.start_or_cancel(call)
 
-    async def _reconcile(self, call: Call) -> None:
+    async def _reconcile(self, call: JournaledCall) -> None:
         """Handle a call without an entry, in a journal that has entries without a call."""
         if isinstance(call, WaitCall):
             await deploys.adopt_replaced_wait(call, self._root, self._look_ahead)
         elif call.kind == "step":
             await deploys.repeat_unrecorded_timeout(call, self._root, self._look_ahead)
 
-    async def _receive(self, call: Call, entry: Entry) -> Any:
+    async def _receive(self, call: JournaledCall, entry: ReplayEntry) -> Any:
         """Pass an outcome to the function. It takes precedence over a cancellation of the task."""
         if entry.is_interrupted:
             try:
@@ -203,11 +203,11 @@ class Execution:
             await self._take_turn(call)
         return await call.result(entry)
 
-    async def _take_turn(self, call: Call) -> None:
+    async def _take_turn(self, call: JournaledCall) -> None:
         await self.scheduler.wait_for_turn(call)
         self.journal.receive(call.name)
 
-    async def _decide_patch(self, call: Call) -> bool:
+    async def _decide_patch(self, call: JournaledCall) -> bool:
         self._open(call)
         try:
             if call.entry is None or call.entry.result is None:

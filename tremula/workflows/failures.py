@@ -18,7 +18,7 @@ from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import errors_in
-from tremula.workflows.calls import Call
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import COMPLETED
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import RunCancelled, StepFailed
@@ -31,17 +31,19 @@ class CallHistory:
     """The calls that the function has made in this attempt, whether replayed or new."""
 
     def __init__(self) -> None:
-        self._opened: list[Call] = []
-        self._closed: dict[Call, int] = {}  # in order, with the number of calls opened by then
+        self._opened: list[JournaledCall] = []
+        self._closed: dict[
+            JournaledCall, int
+        ] = {}  # in order, with the number of calls opened by then
         # The calls whose task was cancelled, if only cleanup calls have begun since.
-        self.cancelled: list[Call] = []
+        self.cancelled: list[JournaledCall] = []
 
-    def opened(self, call: Call) -> None:
+    def opened(self, call: JournaledCall) -> None:
         self._opened.append(call)
         if not call.is_cleanup:
             self.cancelled.clear()
 
-    def closed(self, call: Call) -> None:
+    def closed(self, call: JournaledCall) -> None:
         self._closed[call] = len(self._opened)
         error = sys.exception()
         if error is not call.handled_error:
@@ -49,7 +51,7 @@ class CallHistory:
             if any(isinstance(each, cancellations) for each in errors_in(error)):
                 self.cancelled.append(call)
 
-    def culprits(self, errors: list[BaseException]) -> list[Call]:
+    def culprits(self, errors: list[BaseException]) -> list[JournaledCall]:
         """Return the calls that have led to these errors, and those that they have interrupted."""
         causes = [cause for error in errors for cause in _causes(error)]
         failed = {cause.step for cause in causes if isinstance(cause, StepFailed)}
@@ -58,12 +60,12 @@ class CallHistory:
             return [call for call in since if call.name in failed or _is_interrupted(call)]
         # No step has failed, so blame the last consecutive calls that were interrupted. After a
         # timeout, skip any calls that have followed them.
-        latest: Iterator[Call] = reversed(self._closed)
+        latest: Iterator[JournaledCall] = reversed(self._closed)
         if any(map(_is_timeout, causes)):
             latest = dropwhile(lambda call: not _is_interrupted(call), latest)
         return list(takewhile(_is_interrupted, latest))[::-1]
 
-    def compensation_for(self, failed: Call) -> Call | None:
+    def compensation_for(self, failed: JournaledCall) -> JournaledCall | None:
         """Return the first step or child with which the function has reacted to a failure."""
         opened = self._closed[failed]
         siblings = {call.task for call in self._opened[:opened] if call.is_in_branch}
@@ -75,7 +77,7 @@ class CallHistory:
         return None
 
 
-def _is_interrupted(call: Call) -> bool:
+def _is_interrupted(call: JournaledCall) -> bool:
     return call.entry is not None and call.entry.is_interrupted
 
 
@@ -83,7 +85,7 @@ def _is_timeout(error: BaseException) -> bool:
     return isinstance(error, TimeoutError | trio.TooSlowError)
 
 
-def _is_timeout_recorded(journal: Journal, cancelled: list[Call]) -> bool:
+def _is_timeout_recorded(journal: Journal, cancelled: list[JournaledCall]) -> bool:
     """Check whether every replay would cancel these calls again."""
     if not (cancelled and journal.begun.has_timers):
         return False

@@ -13,13 +13,13 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
-from tremula.workflows.calls import Call
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.entries import INTERRUPTED_ERROR
 from tremula.workflows.journal import Journal
 
 
 class _Interruption(NamedTuple):
-    call: Call
+    call: JournaledCall
     position: int  # among the outcomes that the function has received; 0 if it is known already
     at: float  # on the runtime's clock
 
@@ -32,7 +32,7 @@ class Interruptions:
         self._attempt = journal.attempt
         self.pending: list[_Interruption] = []
 
-    def add(self, call: Call) -> None:
+    def add(self, call: JournaledCall) -> None:
         """Stop a call, and note when the function saw that."""
         if call.running is not None:  # a step, whose thread may go on for a while
             call.running.stop()
@@ -73,7 +73,7 @@ class Interruptions:
         return min(elapsed_ms + self._journal.replay.skipped_ms(), DELAY_MS_MAX)
 
 
-async def _record_as_failed_step(call: Call, took_ms: int) -> None:
+async def _record_as_failed_step(call: JournaledCall, took_ms: int) -> None:
     """Record an interruption in the only form that entry version 11 has."""
     effects: list[object] = []
     is_cleanup = True  # so that even a cancelled run accepts it

@@ -25,9 +25,9 @@ from tremula.limits.workflows import (
     WARNING_BYTES_MAX,
 )
 from tremula.values.encoding import shorten
-from tremula.workflows.attempt import Attempt, log
-from tremula.workflows.entries import RESTART_ENTRY, TIMER_PREFIX, WAITING, Entry
-from tremula.workflows.replay import Replay
+from tremula.workflows.attempt import RunAttempt, log
+from tremula.workflows.entries import RESTART_ENTRY, TIMER_PREFIX, WAITING, ReplayEntry
+from tremula.workflows.replay import JournalReplay
 from tremula.workflows.types import On
 
 _AFTER_ALL_ENTRIES: Final = 2**53
@@ -48,7 +48,9 @@ class Begun(NamedTuple):
 class Journal:
     """The entries of a run by name."""
 
-    def __init__(self, attempt: Attempt, begun: Sequence[Any], claimed_origin: int | None) -> None:
+    def __init__(
+        self, attempt: RunAttempt, begun: Sequence[Any], claimed_origin: int | None
+    ) -> None:
         """The origin is the revision of the event that started the run.
 
         An older cluster does not store it, so `claimed_origin` from the job's header is used there.
@@ -56,8 +58,8 @@ class Journal:
         self.attempt = attempt
         self.begun = Begun(*begun[: len(Begun._fields)])
         self.has_details = len(begun) > Begun._fields.index("origin")  # since entry version 12
-        self.entries: dict[str, Entry] = {}
-        self.replay = Replay([])
+        self.entries: dict[str, ReplayEntry] = {}
+        self.replay = JournalReplay([])
         origin = self.begun.origin if self.has_details else claimed_origin
         self.since = origin or attempt.job_id  # the revision after which waits see events
         self.cursors: dict[On, int] = {}  # the same for sources that a wait has consumed
@@ -78,14 +80,14 @@ class Journal:
             page = await self._read_page(after=page["entries"][-1]["number"])
         self._published_status = page.get("status")
         self.has_deadline = page.get("deadline_ms") is not None
-        self.replay = Replay(self.entries.values())
+        self.replay = JournalReplay(self.entries.values())
         restart = self.entries.get(RESTART_ENTRY)
         if restart is not None:
             self.since = restart.revision or self.since
             for kind, name, key, after, _ in restart.sources:
                 self.cursors[On(kind, name, key)] = after
 
-    async def reload(self, name: str) -> Entry:
+    async def reload(self, name: str) -> ReplayEntry:
         """Read one entry again."""
         await self._read_page(after=self.entries[name].number - 1, limit=1)
         return self.entries[name]
@@ -96,7 +98,7 @@ class Journal:
         if page.get("is_redacted"):
             raise attempt.give_up("this worker has no grant for the event that started the run")
         for row in page["entries"]:
-            self.entries[row["name"]] = Entry.from_wire(row)
+            self.entries[row["name"]] = ReplayEntry.from_wire(row)
         return page
 
     async def poll(self, waiting: Sequence[str]) -> bool:

@@ -9,7 +9,7 @@ from tremula.limits.events import NAME_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.tasks.callables import errors_in
-from tremula.workflows.attempt import Attempt
+from tremula.workflows.attempt import RunAttempt
 from tremula.workflows.types import RunCancelled
 
 _COUNT_BYTES: Final = 8  # of a name, reserved for "#2"
@@ -18,7 +18,7 @@ _COUNT_BYTES: Final = 8  # of a name, reserved for "#2"
 class CallNames:
     """Counts the uses of each name."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: RunAttempt) -> None:
         self._attempt = attempt
         self._counts: dict[str, int] = {}
         self._tasks: dict[str, object] = {}

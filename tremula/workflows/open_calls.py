@@ -14,12 +14,12 @@ from collections.abc import KeysView
 from enum import IntEnum, auto
 from math import inf
 
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import CANCELLED, Entry
-from tremula.workflows.runtimes.base import Event, LoopRuntime
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import CANCELLED, ReplayEntry
+from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime
 
 
-class Stage(IntEnum):
+class CallStage(IntEnum):
     """The stage of a call. Its task is blocked unless it is BUSY or RETURNING."""
 
     NEW = auto()  # wants to start work
@@ -35,55 +35,55 @@ class OpenCalls:
 
     def __init__(self, runtime: LoopRuntime) -> None:
         self._runtime = runtime
-        self._stages: dict[Call, Stage] = {}
-        self._by_stage: dict[Stage, dict[Call, None]] = defaultdict(dict)
-        self._events: dict[Call, Event] = {}
-        self._ended: list[tuple[tuple[float, ...], Call]] = []  # a heap
+        self._stages: dict[JournaledCall, CallStage] = {}
+        self._by_stage: dict[CallStage, dict[JournaledCall, None]] = defaultdict(dict)
+        self._events: dict[JournaledCall, LoopEvent] = {}
+        self._ended: list[tuple[tuple[float, ...], JournaledCall]] = []  # a heap
         self._arrivals = itertools.count()
 
-    def __getitem__(self, stage: Stage) -> KeysView[Call]:
+    def __getitem__(self, stage: CallStage) -> KeysView[JournaledCall]:
         return self._by_stage[stage].keys()
 
     @property
-    def all(self) -> KeysView[Call]:
+    def all(self) -> KeysView[JournaledCall]:
         return self._stages.keys()
 
-    def move(self, call: Call, stage: Stage) -> None:
+    def move(self, call: JournaledCall, stage: CallStage) -> None:
         """Put a call into a stage, and resume it if it is blocked."""
         self.remove(call)
         self._stages[call] = stage
         self._by_stage[stage][call] = None
 
-    def remove(self, call: Call) -> None:
+    def remove(self, call: JournaledCall) -> None:
         if call in self._stages:
             del self._by_stage[self._stages.pop(call)][call]
         if call in self._events:
             self._events.pop(call).set()
 
-    def block(self, call: Call, stage: Stage) -> Event:
+    def block(self, call: JournaledCall, stage: CallStage) -> LoopEvent:
         """Put a call into a stage, and return the event that resumes it."""
         self.move(call, stage)
-        if stage is Stage.ENDED:
+        if stage is CallStage.ENDED:
             assert call.entry is not None, "it has ended"
             heapq.heappush(self._ended, ((*order_of(call.entry), next(self._arrivals)), call))
         self._events[call] = self._runtime.new_event()
         return self._events[call]
 
-    def first_ended(self) -> Call | None:
+    def first_ended(self) -> JournaledCall | None:
         """Return the call whose outcome is due first."""
         while self._ended:
             _, call = self._ended[0]
-            if self._stages.get(call) is Stage.ENDED:
+            if self._stages.get(call) is CallStage.ENDED:
                 return call
             heapq.heappop(self._ended)
         return None
 
 
-def is_new_cancellation(entry: Entry | None) -> bool:
+def is_new_cancellation(entry: ReplayEntry | None) -> bool:
     """Check whether an outcome is a cancellation that the function has never received."""
     return entry is not None and entry.state == CANCELLED and entry.position is None
 
 
-def order_of(entry: Entry) -> tuple[float, ...]:
+def order_of(entry: ReplayEntry) -> tuple[float, ...]:
     """Sort outcomes as they were received before, then by age, with new cancellations last."""
     return (entry.position or inf, is_new_cancellation(entry), entry.ended_ms or inf, entry.number)

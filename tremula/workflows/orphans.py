@@ -7,15 +7,17 @@ the compensation, so its branch is cancelled first.
 from __future__ import annotations
 
 from tremula.runtime.tasks.callables import errors_in
-from tremula.workflows.calls import Call
-from tremula.workflows.open_calls import OpenCalls, Stage
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.open_calls import CallStage, OpenCalls
 from tremula.workflows.runtimes.base import LoopRuntime, TaskRole
 
 
 class Orphans:
     """The orphans and the calls of background tasks, at one decision of the scheduler."""
 
-    def __init__(self, calls: OpenCalls, roles: dict[Call, TaskRole], runtime: LoopRuntime) -> None:
+    def __init__(
+        self, calls: OpenCalls, roles: dict[JournaledCall, TaskRole], runtime: LoopRuntime
+    ) -> None:
         self._calls = calls
         self._background = {call for call, role in roles.items() if role is TaskRole.BACKGROUND}
         self._branches = {
@@ -24,29 +26,29 @@ class Orphans:
             if role is TaskRole.ORPHAN
         }
 
-    def cancellable(self, *, is_overdue: bool) -> list[Call]:
+    def cancellable(self, *, is_overdue: bool) -> list[JournaledCall]:
         """Return the orphans whose branch has no cleanup and no running step to finish."""
         branches = self._branches.items()
         busy = {branch.task for call, branch in branches if self._may_finish(call, is_overdue)}
         return [call for call, branch in branches if branch.task not in busy]
 
-    def _may_finish(self, orphan: Call, is_overdue: bool) -> bool:
+    def _may_finish(self, orphan: JournaledCall, is_overdue: bool) -> bool:
         if orphan.is_cleanup:
             return True
-        if orphan not in self._calls[Stage.BUSY]:
+        if orphan not in self._calls[CallStage.BUSY]:
             return False
         return not is_overdue or orphan.running is None or orphan.running.should_stop
 
-    def startable(self) -> list[Call]:
+    def startable(self) -> list[JournaledCall]:
         """Return the new calls that no work of an abandoned branch could follow."""
-        new = self._calls[Stage.NEW]
+        new = self._calls[CallStage.NEW]
         if self._branches:
             return [call for call in new if self._is_innermost_cleanup(call)]
         if any(call.running is not None for call in self._background):
             return [call for call in new if call in self._background or not call.is_cleanup]
         return list(new)
 
-    def _is_innermost_cleanup(self, call: Call) -> bool:
+    def _is_innermost_cleanup(self, call: JournaledCall) -> bool:
         """Check whether a call cleans up in an orphan that has no orphans of its own."""
         if not call.is_cleanup or call not in self._branches:
             return False

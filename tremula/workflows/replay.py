@@ -19,16 +19,16 @@ from itertools import pairwise, takewhile
 from math import inf
 from typing import Final
 
-from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, TIMER_PREFIX, Entry
+from tremula.workflows.entries import COMPLETED, RESTART_ENTRY, TIMER_PREFIX, ReplayEntry
 
 PATCH_PREFIX: Final = "#patched "
 INTERRUPTION_MARGIN_S: Final = 1.0  # by which a replayed interruption may be late
 
 
-class Replay:
+class JournalReplay:
     """Tracks the recorded calls that the function has reached, and the outcomes it has received."""
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Iterable[ReplayEntry]) -> None:
         outcomes = [
             entry for entry in entries if not entry.name.startswith((RESTART_ENTRY, PATCH_PREFIX))
         ]
@@ -54,7 +54,7 @@ class Replay:
             if entry.ended_ms is not None and entry.ended_ms <= branched_ms
         }
 
-    def needs_order(self, entry: Entry, *, is_in_branch: bool) -> bool:
+    def needs_order(self, entry: ReplayEntry, *, is_in_branch: bool) -> bool:
         """Check whether an outcome needs a position. Most steps do not, because they succeed at
         once and before the function has any branch. Hot path."""
         is_plain = entry.kind == "step" and entry.state == COMPLETED and entry.attempts == 1
@@ -67,7 +67,7 @@ class Replay:
         if entry is not None:
             self._furthest[task] = max(entry.number, self._furthest.get(task, 0))
 
-    def is_ahead_of(self, entry: Entry, tasks: Iterable[object]) -> bool:
+    def is_ahead_of(self, entry: ReplayEntry, tasks: Iterable[object]) -> bool:
         """Check whether an entry is newer than all that these tasks have reached."""
         return all(entry.number > self._furthest.get(task, 0) for task in tasks)
 
@@ -88,7 +88,7 @@ class Replay:
     def predecessor_of(self, name: str) -> str | None:
         return self._predecessors.get(name)
 
-    def has_arrived_at(self, timer: Entry) -> bool:
+    def has_arrived_at(self, timer: ReplayEntry) -> bool:
         """Check whether the function has come as far as when a timer fired, or last waited."""
         oldest = next(iter(self.unreached.values()), None)
         return self.is_next(timer.name) and (oldest is None or oldest.number > timer.number)
@@ -98,7 +98,7 @@ class Replay:
         fired = (timer for name, timer in self.timers.items() if name in self._received)
         return sum(max(0, (timer.ended_ms or 0) - timer.started_ms) for timer in fired)
 
-    def was_received(self, entry: Entry) -> bool:
+    def was_received(self, entry: ReplayEntry) -> bool:
         """Check whether the function has received an entry's outcome, in any attempt."""
         if entry.position is not None or entry.name in self._received:
             return True

@@ -27,7 +27,7 @@ from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
 from tremula.workflows import dry_run, failures
-from tremula.workflows.attempt import Attempt
+from tremula.workflows.attempt import RunAttempt
 from tremula.workflows.blocking_run import BlockingRun
 from tremula.workflows.execution import Execution
 from tremula.workflows.journal import Journal
@@ -50,7 +50,7 @@ class LeasedRun(NamedTuple):
 
 async def run_attempt(definition: Definition, job: LeasedRun, runtime: Runtime) -> Any:
     context = job.context
-    attempt = Attempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
+    attempt = RunAttempt(runtime, job.queue, job.job_id, context.fencing_token, context.traceparent)
     usage = context.usage if isinstance(context, HookContext) else Usage()  # or a plain `Job`
     usage.in_workflow = True
     try:
@@ -135,7 +135,7 @@ async def _call_function(definition: Definition, job: LeasedRun, execution: Exec
     return returned
 
 
-def _decode_inputs(definition: Definition, job: LeasedRun, attempt: Attempt) -> list[Any]:
+def _decode_inputs(definition: Definition, job: LeasedRun, attempt: RunAttempt) -> list[Any]:
     """Return the input, or nothing if the function takes none or should use its default."""
     parameter = definition.parameter
     if parameter is None:

@@ -18,9 +18,9 @@ import outcome
 from tremula.runtime.api.exceptions import Snooze
 from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows import deploys
-from tremula.workflows.calls import Call
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
-from tremula.workflows.entries import Entry
+from tremula.workflows.entries import ReplayEntry
 from tremula.workflows.interruptions import Interruptions
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import Suspended
@@ -48,7 +48,7 @@ class Scheduler:
         ended: outcome.Outcome[Any] = await outcome.acapture(function)
         return ended
 
-    def open(self, call: Call) -> None:
+    def open(self, call: JournaledCall) -> None:
         """Note that a task has begun to await a call."""
         if call.is_in_branch:
             self._attempt.warn(
@@ -56,10 +56,10 @@ class Scheduler:
                 " threads: use children, or an async workflow"
             )
 
-    def close(self, call: Call, *, has_raised: bool) -> None:
+    def close(self, call: JournaledCall, *, has_raised: bool) -> None:
         """Note that a call returns to the function."""
 
-    async def wait_for_start(self, call: Call) -> None:
+    async def wait_for_start(self, call: JournaledCall) -> None:
         """Wait until a call may start new work."""
         await self.unwind_if_stuck()
         if call.needs_other_process:
@@ -71,30 +71,30 @@ class Scheduler:
         if self._attempt.left_steps.are_running:
             raise await self._release()
 
-    async def wait_for_cluster(self, call: Call) -> None:
+    async def wait_for_cluster(self, call: JournaledCall) -> None:
         """Wait until a call's entry has stopped waiting, or suspend the run."""
         raise await self._suspend([call])
 
-    async def wait_for_interruption(self, call: Call) -> None:
+    async def wait_for_interruption(self, call: JournaledCall) -> None:
         """Wait until a call is cancelled as the journal says. Return if that does not happen."""
 
     def note_expired_timers(self) -> None:
         """Put the timers that have fired ahead of any further outcome."""
 
-    def is_behind_timer(self, entry: Entry) -> bool:
+    def is_behind_timer(self, entry: ReplayEntry) -> bool:
         """Check whether a wait has ended only after a timer that has yet to fire."""
         return False
 
-    async def wait_for_timers(self, call: Call) -> None:
+    async def wait_for_timers(self, call: JournaledCall) -> None:
         """Wait until those timers have had their chance to cancel the call."""
 
-    async def wait_for_turn(self, call: Call) -> None:
+    async def wait_for_turn(self, call: JournaledCall) -> None:
         """Wait until the function may receive a call's outcome. This cannot be cancelled."""
 
     async def wait_for_restart(self) -> None:
         """Wait until no step is running, and let nothing else start."""
 
-    def check_cancellation(self, call: Call) -> None:
+    def check_cancellation(self, call: JournaledCall) -> None:
         """Stop a running step if the run is cancelled. The step itself calls this."""
         if not call.is_cancellable or call.running is None:
             return
@@ -121,7 +121,7 @@ class Scheduler:
         await self._journal.send_notes(with_receipts=True)
         return self._attempt.stop(Snooze())
 
-    async def _suspend(self, waiting: Iterable[Call]) -> Suspended:
+    async def _suspend(self, waiting: Iterable[JournaledCall]) -> Suspended:
         journal = self._journal
         if journal.replay.unreached:
             wanted = {on for call in waiting if isinstance(call, WaitCall) for on in call.sources}

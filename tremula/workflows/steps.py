@@ -29,8 +29,8 @@ from tremula.values import read_sets, zoned_json
 from tremula.values.encoding import shorten
 from tremula.workflows import fingerprints
 from tremula.workflows.attempt import REFUSALS, log
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import COMPLETED, FAILED, WAITING, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import COMPLETED, FAILED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.runtimes.base import RunningStep, StepStopped
 from tremula.workflows.step_store import StepTransaction
@@ -70,7 +70,7 @@ def parse_options(options: StepOptions) -> RetryPolicy:
     return RetryPolicy(**parse_job_options(retries, "", b"") or {})
 
 
-class StepCall(Call):
+class StepCall(JournaledCall):
     """A call of `run.step`."""
 
     has_side_effects = True
@@ -83,7 +83,7 @@ class StepCall(Call):
         function: Callable[..., Any],
         arguments: Sequence[Any],
         options: StepOptions,
-        check_cancellation: Callable[[Call], None],
+        check_cancellation: Callable[[JournaledCall], None],
     ) -> None:
         super().__init__(journal, name, "step", fingerprints.of_step(function, arguments))
         self._function = partial(function, *arguments)
@@ -265,7 +265,7 @@ class StepCall(Call):
         self.running = None
         self.started_at = None
 
-    async def result(self, entry: Entry) -> Any:
+    async def result(self, entry: ReplayEntry) -> Any:
         if entry.state == FAILED:
             raise StepFailed(self.name, entry.error or "")
         if entry.result is None:
@@ -281,7 +281,7 @@ def _describe(error: BaseException) -> str:
         return f"{type(error).__name__}: (its __str__ method failed)"
 
 
-class ClockCall(Call):
+class ClockCall(JournaledCall):
     """A call of `run.now`: an empty step, whose result is the time at which it was recorded."""
 
     def __init__(self, journal: Journal, name: str) -> None:
@@ -291,5 +291,5 @@ class ClockCall(Call):
         await self.record("workflow.step", [], self.name, self.is_cleanup, 0, None, None, None)
         await self.journal.reload(self.name)
 
-    async def result(self, entry: Entry) -> datetime:
+    async def result(self, entry: ReplayEntry) -> datetime:
         return _EPOCH + timedelta(milliseconds=entry.ended_ms or 0)

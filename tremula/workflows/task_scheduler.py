@@ -3,7 +3,7 @@
 A call is a step or a wait, whose outcome the run's journal records. Each attempt replays the
 function from the start, and its tasks (branches) must see the outcomes in the same order each time.
 An *interruption* is a call whose task the function has cancelled, as a timeout does. An *orphan* is
-a call that the function no longer waits for. `OpenCalls` keeps each call in a `Stage`.
+a call that the function no longer waits for. `OpenCalls` keeps each call in a `CallStage`.
 
 The calls block, and the worker's task resumes them by these rules, of which the first wins:
 
@@ -29,15 +29,15 @@ import outcome
 
 from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
-from tremula.workflows.calls import Call
+from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
-from tremula.workflows.entries import CANCELLED, WAITING, Entry
+from tremula.workflows.entries import CANCELLED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.left_steps import GRACE_S
-from tremula.workflows.open_calls import OpenCalls, Stage, is_new_cancellation, order_of
+from tremula.workflows.open_calls import CallStage, OpenCalls, is_new_cancellation, order_of
 from tremula.workflows.orphans import Orphans
 from tremula.workflows.replay import INTERRUPTION_MARGIN_S
-from tremula.workflows.runtimes.base import Event, LoopRuntime, TaskRole, Timer
+from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime, LoopTimer, TaskRole
 from tremula.workflows.scheduler import POLL_S, Scheduler
 from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
 from tremula.workflows.types import RunCancelled, Suspended
@@ -68,26 +68,26 @@ class TaskScheduler(Scheduler):
         self._changed_at = runtime.now()
         self._quiet_rounds = 0  # since the last change
         self._rounds_due = 0  # before the next decision
-        self._restart: Event | None = None
+        self._restart: LoopEvent | None = None
         self._grace_ends_at = inf  # for running steps, once the function ends or restarts
         self._result: outcome.Outcome[Any] | None = None
         self._attempt.on_stop.append(self._unwind)
 
     # --- in the function's tasks ---
 
-    def open(self, call: Call) -> None:
+    def open(self, call: JournaledCall) -> None:
         self._replay.has_branches |= call.is_in_branch
         self._has_seen_exception |= call.is_cleanup
         self.note_expired_timers()
         self._timers.note_call()
-        self._calls.move(call, Stage.BUSY)
+        self._calls.move(call, CallStage.BUSY)
         self._runtime.set_in_call(call.task, True)
         if call.is_in_branch and call.entry is not None:
             self._note_change(RESULT_ROUNDS)  # the first time, its siblings had time to start
         elif not self._is_watching and self._runtime.now() >= self._watch_at:
             self._wakeup.set()
 
-    def close(self, call: Call, *, has_raised: bool) -> None:
+    def close(self, call: JournaledCall, *, has_raised: bool) -> None:
         self._timers.note_call()
         self._calls.remove(call)
         self._runtime.set_in_call(call.task, False)
@@ -95,37 +95,37 @@ class TaskScheduler(Scheduler):
         if self._replay.has_branches:
             self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
 
-    async def wait_for_start(self, call: Call) -> None:
+    async def wait_for_start(self, call: JournaledCall) -> None:
         must_wait = self._has_unrecorded() or self._attempt.left_steps.are_running
         must_wait |= call.needs_other_process
         if self._replay.has_branches or must_wait or self._runtime.is_cancel_pending():
-            await self._resumed(self._block(call, Stage.NEW))
+            await self._resumed(self._block(call, CallStage.NEW))
 
-    async def wait_for_cluster(self, call: Call) -> None:
+    async def wait_for_cluster(self, call: JournaledCall) -> None:
         if self._runtime.is_cancel_pending():  # the run must not be suspended before it is raised
             await self._runtime.sleep(0)
-        await self._resumed(self._block(call, Stage.WAITING))
+        await self._resumed(self._block(call, CallStage.WAITING))
 
-    async def wait_for_interruption(self, call: Call) -> None:
-        await self._resumed(self._block(call, Stage.INTERRUPTED))
+    async def wait_for_interruption(self, call: JournaledCall) -> None:
+        await self._resumed(self._block(call, CallStage.INTERRUPTED))
 
     def note_expired_timers(self) -> None:
         if self._runtime.has_set_timer:
             calls = self._calls
-            is_replaying = self._replay.unreached or calls[Stage.INTERRUPTED]
+            is_replaying = self._replay.unreached or calls[CallStage.INTERRUPTED]
             self._timers.note_expired(is_racing=bool(calls.all) and not is_replaying)
 
-    def is_behind_timer(self, entry: Entry) -> bool:
+    def is_behind_timer(self, entry: ReplayEntry) -> bool:
         if not self._replay.timers or entry.position or entry.kind == "step":
             return False
         return entry.state != CANCELLED and self._timers.has_due_before(entry)
 
-    async def wait_for_timers(self, call: Call) -> None:
-        await self._resumed(self._block(call, Stage.ENDED))
+    async def wait_for_timers(self, call: JournaledCall) -> None:
+        await self._resumed(self._block(call, CallStage.ENDED))
 
-    async def wait_for_turn(self, call: Call) -> None:
+    async def wait_for_turn(self, call: JournaledCall) -> None:
         if self._replay.has_branches:
-            await self._runtime.shield_repeatable(self._block(call, Stage.ENDED).wait)
+            await self._runtime.shield_repeatable(self._block(call, CallStage.ENDED).wait)
             self._attempt.check()
 
     async def wait_for_restart(self) -> None:
@@ -139,15 +139,15 @@ class TaskScheduler(Scheduler):
             self._restart = None
             raise
 
-    def check_cancellation(self, call: Call) -> None:
+    def check_cancellation(self, call: JournaledCall) -> None:
         """The worker's task does the polling."""
 
-    def _block(self, call: Call, stage: Stage) -> Event:
+    def _block(self, call: JournaledCall, stage: CallStage) -> LoopEvent:
         self._attempt.check()
         self._note_change(1 if self._replay.has_branches else 0)
         return self._calls.block(call, stage)
 
-    async def _resumed(self, event: Event) -> None:
+    async def _resumed(self, event: LoopEvent) -> None:
         await event.wait()
         if self._runtime.is_cancel_pending():  # it came after the event, and must still win
             await self._runtime.sleep(0)
@@ -160,7 +160,7 @@ class TaskScheduler(Scheduler):
         self._changed_at = self._runtime.now()
         self._wakeup.set()
 
-    def _add_timer(self, timer: Timer) -> None:
+    def _add_timer(self, timer: LoopTimer) -> None:
         self._timers.add(timer)
         if self._replay.timers:
             self._wakeup.set()  # its entry may be due
@@ -235,7 +235,7 @@ class TaskScheduler(Scheduler):
         self._wakeup.set()
 
     def _waiting_names(self) -> list[str]:
-        return [call.name for call in self._calls[Stage.WAITING]] + self._timers.waiting()
+        return [call.name for call in self._calls[CallStage.WAITING]] + self._timers.waiting()
 
     async def _sleep_until(self, moment: float) -> None:
         self._wakeup = self._runtime.new_event()
@@ -243,7 +243,7 @@ class TaskScheduler(Scheduler):
 
     async def _poll(self) -> None:
         """Resume the waits that have ended, and notice a cancellation of the run."""
-        waiting = self._calls[Stage.WAITING]
+        waiting = self._calls[CallStage.WAITING]
         names = self._waiting_names()
         self._has_news = False
         if (self._calls.all or names) and await self._journal.poll(names):
@@ -251,9 +251,9 @@ class TaskScheduler(Scheduler):
         self._polled_at = self._runtime.now()
         for call in list(waiting):
             if self._journal.entries[call.name].state != WAITING:
-                self._resume(call, Stage.BUSY)
+                self._resume(call, CallStage.BUSY)
 
-    def _resume(self, call: Call, stage: Stage) -> None:
+    def _resume(self, call: JournaledCall, stage: CallStage) -> None:
         self._calls.move(call, stage)
         self._note_change(0)
 
@@ -262,7 +262,7 @@ class TaskScheduler(Scheduler):
         calls = self._calls
         replay = self._replay
         # Rule 1: hand over the next outcome, which is a timer, an interruption or an ended call.
-        if calls[Stage.RETURNING]:
+        if calls[CallStage.RETURNING]:
             return False
         self.note_expired_timers()
         timer = self._timer_to_fire() if replay.timers else None
@@ -276,19 +276,19 @@ class TaskScheduler(Scheduler):
             return False
         if self._cancellation.is_spreading:
             self._stop_running_steps()
-        for call in calls[Stage.INTERRUPTED]:
+        for call in calls[CallStage.INTERRUPTED]:
             if self._journal.entries[call.name].position and replay.is_next(call.name):
                 return self._settle() or self._await_interruption(call)
         ended = calls.first_ended()
         if not replay.is_next(None if ended is None else ended.name) and self._settle():
             return True  # a task may be on its way to an earlier entry
         if ended is not None and not is_new_cancellation(ended.entry):
-            self._resume(ended, Stage.RETURNING)
+            self._resume(ended, CallStage.RETURNING)
             return True
         if ended is not None:
             return await self._spread_cancellation(ended)
         if self._restart is not None:
-            if not calls[Stage.BUSY] or self._runtime.now() >= self._grace_ends_at:
+            if not calls[CallStage.BUSY] or self._runtime.now() >= self._grace_ends_at:
                 self._restart.set()
             return False
         # Rule 2: cancel the branches that were left behind.
@@ -296,19 +296,19 @@ class TaskScheduler(Scheduler):
         if orphans is not None and self._cancel_orphans(orphans):
             return True
         # Rule 3: record what is pending, and then start new calls.
-        startable = list(calls[Stage.NEW]) if orphans is None else orphans.startable()
-        is_active = self._result is None or startable or calls[Stage.WAITING]
+        startable = list(calls[CallStage.NEW]) if orphans is None else orphans.startable()
+        is_active = self._result is None or startable or calls[CallStage.WAITING]
         if is_active and self._has_unrecorded():
             await self._record_pending()
             return True
         if startable and self._attempt.left_steps.are_running:
-            if calls[Stage.BUSY]:
+            if calls[CallStage.BUSY]:
                 return False
             await self.unwind_if_stuck()
         for call in startable:
             if not call.needs_other_process:
-                self._resume(call, Stage.BUSY)
-        if calls[Stage.BUSY]:
+                self._resume(call, CallStage.BUSY)
+        if calls[CallStage.BUSY]:
             return False
         if startable:  # they all need another process
             raise await self._release()
@@ -318,7 +318,7 @@ class TaskScheduler(Scheduler):
     def _timer_to_fire(self) -> DueTimer | None:
         """Return a recorded timer that is the next outcome."""
         calls = self._calls
-        due = self._timers.first_due(calls[Stage.INTERRUPTED])
+        due = self._timers.first_due(calls[CallStage.INTERRUPTED])
         if due is None:
             return None
         ended = calls.first_ended()
@@ -327,9 +327,9 @@ class TaskScheduler(Scheduler):
         if self._replay.has_arrived_at(due.entry):
             return due
         # The missing calls are still to come, or a deploy has removed them.
-        if not calls.all or calls[Stage.NEW] or calls[Stage.BUSY]:
+        if not calls.all or calls[CallStage.NEW] or calls[CallStage.BUSY]:
             return None
-        if any(self._replay.is_next(call.name) for call in calls[Stage.INTERRUPTED]):
+        if any(self._replay.is_next(call.name) for call in calls[CallStage.INTERRUPTED]):
             return None
         return None if self._timers.has_unrecorded_before(due.timer) else due
 
@@ -353,26 +353,26 @@ class TaskScheduler(Scheduler):
         await self._journal.send_notes()
 
     def _stop_running_steps(self) -> None:
-        for call in self._calls[Stage.BUSY]:
+        for call in self._calls[CallStage.BUSY]:
             if call.is_cancellable and call.running is not None:
                 call.running.stop()
 
-    async def _spread_cancellation(self, cancelled: Call) -> bool:
+    async def _spread_cancellation(self, cancelled: JournaledCall) -> bool:
         """Raise a cancellation only once every branch has it, or a task group would hide it."""
         calls = self._calls
         if self._cancellation.is_spreading:
-            for call in list(calls[Stage.NEW]):
+            for call in list(calls[CallStage.NEW]):
                 if not call.is_cleanup:
-                    self._resume(call, Stage.BUSY)
-            if any(not call.is_cleanup for call in calls[Stage.BUSY]):
+                    self._resume(call, CallStage.BUSY)
+            if any(not call.is_cleanup for call in calls[CallStage.BUSY]):
                 return False
-            if calls[Stage.WAITING]:
+            if calls[CallStage.WAITING]:
                 changed_at = self._changed_at
-                waiting = len(calls[Stage.WAITING])
+                waiting = len(calls[CallStage.WAITING])
                 await self._poll()
-                if len(calls[Stage.WAITING]) != waiting or self._changed_at != changed_at:
+                if len(calls[CallStage.WAITING]) != waiting or self._changed_at != changed_at:
                     return True
-        self._resume(cancelled, Stage.RETURNING)
+        self._resume(cancelled, CallStage.RETURNING)
         return True
 
     def _cancel_blocked_function(self) -> None:
@@ -383,7 +383,7 @@ class TaskScheduler(Scheduler):
             self._cancellation.on_raised(root)
             self._runtime.raise_in_root(RunCancelled())
 
-    def _await_interruption(self, call: Call) -> bool:
+    def _await_interruption(self, call: JournaledCall) -> bool:
         """Wait for the cancellation of a task for as long as it took the first time."""
         if self._role_of(call) is TaskRole.ORPHAN:
             self._cancel(call)
@@ -395,15 +395,15 @@ class TaskScheduler(Scheduler):
         took_ms = max(0, took_ms - self._replay.skipped_ms())
         if self._runtime.now() < self._changed_at + took_ms / 1000 + INTERRUPTION_MARGIN_S:
             return False
-        self._resume(call, Stage.BUSY)
+        self._resume(call, CallStage.BUSY)
         return True
 
-    def _role_of(self, call: Call) -> TaskRole:
+    def _role_of(self, call: JournaledCall) -> TaskRole:
         return self._runtime.role_of(call.task) if self._result is None else TaskRole.ORPHAN
 
     def _find_orphans(self) -> Orphans | None:
         """Return the calls that the function is not waiting for, if that matters now."""
-        matters = self._calls[Stage.NEW] or not self._calls[Stage.BUSY]
+        matters = self._calls[CallStage.NEW] or not self._calls[CallStage.BUSY]
         if self._result is None and not (self._has_seen_exception and matters):
             return None
         roles = {call: self._role_of(call) for call in self._calls.all}
@@ -419,15 +419,15 @@ class TaskScheduler(Scheduler):
             self._cancel(call)
         return bool(cancellable)
 
-    def _cancel(self, call: Call) -> None:
+    def _cancel(self, call: JournaledCall) -> None:
         self._runtime.cancel(call.task)
         self._note_change(RESULT_ROUNDS)
 
     async def _handle_idle(self) -> bool:
         """Suspend a run whose calls are all blocked, unless a timer is about to unblock one."""
-        waiting = list(self._calls[Stage.WAITING])
+        waiting = list(self._calls[CallStage.WAITING])
         if not waiting:
-            return any(map(self._await_interruption, list(self._calls[Stage.INTERRUPTED])))
+            return any(map(self._await_interruption, list(self._calls[CallStage.INTERRUPTED])))
         timers = self._runtime.pending_timers()
         volatile = [timer.due_at for timer in timers if not self._timers.is_durable(timer)]
         if volatile:

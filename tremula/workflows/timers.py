@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 
 from tremula.limits.events import DELAY_MS_MAX
 from tremula.limits.workflows import ENTRIES_WAITING_MAX, JOURNAL_ENTRIES_MAX
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import COMPLETED, TIMER_PREFIX, WAITING, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import COMPLETED, TIMER_PREFIX, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.open_calls import order_of
-from tremula.workflows.runtimes.base import LoopRuntime, Timer
+from tremula.workflows.runtimes.base import LoopRuntime, LoopTimer
 from tremula.workflows.waits import SleepCall
 
 SHORTEST_S: Final = 0.075  # a shorter timer would fire by itself in the middle of a replay
@@ -41,8 +41,8 @@ _warned_queues: Final[set[str]] = set()
 class DueTimer(NamedTuple):
     """A recorded timer whose time has passed."""
 
-    entry: Entry
-    timer: Timer | None  # None if a deploy has removed it
+    entry: ReplayEntry
+    timer: LoopTimer | None  # None if a deploy has removed it
 
 
 class Timers:
@@ -52,8 +52,8 @@ class Timers:
         self._journal = journal
         self._runtime = runtime
         self._counts: Counter[int] = Counter()
-        self._names: dict[Timer, str] = {}
-        self._watched: dict[Timer, None] = {}  # were pending at the last check
+        self._names: dict[LoopTimer, str] = {}
+        self._watched: dict[LoopTimer, None] = {}  # were pending at the last check
         self.expired: list[tuple[str, int]] = []  # names and positions that are not recorded yet
         # The recorded timers that the function has not set again in this attempt.
         self._unmatched = set(journal.replay.timers)
@@ -61,8 +61,9 @@ class Timers:
         self._ticks = 0
         self._is_ticking = False  # no call has begun or ended since a timer fired
 
-    def add(self, timer: Timer) -> None:
-        """Name a new timer by its duration, rounded to seconds to hide the error of measuring it."""
+    def add(self, timer: LoopTimer) -> None:
+        """Name a new timer by its duration, rounded to seconds to hide the error of measuring
+        it."""
         duration_s = timer.due_at - self._runtime.now()
         if not SHORTEST_S <= duration_s < DELAY_MS_MAX / 1000:
             return
@@ -76,7 +77,7 @@ class Timers:
     def note_call(self) -> None:
         self._is_ticking = False
 
-    def is_durable(self, timer: Timer) -> bool:
+    def is_durable(self, timer: LoopTimer) -> bool:
         """Check whether a timer would wake the run."""
         if not self._journal.begun.has_timers or timer not in self._names:
             return False
@@ -89,7 +90,7 @@ class Timers:
         entries = self._journal.entries
         return [name for name in self._journal.replay.timers if entries[name].state == WAITING]
 
-    def first_due(self, interrupted: Iterable[Call]) -> DueTimer | None:
+    def first_due(self, interrupted: Iterable[JournaledCall]) -> DueTimer | None:
         """Return the timer to fire next, given the calls that wait for their interruption."""
         replay = self._journal.replay
         due = self._due()
@@ -100,11 +101,11 @@ class Timers:
                 due.append(DueTimer(self._journal.entries[cause], replacement))
         return min(due, key=lambda each: order_of(each.entry), default=None)
 
-    def has_due_before(self, entry: Entry) -> bool:
+    def has_due_before(self, entry: ReplayEntry) -> bool:
         """Check whether a timer has yet to fire that was due before an entry ended."""
         return any(order_of(each.entry) < order_of(entry) for each in self._due())
 
-    def has_unrecorded_before(self, timer: Timer | None) -> bool:
+    def has_unrecorded_before(self, timer: LoopTimer | None) -> bool:
         due_at = inf if timer is None else timer.due_at
         return any(each.due_at < due_at for each in self._unrecorded())
 
@@ -146,7 +147,7 @@ class Timers:
             await self._sleep(name).start()
             del self.expired[0]
 
-    async def record_pending(self, pending: Iterable[Timer]) -> None:
+    async def record_pending(self, pending: Iterable[LoopTimer]) -> None:
         """Let these timers wake the run, and no others."""
         self._watched.clear()  # what they cause from now on is left to the next attempt
         durable = sorted(filter(self.is_durable, pending), key=lambda timer: timer.due_at)
@@ -179,7 +180,7 @@ class Timers:
         call.is_in_branch = True  # so that all later outcomes get a position
         return call
 
-    def _entry_of(self, timer: Timer) -> Entry | None:
+    def _entry_of(self, timer: LoopTimer) -> ReplayEntry | None:
         return self._journal.entries.get(self._names.get(timer, ""))
 
     def _due(self) -> list[DueTimer]:
@@ -190,7 +191,7 @@ class Timers:
                 due.append(DueTimer(entry, timer))
         return due
 
-    def _unrecorded(self) -> list[Timer]:
+    def _unrecorded(self) -> list[LoopTimer]:
         """Return the timers that a suspension would add to the journal, the earliest first."""
         durable = filter(self.is_durable, self._runtime.pending_timers())
         unrecorded = (timer for timer in durable if self._entry_of(timer) is None)

@@ -15,13 +15,13 @@ from typing import Any
 
 from tremula.errors import Rejected
 from tremula.events.event import Event
-from tremula.workflows.calls import Call
-from tremula.workflows.entries import FAILED, WAITING, Entry
+from tremula.workflows.calls import JournaledCall
+from tremula.workflows.entries import FAILED, WAITING, ReplayEntry
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import Message, On, StepFailed
 
 
-class SleepCall(Call):
+class SleepCall(JournaledCall):
     """A call of `run.sleep` or `run.sleep_until`."""
 
     def __init__(
@@ -41,14 +41,14 @@ class SleepCall(Call):
             self.journal.require_details("run.sleep_until")
         await self.record("workflow.wait", self.name, [], self._duration_ms, last=(self._until_ms,))
 
-    async def result(self, entry: Entry) -> None:
+    async def result(self, entry: ReplayEntry) -> None:
         return None
 
-    def result_without_cancellation(self, entry: Entry) -> None:
+    def result_without_cancellation(self, entry: ReplayEntry) -> None:
         return None
 
 
-class WaitCall(Call):
+class WaitCall(JournaledCall):
     """A wait for the first of some events and signals."""
 
     def __init__(
@@ -64,7 +64,7 @@ class WaitCall(Call):
         self.timeout_ms = timeout_ms
         self._look_back = look_back
 
-    def is_registered(self, entry: Entry) -> bool:
+    def is_registered(self, entry: ReplayEntry) -> bool:
         """A deploy may have added or removed a source. A key alone may differ, since it is data."""
         recorded = {(on.kind, on.name) for on in sources_of(entry)}
         wanted = {(on.kind, on.name) for on in self.sources}
@@ -117,7 +117,7 @@ class WaitCall(Call):
             if cursor is None:
                 return int(newest)
 
-    async def result(self, entry: Entry) -> Message | None:
+    async def result(self, entry: ReplayEntry) -> Message | None:
         if entry.state == FAILED:
             raise StepFailed(self.name, entry.error or "")
         sources = sources_of(entry)
@@ -134,13 +134,13 @@ class WaitCall(Call):
         event = _event(entry.event)
         return Message(sources[entry.source], event.topic, event.key, event)
 
-    def result_without_cancellation(self, entry: Entry) -> Any:
+    def result_without_cancellation(self, entry: ReplayEntry) -> Any:
         if self.timeout_ms is not None:  # a deploy has replaced the loop's timeout with ours
             return None
         return super().result_without_cancellation(entry)
 
 
-def sources_of(entry: Entry) -> list[On]:
+def sources_of(entry: ReplayEntry) -> list[On]:
     return [On(kind, name, key) for kind, name, key, *_ in entry.sources]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cluster.core.system.blocking import in_thread
-from cluster.features.backup.archive import Progress, Writer, manifest_from
+from cluster.features.backup.archive import ArchiveWriter, Progress, manifest_from
 from tremula.client.api.requesting import Requesting
 
 
@@ -15,7 +15,7 @@ async def download_backup(
     passphrase: bytes | None,
     progress: Progress,
     is_local: bool = False,
-) -> Writer:
+) -> ArchiveWriter:
     """Pass a whole backup file to `write`, which may block. The passphrase is never sent.
 
     Once the file is durable, the caller sends `backup.finish`.
@@ -28,7 +28,9 @@ async def download_backup(
         if chunk["data"] is None:
             continue
         if writer is None:
-            writer = await in_thread(Writer, write, manifest_from(chunk["manifest"]), passphrase)
+            writer = await in_thread(
+                ArchiveWriter, write, manifest_from(chunk["manifest"]), passphrase
+            )
         await in_thread(writer.write, chunk["data"])
         if chunk["is_last"]:
             await in_thread(writer.finish)

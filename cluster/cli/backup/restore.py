@@ -26,7 +26,7 @@ from cluster.features.backup import archive
 
 if TYPE_CHECKING:  # The commands import the node's code late, because it is slow to load.
     from cluster.core.config import NodeConfig
-    from cluster.core.storage.recovery import Plan, Recovered, Source
+    from cluster.core.storage.recovery import Recovered, RecoveryPlan, RecoverySource
 
 MARGIN_MAX: Final = 10**15  # a JSON number is exact up to 9 * 10**15
 WARNING: Final = (
@@ -156,12 +156,12 @@ def _storage_errors(path: Path) -> Iterator[None]:
         raise Failure(f"{error.filename or path}: {error.strerror}", hint=hint) from None
 
 
-def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "Plan":
+def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "RecoveryPlan":
     from cluster.core.members.peering import own_address
-    from cluster.core.storage.recovery import Plan
+    from cluster.core.storage.recovery import RecoveryPlan
 
     now_ms = time.time_ns() // 1_000_000
-    return Plan(str(own_address(config)), os.urandom(8).hex(), now_ms, margin, paused)
+    return RecoveryPlan(str(own_address(config)), os.urandom(8).hex(), now_ms, margin, paused)
 
 
 def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) -> None:
@@ -191,7 +191,7 @@ def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) 
     out.show({**fields, "dropped_dead_letters": done.dropped_dead_letters}, print_text)
 
 
-def _recovery_warning(source: "Source") -> str:
+def _recovery_warning(source: "RecoverySource") -> str:
     text = (
         f"{source.node} will start a new cluster from its state at {show_time(source.wall_ms)} "
         f"(about revision {source.revision}). Later writes on other nodes will be lost."

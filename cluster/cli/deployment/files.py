@@ -24,7 +24,7 @@ from cluster.core.members.peering import own_address
 from cluster.core.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.core.system.private_files import make_private_directory, write_private
 from tremula.client.connection import environment
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 CONFIGURATION: Final = "node.toml"
 UNIT: Final = "tremula.service"
@@ -37,7 +37,7 @@ def create_cluster(directory: Path, nodes: Sequence[NodeAddress], hosts: Sequenc
     """Write the files of a new cluster. Every node's certificate is also valid for `hosts`."""
     with _new_directories(directory, [CA, ADMIN, *(node.name for node in nodes)]):
         create_ca(directory / CA, "tremula", datetime.now(UTC))
-        _issue(directory, ADMIN, Kind.CLIENT, ())
+        _issue(directory, ADMIN, HolderKind.CLIENT, ())
         write_private(directory / ADMIN / ENVIRONMENT, _admin_environment(directory, nodes))
         token_hash = _write_token(directory / ADMIN) if nodes[0].has_gateway else None
         for node in nodes:
@@ -99,7 +99,7 @@ def _new_directories(parent: Path, names: Sequence[str]) -> Iterator[None]:
 
 
 def _write_node(directory: Path, node: NodeAddress, text: str, hosts: Sequence[str]) -> None:
-    _issue(directory, node.name, Kind.NODE, (node.client.host, *hosts))
+    _issue(directory, node.name, HolderKind.NODE, (node.client.host, *hosts))
     write_private(directory / node.name / CONFIGURATION, text)
     write_private(directory / node.name / UNIT, files(__package__).joinpath(UNIT).read_text())
     (directory / node.name / UNIT).chmod(0o644)  # systemd warns about a private unit
@@ -116,7 +116,7 @@ def _write_token(folder: Path) -> str:
     return token_hash
 
 
-def _issue(directory: Path, name: str, kind: Kind, hosts: tuple[str, ...]) -> None:
+def _issue(directory: Path, name: str, kind: HolderKind, hosts: tuple[str, ...]) -> None:
     """Put a new certificate, its key and the CA's certificate in the holder's directory."""
     issued = issue(
         directory / CA, name, kind=kind, hosts=hosts, days=LEAF_DAYS_DEFAULT, now=datetime.now(UTC)

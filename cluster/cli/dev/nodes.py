@@ -27,7 +27,7 @@ from cluster.core.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.core.system.private_files import make_private_directory, open_private, write_private
 from tremula.net.address import Address
 from tremula.net.connecting import open_stream
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.tls import client_context
 
 NAMES: Final = ("a", "b", "c")
@@ -328,8 +328,8 @@ def _make_certificates(directory: Path) -> None:
     days = LEAF_DAYS_DEFAULT
     for name in NAMES:
         hosts = ("127.0.0.1", "localhost")
-        issue(directory, name, kind=Kind.NODE, hosts=hosts, days=days, now=now)
-    issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=days, now=now)
+        issue(directory, name, kind=HolderKind.NODE, hosts=hosts, days=days, now=now)
+    issue(directory, CLIENT, kind=HolderKind.CLIENT, hosts=(), days=days, now=now)
 
 
 def _choose_ports(names: tuple[str, ...]) -> dict[str, range]:

@@ -19,7 +19,7 @@ from cluster.cli.hooks.attempts import (
 )
 from cluster.core.system.terminal import escape_line
 from hooks.control.stage import Stage, merge
-from hooks.routing import Verdict
+from hooks.routing import RoutingVerdict
 
 
 async def _explain(
@@ -97,7 +97,7 @@ def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
         if (row["handler"], row["clauses"]) in printed:
             continue
         printed.append((row["handler"], row["clauses"]))
-        if row["clauses"] and (whole or row["decision"] != Verdict.MATCH.value):
+        if row["clauses"] and (whole or row["decision"] != RoutingVerdict.MATCH.value):
             cli.out.line(f"\nthe condition of {row['handler']}")
             cli.out.table(
                 ("clause", "is"),

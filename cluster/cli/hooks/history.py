@@ -31,7 +31,7 @@ from cluster.cli.hooks.attempts import (
 )
 from cluster.core.system.terminal import count_of
 from hooks.configuration.discovery import read_handlers_file
-from hooks.routing import Verdict
+from hooks.routing import RoutingVerdict
 from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.topics import did_you_mean
@@ -98,7 +98,7 @@ async def _test(
             next_revision = page["next_revision"]
             if next_revision is not None:
                 cli.out.note(f"{total['examined']} events, at revision {next_revision}")
-    total |= {"counts": {verdict.value: counts[verdict.value] for verdict in Verdict}}
+    total |= {"counts": {verdict.value: counts[verdict.value] for verdict in RoutingVerdict}}
     total["next_revision"] = next_revision
     cli.out.show(total, lambda: _show_test_results(cli, total, run=run))
     failed = [each for each in total["runs"] if each["outcome"] != "done"]

@@ -5,7 +5,7 @@ from hashlib import blake2b
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from cluster.cli.import_export.lines import BadRecord
-from cluster.cli.import_export.progress import Progress, ProgressMismatch
+from cluster.cli.import_export.progress import ImportProgress, ProgressMismatch
 
 BATCH_BYTES_MAX: Final = 1 << 20  # a quarter of the request limit; more only adds latency
 
@@ -36,7 +36,9 @@ class Batch(NamedTuple, Generic[Kind]):
         return self.first + len(self.records)
 
 
-def batches(records: Iterable[Kind], saved: Progress, records_max: int) -> Iterator[Batch[Kind]]:
+def batches(
+    records: Iterable[Kind], saved: ImportProgress, records_max: int
+) -> Iterator[Batch[Kind]]:
     """Split records into batches, skipping those that `saved` marks as written.
 
     Raise ProgressMismatch if the skipped records do not match the saved digest. Records before a
@@ -69,6 +71,6 @@ def batches(records: Iterable[Kind], saved: Progress, records_max: int) -> Itera
         yield batch._replace(digest=digest.hexdigest())
 
 
-def _check_digest(saved: Progress, digest: str) -> None:
+def _check_digest(saved: ImportProgress, digest: str) -> None:
     if saved.written and saved.digest != digest:
         raise ProgressMismatch(f"the first {saved.written} records are not those imported before")

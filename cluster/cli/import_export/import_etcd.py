@@ -27,7 +27,7 @@ from tremula.values.encoding import NotText, decode_secret
 
 if TYPE_CHECKING:  # they need the extra
     from cluster.cli.import_export.etcd.snapshot import Snapshot
-    from cluster.cli.import_export.etcd.source import Source
+    from cluster.cli.import_export.etcd.source import EtcdSource
 
 PASSWORD_VARIABLE: Final = "TREMULA_ETCD_PASSWORD"
 CREDENTIAL_BYTES_MAX: Final = 4_096
@@ -87,12 +87,12 @@ async def _import_etcd(
         raise Failure("the libraries for etcd's API are missing", hint=hint, code=Exit.USAGE)
     from cluster.cli.import_export.etcd.channel import CallFailed, Channel, NoResponse
     from cluster.cli.import_export.etcd.snapshot import Snapshot
-    from cluster.cli.import_export.etcd.source import Source
+    from cluster.cli.import_export.etcd.source import EtcdSource
 
     address, tls = _connection(url, from_ca, from_certificate, from_key)
     password = _password(user, password_file)
     channel = Channel(address, tls, cli.timeout_s)
-    source = Source(channel, user, password)
+    source = EtcdSource(channel, user, password)
     timeout_s = max(cli.timeout_s, IMPORT_TIMEOUT_S)
     with closing(Snapshot()) as snapshot:
         async with aclosing(channel):
@@ -165,7 +165,7 @@ def _password(user: str | None, file: Path | None) -> str:
 
 
 async def _read(
-    cli: Cli, source: "Source", snapshot: "Snapshot", skip_invalid: bool, allow_writers: bool
+    cli: Cli, source: "EtcdSource", snapshot: "Snapshot", skip_invalid: bool, allow_writers: bool
 ) -> None:
     """Read the source, and refuse it if it is changing or cannot be stored."""
     await source.log_in()

@@ -13,7 +13,7 @@ import trio
 
 from cluster.cli.import_export.batches import Batch, batches
 from cluster.cli.import_export.lines import BadRecord
-from cluster.cli.import_export.progress import Progress, ProgressMismatch
+from cluster.cli.import_export.progress import ImportProgress, ProgressMismatch
 from cluster.cli.import_export.records import Record
 from tremula.client import Entry
 from tremula.limits.keys import TTL_MS_MAX
@@ -22,7 +22,7 @@ RESERVE_BATCHES: Final = 32  # batches that may be sent before progress is saved
 EXPIRY_TOLERANCE_MS: Final = 10_000  # tolerance for expiry times: clock skew and request latency
 
 
-class Target(Protocol):
+class ImportTarget(Protocol):
     """The cluster operations that a key import needs."""
 
     async def write(self, records: Sequence[Record]) -> None:
@@ -47,10 +47,10 @@ class Importer:
 
     def __init__(
         self,
-        target: Target,
-        progress: Progress,
+        target: ImportTarget,
+        progress: ImportProgress,
         *,
-        save: Callable[[Progress], None],
+        save: Callable[[ImportProgress], None],
         wall_ms: Callable[[], int],
         records_max: int,
         in_flight_max: int,

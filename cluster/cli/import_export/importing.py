@@ -43,8 +43,8 @@ class ImportContext(NamedTuple):
 
     client: Client
     text: Iterator[str]
-    progress: state.Progress
-    save: Callable[[state.Progress], None]
+    progress: state.ImportProgress
+    save: Callable[[state.ImportProgress], None]
     notify: Callable[[int], None]
 
 
@@ -89,12 +89,12 @@ class Import:
         # /dev/stdin is a different file each time
         return self.file != STDIN and self.file.is_file() and self.file.parts[:2] != ("/", "dev")
 
-    def _new_progress(self, cluster_id: str) -> state.Progress:
+    def _new_progress(self, cluster_id: str) -> state.ImportProgress:
         if self._is_resumable:
             return state.start(self.file, cluster_id)
-        return state.Progress(cluster_id=cluster_id, size_bytes=0, modified_ns=0)
+        return state.ImportProgress(cluster_id=cluster_id, size_bytes=0, modified_ns=0)
 
-    def _previous_progress(self, fresh: state.Progress) -> state.Progress:
+    def _previous_progress(self, fresh: state.ImportProgress) -> state.ImportProgress:
         """Return the progress of the previous import of this file, if it applies."""
         if self.restart or not self._is_resumable:
             return fresh
@@ -105,7 +105,7 @@ class Import:
         is_done = last.complete or not last.matches_file(fresh)
         return fresh if self.compares and is_done else last
 
-    def _report_resume(self, last: state.Progress) -> None:
+    def _report_resume(self, last: state.ImportProgress) -> None:
         if last.sent:
             self.cli.out.note(f"resuming after {last.written} records")
         maybe_sent = last.sent - last.written
@@ -122,7 +122,7 @@ class Import:
         importer: Callable[[ImportContext], Awaitable[Result]],
         client: Client,
         stream: BinaryIO,
-        initial: state.Progress,
+        initial: state.ImportProgress,
     ) -> Result:
         seen, reached, is_saved = 0, initial, self._is_resumable
 
@@ -131,7 +131,7 @@ class Import:
             seen += records
             advance(stream.tell() if self._is_resumable else 0, seen)
 
-        def save(progress: state.Progress) -> None:
+        def save(progress: state.ImportProgress) -> None:
             nonlocal reached, is_saved
             reached = progress
             if not is_saved or progress == initial:

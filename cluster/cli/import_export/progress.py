@@ -18,7 +18,7 @@ FORMAT: Final = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class ImportProgress:
     """The state of one import of one file into one cluster."""
 
     cluster_id: str
@@ -29,11 +29,11 @@ class Progress:
     sent: int = 0  # no record at or after this one has ever been sent
     complete: bool = False
 
-    def matches_file(self, file: "Progress") -> bool:
+    def matches_file(self, file: "ImportProgress") -> bool:
         """Return whether the file still has the same size and modification time."""
         return (self.size_bytes, self.modified_ns) == (file.size_bytes, file.modified_ns)
 
-    def for_changed_file(self, file: "Progress") -> "Progress":
+    def for_changed_file(self, file: "ImportProgress") -> "ImportProgress":
         """Return this position with the file's current size and modification time."""
         return replace(file, written=self.written, digest=self.digest, sent=self.sent)
 
@@ -47,15 +47,15 @@ def progress_path(file: Path) -> Path:
     return file.with_name(file.name + ".import-state")
 
 
-def start(file: Path, cluster_id: str) -> Progress:
+def start(file: Path, cluster_id: str) -> ImportProgress:
     """Return the initial progress of a new import."""
     status = file.stat()
-    return Progress(
+    return ImportProgress(
         cluster_id=cluster_id, size_bytes=status.st_size, modified_ns=status.st_mtime_ns
     )
 
 
-def resume(file: Path, cluster_id: str) -> Progress:
+def resume(file: Path, cluster_id: str) -> ImportProgress:
     """Load the last import's progress, with the size and modification time that `file` had then.
 
     Raise ProgressMismatch if the progress file is invalid or belongs to an unfinished import into
@@ -66,7 +66,7 @@ def resume(file: Path, cluster_id: str) -> Progress:
         fields = json.loads(path.read_text())
         if fields.pop("format", None) != FORMAT:
             raise ValueError
-        saved = Progress(**fields)
+        saved = ImportProgress(**fields)
     except FileNotFoundError:
         return start(file, cluster_id)
     except (ValueError, TypeError):
@@ -78,7 +78,7 @@ def resume(file: Path, cluster_id: str) -> Progress:
     return saved
 
 
-def save(file: Path, progress: Progress) -> None:
+def save(file: Path, progress: ImportProgress) -> None:
     """Replace the progress file atomically, syncing the new content to disk first."""
     path = progress_path(file)
     new = path.with_suffix(path.suffix + ".new")

@@ -16,7 +16,7 @@ SEPARATORS: Final = (",", ";", "\t")
 HEADER_LINE_MAX: Final = 50  # the header must be within this many lines
 
 
-class Row(NamedTuple):
+class TableRow(NamedTuple):
     """A data row, with as many cells as the header."""
 
     line: int
@@ -55,7 +55,7 @@ class Table:
         name = self.columns[first]
         raise BadRecord(self.line, f'columns {first + 1} and {second + 1} are both named "{name}"')
 
-    def rows(self) -> Iterator[Row]:
+    def rows(self) -> Iterator[TableRow]:
         """Yield the non-empty rows."""
         width = len(self.columns)
         unnamed = [index for index, name in enumerate(self.columns) if not name]
@@ -69,14 +69,14 @@ class Table:
             for index in unnamed:
                 if cells[index]:
                     raise BadRecord(line, f"column {index + 1} has a value and no name")
-            yield Row(line, cells[:width])
+            yield TableRow(line, cells[:width])
 
     def _read(self) -> Iterator[str]:
         for line in self._lines:
             self._row += line
             yield line
 
-    def _next(self) -> Row | None:
+    def _next(self) -> TableRow | None:
         """Read the next row, stripping whitespace around cells unless it is inside quotes."""
         self._row = ""
         line = self._before + self._reader.line_num + 1
@@ -90,7 +90,7 @@ class Table:
             stripped = cell.strip()
             if stripped != cell and f'"{cell.replace(chr(34), 2 * chr(34))}"' not in self._row:
                 cells[index] = stripped
-        return Row(line, cells)
+        return TableRow(line, cells)
 
     def _explain(self, error: csv.Error) -> str:
         """Name the text after a closing quote, which the csv module only calls unexpected."""

@@ -28,7 +28,7 @@ from cluster.bench.workload import (
     SUITE,
     WEBHOOK_SUITE,
     WORKLOADS,
-    Plan,
+    BenchPlan,
 )
 from cluster.cli.console.outcome import Failure
 from cluster.cli.console.output import Output
@@ -135,7 +135,7 @@ async def _bench(
     _show(cli.out, results)
 
 
-async def _measure(plan: Plan, open_numbered: OpenClient) -> Result:
+async def _measure(plan: BenchPlan, open_numbered: OpenClient) -> Result:
     measure, count = run_consumers if plan.workload in CONSUME else run, plan.connections
     if plan.workload == HANDLE:
         measure = run_handling
@@ -173,11 +173,11 @@ async def _require_handler(open_numbered: OpenClient, handler: str) -> None:
 
 
 def _plans(
-    suite: Sequence[Plan],
+    suite: Sequence[BenchPlan],
     workload: str | None,
     common: dict[str, Any],
     chosen: dict[str, Any],
-) -> list[Plan]:
+) -> list[BenchPlan]:
     """Return the requested workload, or the whole suite. `chosen` applies only to the former."""
     if workload is None:
         return [replace(plan, **common) for plan in suite]
@@ -187,7 +187,7 @@ def _plans(
         chosen["rate"] = chosen["rate"] or RATE_DEFAULT
     if workload in (REACT, SEND):
         chosen["rate"] = chosen["rate"] or REACT_RATE
-    return [Plan(workload=workload, **chosen, **common)]
+    return [BenchPlan(workload=workload, **chosen, **common)]
 
 
 async def _opener(cli: Cli, to: str) -> Callable[[int], AbstractAsyncContextManager[Client]]:

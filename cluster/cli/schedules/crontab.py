@@ -30,8 +30,8 @@ from hooks.crontabs.crontab_handlers import (
 )
 from hooks.crontabs.crontab_import import (
     Imported,
-    Plan,
-    Step,
+    ImportPlan,
+    ImportStep,
     imported,
     is_imported_job,
     plan_import,
@@ -208,7 +208,7 @@ async def _remove(cli: Cli, client: Client, deleted: Iterable[Imported]) -> list
     return removed
 
 
-async def _add(client: Client, step: Step, source: str, writes_handlers: bool) -> str:
+async def _add(client: Client, step: ImportStep, source: str, writes_handlers: bool) -> str:
     """Create or update the schedule of a line, and return the result to show."""
     entry, previous, timing = step.entry, step.previous, step.entry.timing
     if step.is_name_taken:
@@ -232,7 +232,7 @@ async def _add(client: Client, step: Step, source: str, writes_handlers: bool) -
     return "made" if is_new else "as it was" if is_same else "changed"
 
 
-async def _has_verified_old_handler(client: Client, step: Step) -> bool:
+async def _has_verified_old_handler(client: Client, step: ImportStep) -> bool:
     """Return whether a job name without a digest, from an earlier release, is safe to keep.
 
     It is if the node's handler for it runs this very line. An unchanged crontab then keeps running
@@ -293,7 +293,7 @@ def _show(cli: Cli, found: Crontab, results: Mapping[int, str], removed: list[st
     cli.out.show_table({"lines": listed, "removed": removed}, COLUMNS, cells)
 
 
-def _note_leftovers(cli: Cli, plan: Plan) -> None:
+def _note_leftovers(cli: Cli, plan: ImportPlan) -> None:
     """Report schedules that still differ from the crontab after the import."""
     for step in plan.steps:
         if step.previous is not None and step.previous.is_paused:

@@ -29,7 +29,7 @@ from cluster.core.security.certs import (
 )
 from tremula.errors import TremulaError, UnknownRequest
 from tremula.net.address import parse_address
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 ID_DIGITS = 8  # of a key id in a table
 
@@ -42,7 +42,7 @@ Hosts = Annotated[
 ]
 
 
-class Step(StrEnum):
+class RotationStep(StrEnum):
     """A step of a CA rotation."""
 
     START = "start"
@@ -79,7 +79,7 @@ def _issue(
         raise typer.BadParameter("--host is not allowed with --client")
     if not client and not host:
         raise typer.BadParameter("a node needs --host with the addresses at which it is reached")
-    kind = Kind.CLIENT if client else Kind.NODE
+    kind = HolderKind.CLIENT if client else HolderKind.NODE
     now = datetime.now(UTC)
     hosts = tuple(_hosts(host or ()))
     _show(out, issue(find_ca(directory), name, kind=kind, hosts=hosts, days=days, now=now))
@@ -125,7 +125,7 @@ def _renew(
     ca, now = CaDirectory(directory), datetime.now(UTC)
     if not (files := ca.select(holders or ())):
         raise Failure(f"{directory} has no certificates to renew", code=Exit.USAGE)
-    if host and (len(files) > 1 or files[0].info.kind != Kind.NODE):
+    if host and (len(files) > 1 or files[0].info.kind != HolderKind.NODE):
         raise typer.BadParameter("--host needs exactly one certificate, that of a node")
     if not new_key and (broken := next((f for f in files if f.has_wrong_key()), None)):
         raise Failure(
@@ -180,7 +180,7 @@ async def _status(
             cli.out.note(problem, style="red")
         if ca and not problems:
             cli.out.note(f"Every node has loaded the files in {directory}.", style="green")
-            if step != Step.START:
+            if step != RotationStep.START:
                 cli.out.note(f"next: cluster certs rotate-ca {step} --dir {directory}")
 
     cli.out.show({"nodes": nodes, "problems": problems, "ready": not problems}, print_text)
@@ -262,7 +262,7 @@ async def _revoked(cli: Cli) -> None:
 async def _rotate_ca(
     cli: Cli,
     step: Annotated[
-        Step,
+        RotationStep,
         typer.Argument(
             help="start: also trust a new CA. switch: sign the certificates with it. "
             "finish: stop trusting the old CA."
@@ -281,13 +281,13 @@ async def _rotate_ca(
             f"the cluster is not ready for this step: {'; '.join(problems)}",
             hint="Copy the files of the previous step and try again. --force skips the check.",
         )
-    if step == Step.FINISH:
+    if step == RotationStep.FINISH:
         changed = rotation.finish(ca)
     else:
-        changed = (rotation.start if step == Step.START else rotation.switch)(ca, now)
+        changed = (rotation.start if step == RotationStep.START else rotation.switch)(ca, now)
     files = [str(path) for path in changed]
     cli.out.show({"step": step, "files": files}, lambda: cli.out.line("\n".join(files)))
-    if step == Step.SWITCH and (names := rotation.holders_left_behind(ca, now)):
+    if step == RotationStep.SWITCH and (names := rotation.holders_left_behind(ca, now)):
         cli.out.note(
             f"The files of {', '.join(sorted(names))} are elsewhere. Renew those that are still in"
             f" use: cluster certs renew FILE --dir {directory}",

@@ -41,7 +41,7 @@ def orphan_findings(connection: apsw.Connection) -> Iterator[Finding]:
 
 
 def _loss_of_rights(
-    authorship: Authorship, find: Callable[[str], access_state.Row | None]
+    authorship: Authorship, find: Callable[[str], access_state.CredentialRow | None]
 ) -> str | None:
     """Return how the author lost its rights, or None if the cluster knows of no such loss."""
     is_token = authorship.actor.startswith(_TOKEN)

@@ -6,7 +6,7 @@ from typing import Any
 
 import apsw
 
-from cluster.core.machine.access.state import Row, find, scan, unknown_token
+from cluster.core.machine.access.state import CredentialRow, find, scan, unknown_token
 from pubsub.wall_clock import correction_at
 from tremula.limits.events import READ_BYTES_MAX, READ_ROWS_MAX
 from tremula.values.rejection import Rejection
@@ -37,7 +37,7 @@ def show(connection: apsw.Connection, name: str) -> dict[str, Any] | Rejection:
     return unknown_token(connection, name) if row is None else _describe(connection, row)
 
 
-def _describe(connection: apsw.Connection, row: Row) -> dict[str, Any]:
+def _describe(connection: apsw.Connection, row: CredentialRow) -> dict[str, Any]:
     """Describe a row with wall-clock times."""
     offset_ms = correction_at(connection).offset_ms
 

@@ -7,7 +7,7 @@ from typing import Any
 from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.core.config.server_limits import ServerLimits
 from hooks.configuration.parsers import expected, integer
-from hooks.configuration.tables import Key, Parser, TableReader, parser, setting, table
+from hooks.configuration.tables import ConfigKey, Parser, TableReader, parser, setting, table
 from hooks.limits import HookLimits
 
 
@@ -29,7 +29,7 @@ def _limits_table(limits: type[Any]) -> Parser:
             raise ValueError(f"must hold: {violated_assertion(error)}") from None
 
     keys = {
-        each.name: Key(
+        each.name: ConfigKey(
             _seconds if isinstance(each.default, float) else integer(0, None),
             each.metadata.get("description", ""),
             each.default,

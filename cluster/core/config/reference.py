@@ -5,15 +5,15 @@ from typing import Final
 
 from cluster.core.config.models import NODE_SECTIONS
 from hooks.configuration.config import SECTION_KEYS
-from hooks.configuration.tables import Key, other_names, table
+from hooks.configuration.tables import ConfigKey, other_names, table
 
-FILE_KEYS: Final[Mapping[str, Key]] = {
+FILE_KEYS: Final[Mapping[str, ConfigKey]] = {
     **NODE_SECTIONS,
-    "hooks": Key(table(dict, SECTION_KEYS), "Handlers, schedules and veto rules."),
+    "hooks": ConfigKey(table(dict, SECTION_KEYS), "Handlers, schedules and veto rules."),
 }
 
 
-def key_paths(keys: Mapping[str, Key] = FILE_KEYS, prefix: str = "") -> Iterator[str]:
+def key_paths(keys: Mapping[str, ConfigKey] = FILE_KEYS, prefix: str = "") -> Iterator[str]:
     """Yield the dotted path of every table and key, in each of its spellings."""
     yield from (prefix + name for name in (*keys, *other_names(keys)))
     for name, key in keys.items():

@@ -26,7 +26,7 @@ from hooks.handlers.host_code import HostCode
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.routing import view_warning
 from hooks.schedules.cron_syntax import step_warning
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.sources import CodeSources
 from tremula.runtime.project import to_variables
 from tremula.runtime.supervisor.template import NotLoaded, Template
@@ -40,7 +40,7 @@ class ValidationResult(NamedTuple):
     schedules: list[str]
     warnings: list[str]  # settings that have no effect, and unsupported conditions
     vetoes: Sequence[str] = ()
-    plans: Sequence[Plan] = ()
+    plans: Sequence[FunctionPlan] = ()
 
 
 def validate_path(path: Path, environment: Mapping[str, str]) -> ValidationResult:

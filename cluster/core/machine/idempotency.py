@@ -11,7 +11,8 @@ A record is written in the same step as the operation whose result it holds. A r
 nothing, so it leaves the key unused. A record is valid until `idempotency.expire` deletes it, and
 is never evicted (docs/adr/0053-idempotency-keys.md).
 
-The node that proposes an operation computes its `Key` (cluster/core/server/idempotency.py).
+The node that proposes an operation computes its `OperationKey`
+(cluster/core/server/idempotency.py).
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ _TOO_COSTLY: Final = Rejection(
 Run = Callable[[str, list[Any]], Any]
 
 
-class Key(NamedTuple):
+class OperationKey(NamedTuple):
     """The idempotency key of an operation, with the limits of the node that proposed it."""
 
     digest: bytes
@@ -98,15 +99,16 @@ class Key(NamedTuple):
 
 
 def recall_logged(connection: apsw.Connection, fields: Any, name: str) -> Any:
-    """Like `recall`, but reject the key of a logged operation unless it is a valid `Key`."""
+    """Like `recall`, but reject the key of a logged operation unless it is a valid
+    `OperationKey`."""
     match fields:
         case [bytes(), bytes(caller), bytes(), window_ms, bytes_max]:
             if caller and is_count(window_ms) and window_ms <= TTL_MS_MAX and is_count(bytes_max):
-                return recall(connection, Key(*fields), name)
+                return recall(connection, OperationKey(*fields), name)
     return malformed("an item of the operation has a wrong type or value")
 
 
-def recall(connection: apsw.Connection, key: Key, name: str) -> Any:
+def recall(connection: apsw.Connection, key: OperationKey, name: str) -> Any:
     """Return NEW, or the result to return instead of applying the request."""
     row: Any = connection.execute(
         "SELECT fingerprint, result, attachment FROM idempotency_keys WHERE digest = ?",
@@ -141,7 +143,9 @@ def record_repetition(apply: ApplyContext, client_id: int, seq: int, recalled: A
     return first
 
 
-def run_and_record(apply: ApplyContext, key: Key, run: Run, name: str, args: list[Any]) -> Any:
+def run_and_record(
+    apply: ApplyContext, key: OperationKey, run: Run, name: str, args: list[Any]
+) -> Any:
     """Apply an operation for which `recall` returned NEW, and store its result."""
     if refusal := _space_refusal(apply.connection, key):
         return refusal
@@ -274,7 +278,7 @@ def count_full_callers(connection: apsw.Connection, bytes_max: int) -> int:
     return int(connection.execute(query, (_ALL_CALLERS, bytes_max - total)).get)
 
 
-def _space_refusal(connection: apsw.Connection, key: Key) -> Rejection | None:
+def _space_refusal(connection: apsw.Connection, key: OperationKey) -> Rejection | None:
     """Refuse a new key once the caller's records take as much space as is still free.
 
     So one caller alone can fill half of the space, and always leaves some for the others.

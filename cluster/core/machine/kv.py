@@ -93,7 +93,7 @@ REATTACHED: Final = "reattached"
 """The reason for which a key is detached by a put that keeps its lease."""
 
 
-class Row(NamedTuple):
+class KeyRow(NamedTuple):
     """A key as readers see it. `value` is None if only keys were requested.
 
     Only the row of a leased key has a seventh item, as on the wire: released clients require six.
@@ -114,13 +114,13 @@ class Row(NamedTuple):
 _new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
 
 
-def get(connection: apsw.Connection, key: str) -> Row | None:
+def get(connection: apsw.Connection, key: str) -> KeyRow | None:
     """Return the row of a key, or None."""
     try:
         row = connection.execute(_SELECT + "key = ?", (key,)).fetchone()
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
-    return None if row is None else _new(Row, row if row[6] else row[:6])
+    return None if row is None else _new(KeyRow, row if row[6] else row[:6])
 
 
 def over_ms(steady_ms: int, version: int) -> int:
@@ -134,7 +134,7 @@ def value_bytes_max(version: int) -> int:
     return VALUE_BYTES_MAX if version >= LARGER_VALUES_SINCE else OLDER_VALUE_BYTES_MAX
 
 
-def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> Row | None:
+def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> KeyRow | None:
     """Return the row of an unexpired key, from the cache if possible. Hot path."""
     stored = apply.rows.get(key)
     if stored is None:
@@ -147,12 +147,12 @@ def get_cached(apply: ApplyContext, key: str, expired_until_ms: int) -> Row | No
         apply.cache_row(key, stored)
     _, create_revision, mod_revision, version, expires_ms, lease, value = stored
     if lease is not None:
-        return _new(Row, (key, value, create_revision, mod_revision, version, None, lease))
+        return _new(KeyRow, (key, value, create_revision, mod_revision, version, None, lease))
     if expires_ms is not None:
         if expires_ms <= expired_until_ms:
             return None
         expires_ms += apply.correction.offset_ms
-    return _new(Row, (key, value, create_revision, mod_revision, version, expires_ms))
+    return _new(KeyRow, (key, value, create_revision, mod_revision, version, expires_ms))
 
 
 def get_revisions(
@@ -186,7 +186,7 @@ def range_(
     keys_only: bool = False,
     bytes_max: int = RANGE_BYTES_MAX,
     expired_until_ms: int = 0,
-) -> tuple[list[Row], bool]:
+) -> tuple[list[KeyRow], bool]:
     """Return the rows with start <= key < end in key order, and whether there are more. Keys that
     have expired at `expired_until_ms` are skipped.
 
@@ -195,7 +195,7 @@ def range_(
     `bytes_max`, but always includes its first row.
     """
     condition, bindings = _condition(start, end, after)
-    rows: list[Row] = []
+    rows: list[KeyRow] = []
     size = 0
     try:
         cursor = connection.execute(
@@ -210,7 +210,7 @@ def range_(
             if len(rows) >= limit or (rows and size > bytes_max):
                 cursor.close()
                 return rows, True
-            rows.append(_new(Row, row if row[6] else row[:6]))
+            rows.append(_new(KeyRow, row if row[6] else row[:6]))
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
     return rows, False

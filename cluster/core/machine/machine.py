@@ -147,7 +147,7 @@ class Machine:
         """Convert a steady time to the wall clock."""
         return self._apply.correction.wall_ms_at(steady_ms)
 
-    def get(self, key: str) -> kv.Row | None:
+    def get(self, key: str) -> kv.KeyRow | None:
         """Return the row of `key`. Call it only between entries. Hot path."""
         return kv.get_cached(self._apply, key, self.expired_until_ms)
 
@@ -395,7 +395,9 @@ class Machine:
                 if known is not NEW:
                     add_result(idempotency.record_repetition(apply, client_id, seq, known))
                     continue
-                run = partial(idempotency.run_and_record, apply, idempotency.Key(*key), run)
+                run = partial(
+                    idempotency.run_and_record, apply, idempotency.OperationKey(*key), run
+                )
             if apply.gate is not None:
                 passed = apply.gate(apply, name, args)
                 if isinstance(passed, Rejection):

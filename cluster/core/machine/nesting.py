@@ -18,8 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from cluster.core.machine.plugins import Call as Call
-from cluster.core.machine.plugins import Nesting, plugins
+from cluster.core.machine.plugins import Nesting, OperationCall, plugins
 from pubsub.group_state.effect_unit import operations_of, revision_of
 from tremula.requests import Request
 from tremula.values.read_sets import RETRIED
@@ -29,7 +28,7 @@ def nesting_of(row: Request) -> Nesting:
     return _NESTINGS.get(row.nests) or plugins().nestings[row.nests]
 
 
-def contents(row: Request, args: list[Any]) -> Iterable[Call]:
+def contents(row: Request, args: list[Any]) -> Iterable[OperationCall]:
     """Return the operations directly inside a request."""
     return nesting_of(row).contents(args) if row.nests else ()
 
@@ -45,7 +44,7 @@ def inner_lists(values: Iterable[Any]) -> Iterator[list[Any]]:
             yield from (item for item in value if type(item) is list and item)
 
 
-def _effects(args: list[Any]) -> Iterable[Call]:
+def _effects(args: list[Any]) -> Iterable[OperationCall]:
     for unit in inner_lists(args[3:4]):
         try:
             operations = operations_of(unit)
@@ -63,11 +62,11 @@ def _without_conflicts(args: list[Any], result: Any) -> list[Any]:
     return [*args[:3], [unit for unit in args[3] if revision_of(unit) not in undone], *args[4:]]
 
 
-def _items(lists: list[Any]) -> Iterable[Call]:
+def _items(lists: list[Any]) -> Iterable[OperationCall]:
     return ((item[0], item[1:]) for item in inner_lists(lists))
 
 
-def _events(args: list[Any]) -> Iterable[Call]:
+def _events(args: list[Any]) -> Iterable[OperationCall]:
     return (("publish", item) for item in inner_lists(args[:1]))
 
 

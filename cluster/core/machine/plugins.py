@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 Column = tuple[str, str]
 """The names of a table and of one of its columns."""
-Call = tuple[Any, Any]
+OperationCall = tuple[Any, Any]
 """The name and the arguments of an operation, as the client sent them."""
 
 
 class Nesting(NamedTuple):
     """The layout of a request that contains other operations."""
 
-    contents: Callable[[list[Any]], Iterable[Call]]
+    contents: Callable[[list[Any]], Iterable[OperationCall]]
     is_atomic: bool = False  # a savepoint can undo all of it
     # `(args, result)`: the arguments without the branches that were not taken
     applied: Callable[[list[Any], Any], list[Any]] | None = None

@@ -16,7 +16,7 @@ from tremula.limits.keys import INTEGER_MAX, SERIES_CALLS_MAX
 from tremula.requests import REQUESTS, Request
 
 
-class Operation(NamedTuple):
+class RegisteredOperation(NamedTuple):
     """How an operation is run."""
 
     function: Callable[..., Any]  # (apply, *args) -> a result that msgpack packs, or a Rejection
@@ -29,7 +29,7 @@ class Operation(NamedTuple):
     changes_access: bool = False  # may change tokens, roles or the rights of certificates
 
     @classmethod
-    def of(cls, row: Request) -> Operation:
+    def of(cls, row: Request) -> RegisteredOperation:
         """Create an operation from its row in the request table."""
         return cls(
             resolve_name(row.function), *row.argument_counts(VERSION), row.effect, row.revocable,
@@ -37,12 +37,14 @@ class Operation(NamedTuple):
         )  # fmt: skip
 
 
-OPERATIONS: Final = {name: Operation.of(row) for name, row in REQUESTS.items() if row.is_operation}
+OPERATIONS: Final = {
+    name: RegisteredOperation.of(row) for name, row in REQUESTS.items() if row.is_operation
+}
 _EXTENDED: Final = [row for row in REQUESTS.values() if row.arguments_since]
 
 
 def each_problem(
-    registry: Mapping[str, Operation], client_id: int, first_seq: int, args: list[Any]
+    registry: Mapping[str, RegisteredOperation], client_id: int, first_seq: int, args: list[Any]
 ) -> str | None:
     """Return what is wrong with an `each` operation, if anything."""
     if not client_id or len(args) != 2 or args[1].__class__ is not list:
@@ -58,9 +60,11 @@ def each_problem(
     return None
 
 
-def by_version(operations: Mapping[str, Operation]) -> dict[int, dict[str, Operation]]:
+def by_version(
+    operations: Mapping[str, RegisteredOperation],
+) -> dict[int, dict[str, RegisteredOperation]]:
     """Return the operations that exist in each entry version."""
-    known: dict[int, dict[str, Operation]] = {}
+    known: dict[int, dict[str, RegisteredOperation]] = {}
     for version in range(VERSION_MIN, VERSION + 1):
         current = {name: each for name, each in operations.items() if each.since <= version}
         for row in _EXTENDED:

@@ -157,7 +157,7 @@ def connect(
     if not in_memory:
         register_checksums()
         create_private_database(path)
-    connection = verified_wal.Connection(
+    connection = verified_wal.VerifyingConnection(
         path,
         None if is_secondary or in_memory else _POSITION,
         vfs=None if in_memory else vfs or CHECKSUMS,

@@ -197,7 +197,7 @@ class _Budget:
             "txn: its ranges cover too many keys that have just expired; try again",
         )
 
-    def charge_row(self, *rows: kv.Row) -> Rejection | None:
+    def charge_row(self, *rows: kv.KeyRow) -> Rejection | None:
         """Charge for rows in the result."""
         self.result_bytes -= sum([len(row[0]) + len(row[1] or b"") for row in rows])
         if self.result_bytes >= 0:

@@ -36,7 +36,7 @@ class Counter(NamedTuple):
     column: str
 
 
-class Connection(apsw.Connection):
+class VerifyingConnection(apsw.Connection):
     """A connection that never checkpoints frames without verifying them.
 
     SQLite checkpoints when the last connection closes. This one allows that only in `close`, and
@@ -90,7 +90,9 @@ def verify_frames(connection: apsw.Connection) -> None:
     if not connection.filename:
         return
     if connection.txn_state() != apsw.SQLITE_TXN_NONE:  # it would hide the number of frames
-        with closing(Connection(connection.filename, None, vfs=connection.open_vfs)) as other:
+        with closing(
+            VerifyingConnection(connection.filename, None, vfs=connection.open_vfs)
+        ) as other:
             other.set_busy_timeout(connection.pragma("busy_timeout"))
             other.pragma("schema_version")  # opens the write-ahead file
             verify_frames(other)

@@ -1,6 +1,6 @@
 """A node's relations with its peers: which it dials, which it accepts, and what it gossips.
 
-Implements the transport's `Host` protocol. During bootstrap it collects the peers' handshakes;
+Implements `TransportCallbacks`. During bootstrap it collects the peers' handshakes;
 afterwards it follows the Raft configuration.
 
 A node is identified by its name and the *uid* of its data directory. An *outsider* knows its
@@ -30,7 +30,7 @@ from cluster.core.raft.core import Core
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.messages import Message
-from cluster.core.raft.peers import Hello, Refusal
+from cluster.core.raft.peers import Hello, PeerRefusal
 from cluster.core.raft.transport import Transport
 from cluster.core.storage.datadir import DataDir, DataDirError
 from cluster.core.system.findings import Finding
@@ -291,9 +291,9 @@ class Peering:
             0 if core is None else core.members_index,
         )
 
-    def check_peer(self, other: Hello, subject: Subject | None) -> Refusal | None:
+    def check_peer(self, other: Hello, subject: Subject | None) -> PeerRefusal | None:
         if reason := self._certificate_refusal(subject):
-            return Refusal("wrong_certificate", reason)
+            return PeerRefusal("wrong_certificate", reason)
         refusal = peers.check_peer(self.hello(), self._members, other, subject)
         if refusal is not None and refusal.code == "forgotten_data":
             self._known_peers.record_refusal(other, trio.current_time())
@@ -342,7 +342,7 @@ class Peering:
         if self.administration is not None and member is not None and member.address != address:
             self.administration.request("move", name, address, lambda result: None)
 
-    def on_refused(self, address: str, refusal: Refusal) -> None:
+    def on_refused(self, address: str, refusal: PeerRefusal) -> None:
         self._metrics.refused_connections.labels("peer", refusal.code).inc()
         host = address.rpartition(":")[0]  # the source port differs for each connection
         if self._should_log((host, *refusal)):

@@ -17,7 +17,7 @@ HEALTHY_AFTER_S: Final = 1.0
 """How long a member must stay connected, so that a flapping link does not fill the log."""
 
 
-class Change(NamedTuple):
+class HealthChange(NamedTuple):
     """A change in a member's health that the leader should report."""
 
     node: str
@@ -37,15 +37,15 @@ class Reachability:
         leader: str,
         connected: Mapping[str, bool],
         unhealthy: Collection[str],
-    ) -> list[Change]:
+    ) -> list[HealthChange]:
         """Return the changes that are not in the log yet.
 
         `connected` has every other member, and `unhealthy` those that the log marks as unhealthy.
         Call this often: a change that reverts between two calls is missed.
         """
-        changes: list[Change] = []
+        changes: list[HealthChange] = []
         if leader in unhealthy:
-            changes.append(Change(leader, HEALTHY, "it leads"))
+            changes.append(HealthChange(leader, HEALTHY, "it leads"))
         for gone in [node for node in self._since if node not in connected]:
             del self._since[gone]
         for node in sorted(connected):
@@ -55,9 +55,11 @@ class Reachability:
                 self._since[node] = (connected[node], now)
             if connected[node]:
                 if node in unhealthy and now - since >= HEALTHY_AFTER_S:
-                    changes.append(Change(node, HEALTHY, f"{leader} is connected to it again"))
+                    changes.append(
+                        HealthChange(node, HEALTHY, f"{leader} is connected to it again")
+                    )
             elif node not in unhealthy and now - since >= UNREACHABLE_AFTER_S:
-                changes.append(Change(node, UNREACHABLE, f"{leader} has no answer from it"))
+                changes.append(HealthChange(node, UNREACHABLE, f"{leader} has no answer from it"))
         return changes
 
     def forget(self) -> None:

@@ -50,7 +50,7 @@ async def open_directory(
                 "again: stop this node and run `cluster node recover`"
             )
         else:
-            plan = recovery.Plan(str(own_address(config)), new_uid(), now_ms)
+            plan = recovery.RecoveryPlan(str(own_address(config)), new_uid(), now_ms)
             done = await in_thread(recovery.recover, directory, plan)
             log.warning(
                 "the data directory is a copy, which may be out of date: started a new history "

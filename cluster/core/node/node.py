@@ -31,7 +31,7 @@ from cluster.core.node.clocks import Clocks
 from cluster.core.node.comparing import install_comparisons
 from cluster.core.node.copied_directory import UNCONFIRMED
 from cluster.core.node.gateway import GatewaySupervisor
-from cluster.core.node.hooks.port import HookPort, Host
+from cluster.core.node.hooks.port import HandlerPlatform, HookPort
 from cluster.core.node.http import HttpPages
 from cluster.core.node.initialization import initialize_cluster
 from cluster.core.node.leader_findings import leader_findings
@@ -47,7 +47,7 @@ from cluster.core.node.reporting import NodeReporter
 from cluster.core.node.shutdown import shut_down
 from cluster.core.node.timers import LeaderTimers
 from cluster.core.raft.clock import ClusterClock
-from cluster.core.raft.consensus import CLOCK_NOTE, Timing
+from cluster.core.raft.consensus import CLOCK_NOTE, RaftTiming
 from cluster.core.raft.core import Bounds, Core
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
@@ -72,7 +72,7 @@ from tremula.runtime.tasks.callback_result import await_callback
 from tremula.version import VERSION
 
 
-class Ports(Host, Protocol):
+class Ports(HandlerPlatform, Protocol):
     """What a node needs from its machine. The simulator provides its own."""
 
     preallocates_files: bool  # simulated disks gain nothing, and copy each file at every crash
@@ -426,7 +426,7 @@ class Node:
             members=members,
             clock=ClusterClock(self.name, self.ports.wall_ms, remembered_ms, self.ports.asleep_ms),
             random=self.ports.random,
-            timing=Timing(
+            timing=RaftTiming(
                 raft.heartbeat_ms / 1000,
                 raft.election_timeout_min_ms / 1000,
                 raft.election_timeout_max_ms / 1000,

@@ -14,7 +14,7 @@ from cluster.core.access.rules import AccessRules
 from cluster.core.metrics.registry import Sampled
 from cluster.core.node.metrics.backlogs import Collect
 from cluster.core.node.node import Node
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.core.server import Server
 from hooks.ports import ClientFactory
 
@@ -24,7 +24,7 @@ class NodePlugin:
     """The extension points of a node. All are optional."""
 
     access: AccessRules = field(default_factory=AccessRules)
-    timers: Sequence[Timer] = ()
+    timers: Sequence[LeaderTimer] = ()
     metrics: Mapping[str, Sampled] = field(default_factory=dict)
     collect: Collect | None = None
     """Computes `metrics` in a thread, except those to which `install` gives a source."""

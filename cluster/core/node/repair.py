@@ -26,7 +26,7 @@ from cluster.core.raft.messages import Message
 from cluster.core.raft.snapshot import ChunkReceiver, SnapshotSink, install, is_covered, reply_to
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage import repairs
-from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, Report
+from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, DamageReport
 from cluster.core.storage.datadir import DAMAGED, DataDir
 from cluster.core.storage.disk_space import DiskSpace
 from cluster.core.storage.storage import FileSink
@@ -153,7 +153,7 @@ class Repair:
         def greet(name: str) -> None:
             """Report before the first acknowledgement, or the peer takes this node for intact."""
             if problem := self.problem():
-                peering.transport.send(name, Report(problem, index_min).encode())
+                peering.transport.send(name, DamageReport(problem, index_min).encode())
 
         engine = peering.engine = stateless_voter.make_engine(
             self._directory,
@@ -182,7 +182,7 @@ class Repair:
         """Keep the peers informed. Without `index_min`, they send no snapshot."""
         log_at = trio.current_time()
         while problem := self.problem():
-            self._peering.transport.broadcast(Report(problem, index_min).encode())
+            self._peering.transport.broadcast(DamageReport(problem, index_min).encode())
             if trio.current_time() >= log_at:
                 log_at += LOG_WAITING_EVERY_S
                 self._log.error("not serving", problem=problem, runbook=RUNBOOK)

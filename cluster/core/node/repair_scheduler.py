@@ -18,7 +18,7 @@ from cluster.core.raft.engine import Engine
 from cluster.core.raft.messages import Message
 from cluster.core.raft.transport import Transport
 from cluster.core.storage.comparison import Comparisons
-from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, Report
+from cluster.core.storage.damaged_peers import REPORT_EVERY_S, DamagedPeers, DamageReport
 
 RETRY_S_FIRST, RETRY_S_MAX = 2.0, 300.0  # between two snapshots for one node; each reads everything
 TURN_EVERY_S: Final = 3.0  # by then the leader has noticed that the previous node is restarting
@@ -51,7 +51,7 @@ class RepairScheduler:
         """Raise the damage that a check has found, once it is this node's turn."""
         damage = await self._comparisons.wait_for_damage()
         self._has_turn = trio.Event()  # an earlier turn was meant for the previous process
-        report = Report(f"the state is damaged ({damage.detail})", is_serving=True)
+        report = DamageReport(f"the state is damaged ({damage.detail})", is_serving=True)
         while not self._has_turn.is_set():
             self._peers.hand_over(self._core, is_serving=True)
             self._engine.wake()
@@ -75,7 +75,7 @@ class RepairScheduler:
         self._peers.receive(sender, message)
         if sender not in self._core.progress() or not self._comparisons.can_confirm_snapshot():
             return
-        report = Report.decode(message)
+        report = DamageReport.decode(message)
         if report.is_serving:
             self._offer_turn(sender)
         elif report.index_min is not None and self._core.applied_index >= report.index_min:

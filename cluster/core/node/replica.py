@@ -24,7 +24,7 @@ from cluster.core.metrics.registry import NodeMetrics
 from cluster.core.node.copied_directory import UNCONFIRMED, UNCONFIRMED_REMEDY, adopt_if_confirmed
 from cluster.core.node.stateless_voter import MakeCore
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
@@ -121,7 +121,7 @@ class Replica:
         machine = self.storage.machine
         core = make_core(raft_log, machine.applied_index, Membership.decode(machine.members))
         self.storage.on_results = partial(self._respond_early, core)
-        driver = Driver(
+        driver = RaftDriver(
             core,
             self.storage,
             transport.send,

@@ -57,7 +57,7 @@ WAITING_MAX: Final = 64
 """Reports that may wait for a leader. Beyond that, the oldest are dropped."""
 
 
-class Report(NamedTuple):
+class EventReport(NamedTuple):
     """An event to publish."""
 
     code: int
@@ -80,8 +80,8 @@ class NodeReporter:
     def __post_init__(self) -> None:
         self._number = 0
         self._is_held = True
-        self._waiting: list[Report] = []
-        self._rules: Sequence[capture.Rule] = ()  # capture rules that were just loaded
+        self._waiting: list[EventReport] = []
+        self._rules: Sequence[capture.PrefixRule] = ()  # capture rules that were just loaded
         self._snapshot: tuple[int, int, int] | None = None
         self._snapshot_at = float("-inf")  # when the next one may be reported
         self._refusals: RateLimitedCounters[tuple[str, str | None]] = RateLimitedCounters()
@@ -95,7 +95,7 @@ class NodeReporter:
     def node_started(self, version: str, uid: str) -> None:
         self._enqueue(SYSTEM_NODE_STARTED, (version, uid))
 
-    def seed_capture(self, rules: Sequence[capture.Rule]) -> None:
+    def seed_capture(self, rules: Sequence[capture.PrefixRule]) -> None:
         """Queue the capture rules that were just read from the configuration file."""
         self._rules = rules
         self._wake.set()
@@ -159,14 +159,14 @@ class NodeReporter:
             with trio.move_on_after(STOP_TIMEOUT_S / 2):
                 await self._send_waiting()
             async with self._sending:
-                await self._send(Report(SYSTEM_NODE_STOPPED, (_short(reason),)))
+                await self._send(EventReport(SYSTEM_NODE_STOPPED, (_short(reason),)))
 
     def _enqueue(
         self, code: int, data: Sequence[object], actor: str = SYSTEM, hops: int = 0
     ) -> None:
         if len(self._waiting) >= WAITING_MAX:
             del self._waiting[0]
-        self._waiting.append(Report(code, data, actor, hops))
+        self._waiting.append(EventReport(code, data, actor, hops))
         self._wake.set()
 
     # --- sending ---
@@ -221,7 +221,7 @@ class NodeReporter:
                 AUDIT_COMMANDS_RAN, (handler, count.times, count.failures), hops=count.hops
             )
 
-    async def _send(self, report: Report) -> None:
+    async def _send(self, report: EventReport) -> None:
         """Send a report, and retry under the same number until the outcome is definite."""
         self._number += 1
         code, data, actor, hops = report
@@ -257,7 +257,7 @@ class NodeReporter:
             self.log.info("health", member=change.node, state=change.state)
             await self.client.propose("health.report", change)
 
-    async def _seed(self, rules: Sequence[capture.Rule]) -> None:
+    async def _seed(self, rules: Sequence[capture.PrefixRule]) -> None:
         """Seed the cluster's capture rules.
 
         The first node's rules win, and others log differences.

@@ -16,7 +16,7 @@ import trio
 from cluster.core.machine import state
 from cluster.core.machine.corruption import SYMPTOMS, CorruptState
 from cluster.core.raft.core import Core
-from cluster.core.raft.driver import Driver
+from cluster.core.raft.driver import RaftDriver
 from cluster.core.raft.engine import Engine
 from cluster.core.raft.entry_format import VERSION
 from cluster.core.raft.log import StorageFailed
@@ -69,7 +69,7 @@ def make_engine(
     """Return an engine that votes and stores entries, and declines all that needs a state."""
     position = _read_position(directory, log)
     core = make_core(log, position.applied_index, position.members)
-    driver = Driver(core, position, send, trio.current_time)
+    driver = RaftDriver(core, position, send, trio.current_time)
     driver.apply_pauses += 1
     append = core.handlers["append_entries"]
     bytes_max = log.kept_bytes + LOG_GROWTH_BYTES_MAX

@@ -3,9 +3,9 @@
 The leader proposes a time from the cluster's clocks. Apply decides what is due by then, identically
 on every node.
 
-Each `Timer` has a query for its next due time. One task polls them all, proposes what is due, and
-sleeps until the next due time or until new entries may have set an earlier one. The *steady* clock
-follows real time, and the *elapsed* clock stands still while there is no leader.
+Each `LeaderTimer` has a query for its next due time. One task polls them all, proposes what is due,
+and sleeps until the next due time or until new entries may have set an earlier one. The *steady*
+clock follows real time, and the *elapsed* clock stands still while there is no leader.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RETENTION_PAUSE_FACTOR: Final = 100  # checks that delete nothing use at most 1%
 SLICE: Final = 500  # keys or events: about 3 ms on each node
 
 
-class Timer(NamedTuple):
+class LeaderTimer(NamedTuple):
     """An operation to propose at a time that is stored in the state."""
 
     operation: str
@@ -73,21 +73,21 @@ class Poller(ABC):
 
 
 TIMERS: Final = (
-    Timer("kv.expire", kv.next_expiry, True, (SLICE,)),
-    Timer("delayed.publish", delayed.next_due, True, (SLICE,)),
-    Timer("reply.expire", replies.next_due, True),
-    Timer("access.expire", access_state.next_due, True),
-    Timer("idempotency.expire", idempotency.next_expiry, True),
-    Timer("session.expire", sessions.next_expiry, False),
-    Timer("message.forget", message_ids.next_due, False),
-    Timer("group.expire", membership.next_deadline, False),
-    Timer("group.rebalance", membership.next_rebalance, False),
-    Timer("group.purge", purging.next_due, False),
-    Timer("lease.expire", competing.next_due, False),
+    LeaderTimer("kv.expire", kv.next_expiry, True, (SLICE,)),
+    LeaderTimer("delayed.publish", delayed.next_due, True, (SLICE,)),
+    LeaderTimer("reply.expire", replies.next_due, True),
+    LeaderTimer("access.expire", access_state.next_due, True),
+    LeaderTimer("idempotency.expire", idempotency.next_expiry, True),
+    LeaderTimer("session.expire", sessions.next_expiry, False),
+    LeaderTimer("message.forget", message_ids.next_due, False),
+    LeaderTimer("group.expire", membership.next_deadline, False),
+    LeaderTimer("group.rebalance", membership.next_rebalance, False),
+    LeaderTimer("group.purge", purging.next_due, False),
+    LeaderTimer("lease.expire", competing.next_due, False),
 )
 
 
-def all_timers() -> list[Timer]:
+def all_timers() -> list[LeaderTimer]:
     """Return the timers of the core and of the features."""
     return [*TIMERS, *(timer for plugin in load_plugins("node_plugin") for timer in plugin.timers)]
 
@@ -115,7 +115,7 @@ class LeaderTimers:
         self.pollers: list[Poller] = []
         self._timers = all_timers()
         self._retention_due = 0.0  # on trio's clock
-        self._due_times: list[tuple[Timer, int]] = []
+        self._due_times: list[tuple[LeaderTimer, int]] = []
         self._due_times_index = -1  # the applied index at which they were read
         self._pause = trio.CancelScope()
         self._poll_at: float | None = None  # the next poll if an idle pause is cut short
@@ -208,7 +208,7 @@ class LeaderTimers:
                 self._retention_due = began + min(took_s * RETENTION_PAUSE_FACTOR, 1.0)
         return due
 
-    def _read_due_times(self) -> list[tuple[Timer, int]]:
+    def _read_due_times(self) -> list[tuple[LeaderTimer, int]]:
         """Return the timers that are set, and when each is due."""
         machine = self._machine()
         if machine.applied_index != self._due_times_index:

@@ -39,7 +39,7 @@ CLOCK_NOTE = "clock_ms"
 """The key under which the log stores the clock difference for the next start (clock.py)."""
 
 
-class Timing(NamedTuple):
+class RaftTiming(NamedTuple):
     """Seconds. Heartbeats must fit several times into the shortest election timeout."""
 
     heartbeat: float = 0.05
@@ -60,7 +60,7 @@ class Consensus:
         members: Membership,
         clock: ClusterClock,
         random: Random,
-        timing: Timing,
+        timing: RaftTiming,
         now: float,
         is_copy: bool = False,
     ) -> None:

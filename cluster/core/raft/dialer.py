@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from cluster.core.raft.peers import Hello, Refusal
+from cluster.core.raft.peers import Hello, PeerRefusal
 from tremula.net.channel import TlsFailure
 from tremula.net.dialer import Session
 from tremula.net.tls import Subject
@@ -29,7 +29,7 @@ UNREACHABLE_AFTER_S = 2.0
 HALF_LINK_S = 3.0
 
 Connect = Callable[[str, int, str | None], Awaitable[Session]]
-Greet = Callable[[Session], Awaitable[Hello | Refusal | None]]
+Greet = Callable[[Session], Awaitable[Hello | PeerRefusal | None]]
 
 
 class Sessions(Protocol):
@@ -41,13 +41,13 @@ class Sessions(Protocol):
     def end(self, name: str, session: Session) -> None: ...
 
 
-class Host(Protocol):
+class DialerCallbacks(Protocol):
     """The callbacks that the dialer needs from the node."""
 
     def hello(self) -> Hello: ...
-    def check_peer(self, other: Hello, subject: Subject | None) -> Refusal | None: ...
+    def check_peer(self, other: Hello, subject: Subject | None) -> PeerRefusal | None: ...
     def on_handshake(self, other: Hello) -> None: ...
-    def on_refused(self, address: str, refusal: Refusal) -> None: ...
+    def on_refused(self, address: str, refusal: PeerRefusal) -> None: ...
     def is_replacement(self, other: Hello) -> bool: ...
     def on_unreachable(self, name: str, error_text: str) -> None:
         """Called when a node has been unreachable for a while."""
@@ -68,7 +68,12 @@ class PeerDialer:
     """Dials one node's peers. `greet` performs the handshake and returns the peer's side of it."""
 
     def __init__(
-        self, host: Host, sessions: Sessions, connect: Connect, greet: Greet, random: Random
+        self,
+        host: DialerCallbacks,
+        sessions: Sessions,
+        connect: Connect,
+        greet: Greet,
+        random: Random,
     ) -> None:
         self._host = host
         self._sessions = sessions
@@ -160,7 +165,7 @@ class PeerDialer:
             session = await self._connect(host.strip("[]"), int(port), name)
         except ssl.SSLError as error:  # unlike a refused connection, this needs an operator
             reason = getattr(error, "verify_message", str(error))
-            self._refused(address, Refusal("tls", reason))
+            self._refused(address, PeerRefusal("tls", reason))
             return None
         except (OSError, ValueError, OverflowError) as error:
             # The last two mean an invalid address, which can come from a peer or the log.
@@ -186,18 +191,18 @@ class PeerDialer:
     async def _handshake(self, address: str, session: Session) -> Hello | None:
         host = self._host
         response = await self._greet(session)
-        if isinstance(response, Refusal):
+        if isinstance(response, PeerRefusal):
             self._refused(address, response)
             return None
         if response is None:
             reason = session.close_reason or "no greeting"
             self._errors[address] = f"{address}: {reason}"
             if isinstance(reason, TlsFailure):  # the peer rejected our certificate
-                self._refused(address, Refusal("tls", reason))
+                self._refused(address, PeerRefusal("tls", reason))
             return None
         refusal = host.check_peer(response, session.peer.subject)
         if refusal is not None or response.name == host.hello().name:
-            self._refused(address, refusal or Refusal("self", "that is this node"))
+            self._refused(address, refusal or PeerRefusal("self", "that is this node"))
             return None
         if host.is_replacement(response):
             return None
@@ -205,7 +210,7 @@ class PeerDialer:
         host.on_handshake(response)
         return response
 
-    def _refused(self, address: str, refusal: Refusal) -> None:
+    def _refused(self, address: str, refusal: PeerRefusal) -> None:
         self._errors[address] = f"{address}: {refusal.detail}"
         self._host.on_refused(address, refusal)
 

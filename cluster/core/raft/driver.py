@@ -53,7 +53,7 @@ class BackgroundCommit:
     seconds: float | None = None  # its duration; set this and run a step when it is written
 
 
-class Driver:
+class RaftDriver:
     """Drives one Core. `send(peer, message)` must not block and may drop only whole sessions."""
 
     def __init__(

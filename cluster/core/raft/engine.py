@@ -1,4 +1,4 @@
-"""The trio task that runs `Driver.step` when messages, requests or timers require it.
+"""The trio task that runs `RaftDriver.step` when messages, requests or timers require it.
 
 Peer messages are processed immediately, in the task that received them. So are a lone request and
 the last expected request of a batch, because waiting for another turn of the event loop would
@@ -19,7 +19,7 @@ from math import inf
 import trio
 
 from cluster.core.raft.core import Core, ReadDone
-from cluster.core.raft.driver import BackgroundCommit, Driver
+from cluster.core.raft.driver import BackgroundCommit, RaftDriver
 from cluster.core.raft.log import ForgottenEntries
 from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
@@ -42,7 +42,7 @@ class Engine:
 
     def __init__(
         self,
-        driver: Driver,
+        driver: RaftDriver,
         *,
         after_step: Callable[[], None],
         mark: Callable[[int, int], None],

@@ -21,7 +21,7 @@ from typing import Any
 from cluster.core.raft.consensus import REFRESH_SHARE, Consensus
 from cluster.core.raft.messages import NUMBER_MAX, Message
 from cluster.core.raft.reads import ReadRounds
-from cluster.core.raft.replication import BATCH_BYTES, BATCH_ENTRIES, Progress
+from cluster.core.raft.replication import BATCH_BYTES, BATCH_ENTRIES, ReplicationProgress
 
 COMMIT_NOTICE_S = 0.001
 """How long a commit notice may be delayed if no client of that follower waits for it.
@@ -62,11 +62,11 @@ class Replicator(Consensus):
 
     def __init__(self, **arguments: Any) -> None:
         self._rounds = ReadRounds()
-        self._progress: dict[str, Progress] = {}
+        self._progress: dict[str, ReplicationProgress] = {}
         self._connected: dict[str, bool] = {}
         self.before_fsync: list[tuple[str, Message]] = []  # the caller sends and clears them
         self.needs_tick = False  # the next step must run `tick`, although no timer is due
-        self._voters: list[Progress] = []  # of the other voters
+        self._voters: list[ReplicationProgress] = []  # of the other voters
         self._replicated_index = 0  # the other voters' part of a majority has the log up to here
         self._term_started_at = 0
         self._heartbeat_at: float = arguments["now"]
@@ -78,7 +78,7 @@ class Replicator(Consensus):
         self._stream_interval = 0.0  # between the last two client entries, or 0 outside a stream
         super().__init__(**arguments)
 
-    def progress(self) -> dict[str, Progress]:
+    def progress(self) -> dict[str, ReplicationProgress]:
         """Return the replication progress of each peer; empty unless this node leads."""
         return self._progress
 
@@ -121,7 +121,7 @@ class Replicator(Consensus):
         known, self._progress = self._progress, {}
         for name in (member.name for member in self.members.members if member.name != self.name):
             if name not in known:
-                known[name] = Progress(next_index, self._connected.get(name, False))
+                known[name] = ReplicationProgress(next_index, self._connected.get(name, False))
                 known[name].active_at = self._now
             self._progress[name] = known[name]
         self._voters = [self._progress[name] for name in self.members.voters if name != self.name]
@@ -189,10 +189,10 @@ class Replicator(Consensus):
             elif not peer.is_idle or self._deferred_until == inf:  # or that timer is soon enough
                 self._notice_at = due
 
-    def _is_writer(self, peer: Progress) -> bool:
+    def _is_writer(self, peer: ReplicationProgress) -> bool:
         return not peer.is_idle and peer.awaited > max(0, self.commit_index - WRITER_ENTRIES)
 
-    def _is_next_writer(self, peer: Progress) -> bool:
+    def _is_next_writer(self, peer: ReplicationProgress) -> bool:
         """Return whether nothing is in flight, so that the next entry may depend on this peer."""
         return self._is_writer(peer) and self.commit_index == self.log.last.index
 
@@ -245,7 +245,7 @@ class Replicator(Consensus):
         for progress in self._progress.values():
             progress.is_deferred = False
 
-    def _heartbeat_message(self, progress: Progress) -> Message:
+    def _heartbeat_message(self, progress: ReplicationProgress) -> Message:
         """Return a message without entries that commits what the peer is known to have."""
         progress.sent_commit = min(self.commit_index, progress.match)
         return self._base_message(progress.flight, progress.sent_commit)
@@ -264,7 +264,7 @@ class Replicator(Consensus):
         }
 
     def _append_message(
-        self, progress: Progress, batches: dict[_Position, _Batch | None]
+        self, progress: ReplicationProgress, batches: dict[_Position, _Batch | None]
     ) -> Message:
         """Return a peer's next batch. Peers at one position share a message, encoded once."""
         position = (progress.next, progress.flight, progress.probing)
@@ -323,7 +323,9 @@ class Replicator(Consensus):
                 self.before_fsync.append((sender, self._append_message(progress, {})))
             self._announce_commit(now, self._notice_at)
 
-    def _on_peer_response(self, now: float, progress: Progress, match: int | None) -> None:
+    def _on_peer_response(
+        self, now: float, progress: ReplicationProgress, match: int | None
+    ) -> None:
         """Record a peer's response, and its match index if it sent one."""
         progress.heard_at = now
         progress.active_at = now + max(self._stall, self._peer_stall)
@@ -359,7 +361,7 @@ class Replicator(Consensus):
         connected = [p.needed_index for p in self.progress().values() if p.connected]
         return min(connected, default=self.log.last.index)
 
-    def require_snapshot(self, progress: Progress) -> None:
+    def require_snapshot(self, progress: ReplicationProgress) -> None:
         """Send a peer no entries until it has installed a snapshot."""
         progress.snapshotting = self.needs_tick = True
         progress.snapshot_from = self.applied_index

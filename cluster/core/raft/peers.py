@@ -34,7 +34,7 @@ class Hello(NamedTuple):
         return [MAGIC, VERSION, list(self)]
 
 
-class Refusal(NamedTuple):
+class PeerRefusal(NamedTuple):
     """Why a peer is refused: a stable code and a readable message."""
 
     code: str
@@ -44,13 +44,13 @@ class Refusal(NamedTuple):
         return [MAGIC, VERSION, "refused", self.code, self.detail]
 
 
-def decode(value: Any) -> Hello | Refusal | None:
+def decode(value: Any) -> Hello | PeerRefusal | None:
     """Decode a handshake, or return None if `value` is not one."""
     if value == ALERT:
-        return Refusal("tls", SPEAKS_TLS)
+        return PeerRefusal("tls", SPEAKS_TLS)
     match value:
         case [str(magic), int(), "refused", str(code), str(detail)] if magic == MAGIC:
-            return Refusal(code, detail)
+            return PeerRefusal(code, detail)
         case [
             str(magic), int(version),
             [name, uid, address, cluster_id, founders, members, int(members_index)],
@@ -68,17 +68,17 @@ def decode(value: Any) -> Hello | Refusal | None:
 
 def check_peer(
     own: Hello, members: Membership, other: Hello, subject: Subject | None
-) -> Refusal | None:
+) -> PeerRefusal | None:
     """Return why `own` refuses `other`, if it does. `subject` is from other's certificate."""
     if subject is not None and (subject.name != other.name or not subject.is_node):
-        return Refusal(
+        return PeerRefusal(
             "wrong_certificate",
             f"{other.name!r} presents the {subject.kind} certificate of {subject.name!r}",
         )
     if other.name == own.name and other.uid != own.uid:
-        return Refusal("duplicate_name", f"another node is called {own.name!r}, too")
+        return PeerRefusal("duplicate_name", f"another node is called {own.name!r}, too")
     if own.cluster_id is not None and other.cluster_id not in (None, own.cluster_id):
-        return Refusal(
+        return PeerRefusal(
             "wrong_cluster",
             f"{own.name!r} belongs to cluster {own.cluster_id}, {other.name!r} to "
             f"{other.cluster_id}",
@@ -87,7 +87,7 @@ def check_peer(
     is_other = known is not None and known.uid != other.uid
     # A node without a cluster gets our handshake, so that it can wait to be added again.
     if is_other and other.cluster_id is not None and not _may_be_ahead(own, members, other):
-        return Refusal(
+        return PeerRefusal(
             "forgotten_data",
             f"{other.name!r} is a member with another data directory, and has to be replaced",
         )

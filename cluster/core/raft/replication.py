@@ -17,7 +17,7 @@ BATCH_BYTES = 1 << 20
 BATCH_ENTRIES = 1024
 
 
-class Progress:
+class ReplicationProgress:
     """Replication to one peer, voter or learner, within one leadership."""
 
     __slots__ = (

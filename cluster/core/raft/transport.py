@@ -26,7 +26,7 @@ from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.raft import dialer, messages, peers
 from cluster.core.raft.dialer import PeerDialer
 from cluster.core.raft.messages import Message
-from cluster.core.raft.peers import Hello, Refusal
+from cluster.core.raft.peers import Hello, PeerRefusal
 from tremula.net.dialer import Session
 from tremula.net.keepalive import POLL_INTERVAL_S
 from tremula.net.tls import Subject
@@ -38,7 +38,7 @@ HELD_MAX = 1000
 """The limit on messages held until the other half of a link is up: one round trip's worth."""
 
 
-class Host(dialer.Host, Protocol):
+class TransportCallbacks(dialer.DialerCallbacks, Protocol):
     """The callbacks that the transport needs from the node."""
 
     def address_message(self) -> Message:
@@ -56,7 +56,7 @@ class Transport:
 
     def __init__(
         self,
-        host: Host,
+        host: TransportCallbacks,
         network: Network,
         random: Random,
         *,
@@ -169,7 +169,7 @@ class Transport:
     async def _connect(self, host: str, port: int, name: str | None) -> Session:
         return await self._network.connect(host, port, self._client_tls, name)
 
-    async def _greet(self, session: Session) -> Hello | Refusal | None:
+    async def _greet(self, session: Session) -> Hello | PeerRefusal | None:
         self._monitor(session)
         session.send_nowait(self._pack(self._host.hello().encode()))
         return await _greeting(session, msgpack.Unpacker(max_buffer_size=GREETING_BYTES_MAX))
@@ -195,7 +195,7 @@ class Transport:
         if not isinstance(other, Hello):
             self._host.on_unauthenticated("peer", "no greeting")
             # Any plaintext reply shows a node that dialled with TLS that this port has none.
-            response = Refusal("no_greeting", "a peer must start with a handshake")
+            response = PeerRefusal("no_greeting", "a peer must start with a handshake")
             session.send_nowait(self._pack(response.encode()))
             return
         refusal = self._host.check_peer(other, session.peer.subject)
@@ -301,7 +301,7 @@ class Transport:
             self._host.link_down(name, reason)
 
 
-async def _greeting(session: Session, unpacker: Any) -> Hello | Refusal | None:
+async def _greeting(session: Session, unpacker: Any) -> Hello | PeerRefusal | None:
     """Read the peer's handshake, with a timeout and a size limit."""
     with trio.move_on_after(GREETING_TIMEOUT_S):
         size = 0

@@ -26,7 +26,7 @@ from cluster.core.security.certs import (
     Authority,
     CertificateInfo,
 )
-from tremula.net.identity import CertificateError, Kind
+from tremula.net.identity import CertificateError, HolderKind
 
 _PEM: Final = re.compile(b"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 _HOLDER_FILES: Final = ("node.toml", "env")  # `cluster init` gives each holder one of these
@@ -127,7 +127,7 @@ class CaDirectory:
         info, key = file.info, certs.new_key() if new_key else None
         public_key = key.public_key() if key else file.certificate.public_key()
         renewed = certs.sign(
-            self.signer, file.path, public_key, name=info.name, kind=Kind(info.kind),
+            self.signer, file.path, public_key, name=info.name, kind=HolderKind(info.kind),
             hosts=hosts or info.hosts, now=now, not_after=not_after,
         )  # fmt: skip
         certs.record(self.path, file.certificate)  # earlier releases kept no record
@@ -140,7 +140,7 @@ class CaDirectory:
 
     def _has_issued(self, file: CertificateFile) -> bool:
         """Return whether this is a holder's certificate from this CA or one of its predecessors."""
-        if file.info.kind not in tuple(Kind):
+        if file.info.kind not in tuple(HolderKind):
             return False
         record = certs.record_path(self.path, file.certificate)
         if record.exists() and certs.load_certificates(record) == [file.certificate]:

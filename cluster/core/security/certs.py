@@ -27,7 +27,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cluster.core.system.private_files import make_private_directory
 from tremula.net.address import check_host, ip_address
-from tremula.net.identity import CertificateError, Kind, host_in_certificate, key_id_of
+from tremula.net.identity import CertificateError, HolderKind, host_in_certificate, key_id_of
 
 BUNDLE, CA_KEY, ISSUED = "ca.crt", "ca.key", "issued"  # in the directory of a CA
 NEXT_KEY = "ca.next.key"  # exists from `rotate-ca start` to `switch`
@@ -97,7 +97,7 @@ def issue(
     directory: Path,
     name: str,
     *,
-    kind: Kind,
+    kind: HolderKind,
     hosts: tuple[str, ...],
     days: int,
     now: datetime.datetime,
@@ -125,7 +125,7 @@ def sign(
     public_key: CertificatePublicKeyTypes,
     *,
     name: str,
-    kind: Kind,
+    kind: HolderKind,
     hosts: Sequence[str],
     now: datetime.datetime,
     not_after: datetime.datetime,
@@ -138,7 +138,7 @@ def sign(
         ]
     )
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if kind is Kind.NODE:
+    if kind is HolderKind.NODE:
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     builder = (
         _builder(subject, authority.certificate.subject, public_key, now, not_after)
@@ -150,7 +150,7 @@ def sign(
             critical=False,
         )
     )
-    if kind is Kind.NODE:
+    if kind is HolderKind.NODE:
         names = dict.fromkeys(_general_name(path, host) for host in (name, *hosts))
         builder = builder.add_extension(x509.SubjectAlternativeName(list(names)), critical=False)
     return builder.sign(authority.key, hashes.SHA256())

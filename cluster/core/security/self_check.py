@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.core.security.certs import read_info
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.tls import client_context, server_context
 from tremula.net.tls_errors import explain_error
 
@@ -34,11 +34,11 @@ def certificate_problems(
     if not has_peers:
         return
     info = read_info(certificate)
-    if (info.name, info.kind) != (node, Kind.NODE):
+    if (info.name, info.kind) != (node, HolderKind.NODE):
         yield (
             f"{certificate}: other nodes expect the common name {node!r} and the organizational "
             "unit "
-            f"{Kind.NODE.value!r}, it has {info.name!r} and {info.kind!r}"
+            f"{HolderKind.NODE.value!r}, it has {info.name!r} and {info.kind!r}"
         )
     if node not in info.hosts:
         yield f"{certificate}: {node!r} is not among its DNS names, where other nodes look for it"

@@ -96,17 +96,17 @@ class Credentials(NamedTuple):
         return cls(certificate, None, for_others, jwt, secret, *key_id)
 
 
-class Client(Protocol):
+class AdmittedClient(Protocol):
     """A connected client."""
 
     credentials: Credentials
     rights: Rights | None  # None until the handshake is complete
 
 
-C = TypeVar("C", bound=Client)
+C = TypeVar("C", bound=AdmittedClient)
 
 
-def whoami(client: Client) -> dict[str, Any]:
+def whoami(client: AdmittedClient) -> dict[str, Any]:
     """`whoami`: return the client's principal and all its grants, with roles expanded."""
     rights = client.rights
     assert rights is not None, "it has greeted"

@@ -25,7 +25,7 @@ from pubsub.event_summaries import SummaryCache
 from pubsub.group_state import competing_tables, group_settings, inheritance, job_tables
 from pubsub.group_state.group_tables import Group, load_group
 from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog, waiting_among
-from pubsub.index.event_query import Source
+from pubsub.index.event_query import IndexPart
 from pubsub.lookup import EventLookup
 from tremula.events.event import Event
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -119,7 +119,7 @@ class _BudgetedReader:
 
 
 def _count(
-    state: apsw.Connection, sources: Sequence[Source], group: Group, reader: _BudgetedReader
+    state: apsw.Connection, sources: Sequence[IndexPart], group: Group, reader: _BudgetedReader
 ) -> Backlog:
     settings = group_settings.load(state, group.id)
     if settings.is_queue:

@@ -23,7 +23,7 @@ from cluster.core.server.authorizer import Authorizer
 from cluster.core.server.counters import LIMIT, Counters
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.key_rows import without_leases
-from cluster.core.server.series import Series
+from cluster.core.server.series import RequestSeries
 from tremula.errors import Overloaded, Rejected, Timeout, TremulaError
 from tremula.jobs.validation import upgrade_advice
 from tremula.net.dialer import Session
@@ -178,7 +178,7 @@ class Caller:
             result = without_leases(name, result)
         self.respond(request_id, result, name)
 
-    def respond_to_series(self, series: Series, results: list[Any]) -> None:
+    def respond_to_series(self, series: RequestSeries, results: list[Any]) -> None:
         """Respond to requests that were logged as one operation, in one message if possible."""
         pending = self.pending
         is_plain = series.is_whole and set(map(type, results)) == {int}

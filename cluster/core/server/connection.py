@@ -11,7 +11,7 @@ too many pending requests. It does not know what a request means and decides not
   committed. The requests of one chunk share a barrier.
 - A request is *deferred* until after the barrier if stale state could decide it wrongly, as when a
   grant seems to be missing.
-- Any other request goes to the `Dispatcher`.
+- Any other request goes to the `RequestDispatcher`.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from typing import Any
 import trio
 
 from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
-from cluster.core.machine.idempotency import KEYS_SINCE, Key, recall
+from cluster.core.machine.idempotency import KEYS_SINCE, OperationKey, recall
 from cluster.core.machine.sessions import NEW
 from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.core.server.caller import Caller, Callers, pack
 from cluster.core.server.cost import check_counts
-from cluster.core.server.dispatch import Dispatcher, serve_one_way
+from cluster.core.server.dispatch import RequestDispatcher, serve_one_way
 from cluster.core.server.handshake import Handshake, send_and_linger
 from cluster.core.server.idempotency import unwrap
 from cluster.core.server.node import ServedNode
 from cluster.core.server.older_submitters import mark_submissions
 from cluster.core.server.proposer import Proposer
 from cluster.core.server.reads import GET, Read, ReadScheduler
-from cluster.core.server.series import Series
+from cluster.core.server.series import RequestSeries
 from tremula import protocol
 from tremula.errors import (
     WRITE_QUEUE,
@@ -60,7 +60,7 @@ from tremula.protocol import (
 from tremula.requests import ACTIONS, MUTATIONS, PROPOSED
 
 _WRITES = PROPOSED | MUTATIONS
-Deferred = tuple[int, str, list[Any], Meta, Key | None]
+Deferred = tuple[int, str, list[Any], Meta, OperationKey | None]
 
 
 class Connection:
@@ -71,7 +71,7 @@ class Connection:
         caller: Caller,
         callers: Callers,
         node: ServedNode,
-        dispatcher: Dispatcher,
+        dispatcher: RequestDispatcher,
         proposer: Proposer,
         scheduler: ReadScheduler,
     ) -> None:
@@ -251,7 +251,7 @@ class Connection:
         grants = self._caller.authorizer.admitted.grants
         return self._resolvers[name](self._node.machine.connection, name, args, grants)
 
-    def _recall(self, key: Key, name: str) -> Any:
+    def _recall(self, key: OperationKey, name: str) -> Any:
         """Return NEW, or the response that this node's state has for an idempotency key.
 
         A repetition needs no log entry, so veto rules and full disks do not affect it.
@@ -283,7 +283,7 @@ class Connection:
     def _start_series(self, first_id: int, args: list[Any], raw_meta: Any, now: float) -> None:
         """Start requests that were sent as one message, as one operation if possible."""
         try:
-            series = Series.of(first_id, args, raw_meta)
+            series = RequestSeries.of(first_id, args, raw_meta)
         except Malformed as error:  # The number of ids that it uses is unknown.
             raise ProtocolViolation(error) from None
         caller = self._caller
@@ -304,7 +304,7 @@ class Connection:
         caller.pending.update(dict.fromkeys(series.ids, caller.deadline(now, series.timeout_ms)))
         self._proposer.propose_series(caller, series)
 
-    def _may_start_all(self, series: Series) -> bool:
+    def _may_start_all(self, series: RequestSeries) -> bool:
         authorizer = self._caller.authorizer
         try:
             check_structure(series.calls)
@@ -326,7 +326,12 @@ class Connection:
         return node.machine.entry_version < FINGERPRINTS_SINCE and not node.has_caught_up()
 
     def _defer(
-        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None = None
+        self,
+        request_id: int,
+        name: str,
+        args: list[Any],
+        meta: Meta,
+        key: OperationKey | None = None,
     ) -> None:
         """Start or refuse a request after a read barrier, by the caller's rights at that time."""
         self._caller.hold(request_id, name, args)
@@ -362,7 +367,7 @@ class Connection:
             self._scheduler.start_all(caller, reads)
 
     def _start_deferred(
-        self, request_id: int, name: str, args: list[Any], meta: Meta, key: Key | None
+        self, request_id: int, name: str, args: list[Any], meta: Meta, key: OperationKey | None
     ) -> None:
         caller, proposer = self._caller, self._proposer
         if request_id not in caller.pending:

@@ -13,7 +13,7 @@ from cluster.core.server.range_orders import Orders
 from tremula.requests import Kind
 
 
-class Postponed(NamedTuple):
+class PostponedRead(NamedTuple):
     """Returned by a read that is too long to serve inline: `run` is then served as `kind`."""
 
     kind: Kind

@@ -19,8 +19,9 @@ from typing import Any
 import apsw
 
 from cluster.core.machine import state
-from cluster.core.machine.nesting import Call, contents
+from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import unwrapped
+from cluster.core.machine.plugins import OperationCall
 from cluster.core.machine.replaced import may_replace_many, overhead_bytes, replaced_bytes
 from tremula.errors import REPLACED_BYTES, LimitExceeded
 from tremula.groups.steps import (
@@ -43,7 +44,7 @@ def check_counts(name: str, args: list[Any], items_max: int) -> None:
     row = REQUESTS.get(name)
     if row is None or not row.nests:
         return
-    calls: list[Call] = [(name, args)]
+    calls: list[OperationCall] = [(name, args)]
     steps = 0
     if row.effect:
         for arg in args:

@@ -35,7 +35,7 @@ check_step: ContextVar[Check | None] = ContextVar("check_step", default=None)
 """Set in the task of a client's action, which may wait for long before it submits an operation."""
 
 
-class _Call(NamedTuple):
+class _DispatchedRequest(NamedTuple):
     """A request on the way to its function."""
 
     caller: Caller
@@ -49,7 +49,7 @@ class _Call(NamedTuple):
         return checked(self.row.arguments, self.args)
 
 
-class Dispatcher:
+class RequestDispatcher:
     """Calls the function of a request with the arguments that its kind gets (`Kind`)."""
 
     def __init__(
@@ -75,7 +75,7 @@ class Dispatcher:
         self._tasks = tasks
         self._fetches = fetches
         self._start_task = start_task
-        self._starters: dict[Kind, Callable[[_Call], Read | None]] = {
+        self._starters: dict[Kind, Callable[[_DispatchedRequest], Read | None]] = {
             Kind.PARKED: self._start_fetch,
             Kind.NODE_INFO: self._serve_node_info,
             Kind.CALLER_INFO: self._serve_caller_info,
@@ -101,15 +101,15 @@ class Dispatcher:
             raise UnknownRequest(
                 name[:NAME_BYTES_MAX], closest(name[:NAME_BYTES_MAX], client_request_names())
             )
-        return starter(_Call(caller, request_id, row, args, meta))
+        return starter(_DispatchedRequest(caller, request_id, row, args, meta))
 
-    def _serve_node_info(self, call: _Call) -> None:
+    def _serve_node_info(self, call: _DispatchedRequest) -> None:
         call.caller.respond(call.id, function_of(call.row)(self._node, *call.checked()))
 
-    def _serve_caller_info(self, call: _Call) -> None:
+    def _serve_caller_info(self, call: _DispatchedRequest) -> None:
         call.caller.respond(call.id, function_of(call.row)(call.caller, *call.checked()))
 
-    def _start_read(self, call: _Call) -> Read | None:
+    def _start_read(self, call: _DispatchedRequest) -> Read | None:
         row = call.row
         args = [each for at, each in enumerate(call.checked()) if at != row.level_position]
         if row.gets_caller:
@@ -122,7 +122,7 @@ class Dispatcher:
         self._reads.start(call.caller, read)
         return None
 
-    def _start_fetch(self, call: _Call) -> None:
+    def _start_fetch(self, call: _DispatchedRequest) -> None:
         client_id, seq, _, trace = call.meta
         *args, wait_ms, reports_lease, packed = call.checked()
         _, timeout_ms = call.caller.pending[call.id]
@@ -133,7 +133,7 @@ class Dispatcher:
             call.caller, call.id, [*args, wait_ms, reports_lease, packed], (client_id, seq), meta
         )
 
-    def _start_in_task(self, call: _Call) -> None:
+    def _start_in_task(self, call: _DispatchedRequest) -> None:
         args = call.checked()
         if call.row.kind is Kind.ACTION:
             caller = call.caller
@@ -145,7 +145,7 @@ class Dispatcher:
         run = partial(self._call_function, call, args)
         self._start_task(self._tasks.serve, call.caller, call.id, call.row, run)
 
-    async def _call_function(self, call: _Call, args: list[Any]) -> object:
+    async def _call_function(self, call: _DispatchedRequest, args: list[Any]) -> object:
         if call.row.kind is Kind.ACTION:
             authorizer = call.caller.authorizer
             check_step.set(partial(authorizer.check_step, call.row.name, call.args))
@@ -155,7 +155,7 @@ class Dispatcher:
         return await function_of(call.row)(self._node, *args)
 
 
-def _delegate(owner: object, call: _Call) -> None:
+def _delegate(owner: object, call: _DispatchedRequest) -> None:
     """Start a request whose function arranges the responses itself."""
     function_of(call.row)(owner, call.caller, call.id, *call.checked())
 

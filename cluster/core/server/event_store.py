@@ -17,7 +17,7 @@ from cluster.core.server.context import ReadContext
 from cluster.core.server.node import ServedNode
 from pubsub import log
 from pubsub.index import event_query
-from pubsub.index.event_query import Filter, Page, Source
+from pubsub.index.event_query import Filter, IndexPart, MatchPage
 from pubsub.log import read_one
 from tremula.errors import Compacted, HistoryChanged
 from tremula.events import ancestry
@@ -79,7 +79,7 @@ def query(
     limit: int | None,
     descending: bool | None,
     state: apsw.Connection,
-) -> Page:
+) -> MatchPage:
     """`events.query` -> [events, next cursor or nil, newest revision]."""
     rows, bytes_max = context.page_rows(limit), context.limits.page_bytes_max
     return _query(context.node, state, fields or {}, cursor, rows, bytes_max, bool(descending))
@@ -119,7 +119,7 @@ def find_events(
 
 def with_index(
     node: ServedNode,
-    find: Callable[[apsw.Connection, list[Source]], T],
+    find: Callable[[apsw.Connection, list[IndexPart]], T],
     state: apsw.Connection,
 ) -> T:
     """Run `find` with the index, or without it if the index cannot be read. Runs in a thread."""
@@ -143,7 +143,7 @@ def _query(
     limit: int,
     bytes_max: int,
     descending: bool = False,
-) -> Page:
+) -> MatchPage:
     low, high = _bounds(state, fields)
     if cursor is not None:
         low, high = (low, min(high, cursor)) if descending else (max(low, cursor), high)

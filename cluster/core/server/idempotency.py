@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from cluster.core.config.server_limits import ServerLimits
 from cluster.core.machine.access.secrets import parse_token
-from cluster.core.machine.idempotency import Key, publish_with_id
+from cluster.core.machine.idempotency import OperationKey, publish_with_id
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.server.arguments import check_structure
@@ -25,7 +25,9 @@ _DIGEST_BYTES: Final = 16
 _CALLER_BYTES: Final = 8
 
 
-def unwrap(caller: Caller, limits: ServerLimits, args: list[Any]) -> tuple[Key, str, list[Any]]:
+def unwrap(
+    caller: Caller, limits: ServerLimits, args: list[Any]
+) -> tuple[OperationKey, str, list[Any]]:
     """Return the key, name and arguments of `idempotent [key, context, name, args]`."""
     match args:
         case [text, bytes(context), str(name), list(inner)] if (
@@ -38,7 +40,7 @@ def unwrap(caller: Caller, limits: ServerLimits, args: list[Any]) -> tuple[Key, 
                 "context, and the name and arguments of a mutation"
             )
     identity = _identity(caller)
-    key = Key(
+    key = OperationKey(
         digest=_digest([identity, text]),
         caller=_digest(identity)[:_CALLER_BYTES],
         fingerprint=_fingerprint(context, name, inner),

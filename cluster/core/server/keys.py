@@ -11,12 +11,12 @@ from typing import Any
 import apsw
 
 from cluster.core.machine import kv, state
-from cluster.core.machine.kv import Row
+from cluster.core.machine.kv import KeyRow
 from cluster.core.server.context import ReadContext
 from cluster.core.server.node import ServedNode
 
 
-def get(context: ReadContext, key: str) -> Row | None:
+def get(context: ReadContext, key: str) -> KeyRow | None:
     """`get [key, level]` -> row, or nil."""
     return context.machine.get(key)
 

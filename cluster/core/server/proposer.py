@@ -31,7 +31,7 @@ from cluster.core.server.cost import check_replaced_bytes
 from cluster.core.server.extensions import WriteGate
 from cluster.core.server.fetching import FetchCaller, Fetches
 from cluster.core.server.node import ServedNode
-from cluster.core.server.series import Series
+from cluster.core.server.series import RequestSeries
 from cluster.core.server.splitting import SplitRequest
 from cluster.core.server.write_delays import WriteDelays
 from cluster.core.server.write_queue import Submit, WriteQueue
@@ -211,7 +211,7 @@ class Proposer:
         operation = pack_operation(0, 0, name, args, caller.principal, meta)
         self._propose_later(caller, request_id, name, operation, done)
 
-    def propose_series(self, caller: Caller, series: Series) -> None:
+    def propose_series(self, caller: Caller, series: RequestSeries) -> None:
         """Propose a series of mutations in as few operations as the write gate allows."""
         authorizer = caller.authorizer
         submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(series.trace)
@@ -235,7 +235,7 @@ class Proposer:
                 done(self._callers.contain_fault(series.name, error))
 
     def _finish_series(
-        self, caller: Caller, series: Series, size: int, meta: LoggedMeta, results: object
+        self, caller: Caller, series: RequestSeries, size: int, meta: LoggedMeta, results: object
     ) -> None:
         """Handle the outcome of a series: one result per request, or one error for all."""
         caller.pending_bytes -= size
@@ -251,7 +251,7 @@ class Proposer:
             for request_id in series.ids:
                 caller.respond(request_id, results)
 
-    def _propose_separately(self, caller: Caller, series: Series, meta: LoggedMeta) -> None:
+    def _propose_separately(self, caller: Caller, series: RequestSeries, meta: LoggedMeta) -> None:
         submit = self.submit_for(caller.authorizer.admitted)
         for request_id, name, call, (client_id, seq, *_) in series.requests():
             try:

@@ -2,7 +2,8 @@
 
 The request table gives each read a kind. A READ is short, and runs immediately. A PAGE is longer,
 so pages are queued and run one at a time, with clients taking turns. A SEARCH can scan the whole
-store, and runs in a thread. A read that turns out to be long returns `Postponed` with another kind.
+store, and runs in a thread. A read that turns out to be long returns `PostponedRead` with another
+kind.
 
 A client is *slow* while too many of its responses are unsent. Its reads are *parked* until it has
 received them.
@@ -21,7 +22,7 @@ import trio
 
 from cluster.core.machine.key_history import deferred
 from cluster.core.server.caller import LARGE_MESSAGE_BYTES, Caller
-from cluster.core.server.context import Postponed, ReadContext
+from cluster.core.server.context import PostponedRead, ReadContext
 from cluster.core.server.faults import ContainFault
 from cluster.core.server.key_rows import without_leases
 from cluster.core.server.keys import get
@@ -194,7 +195,7 @@ class ReadScheduler:
     def _serve(self, caller: Caller, read: Read) -> None:
         try:
             result = read.run()
-            if type(result) is Postponed:
+            if type(result) is PostponedRead:
                 row = read.row._replace(kind=result.kind)
                 self.start(caller, Read(read.request_id, result.run, row))
                 return

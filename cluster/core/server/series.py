@@ -18,7 +18,7 @@ from tremula.limits.keys import INTEGER_MAX, SERIES_BYTES_MAX, SERIES_CALLS_MAX
 from tremula.protocol import SERIES_NAMES, decode_meta
 
 
-class Series(NamedTuple):
+class RequestSeries(NamedTuple):
     """Requests to be logged as one operation; `calls` has the arguments of each."""
 
     ids: range
@@ -33,7 +33,7 @@ class Series(NamedTuple):
     trace: list[Any] | None = None
 
     @classmethod
-    def of(cls, first_id: int, args: list[Any], raw_meta: Any) -> Series:
+    def of(cls, first_id: int, args: list[Any], raw_meta: Any) -> RequestSeries:
         """Decode the request `series [name, calls]`, or raise Malformed."""
         client_id, first_seq, timeout_ms, trace = decode_meta(raw_meta)
         if len(args) != 2 or args[0] not in SERIES_NAMES or args[1].__class__ is not bytes:
@@ -56,7 +56,7 @@ class Series(NamedTuple):
         ids = range(first_id, first_id + len(calls))
         return cls(ids, name, calls, client_id, first_seq, timeout_ms, trace=trace)
 
-    def parts(self, calls_max: int) -> Iterator[Series]:
+    def parts(self, calls_max: int) -> Iterator[RequestSeries]:
         """Split the series into parts of at most `calls_max` requests."""
         if len(self.calls) <= calls_max:
             yield self

@@ -17,7 +17,7 @@ from cluster.core.server.caller import Caller, Callers
 from cluster.core.server.connection import Connection
 from cluster.core.server.context import ReadContext
 from cluster.core.server.counters import Counters
-from cluster.core.server.dispatch import Dispatcher
+from cluster.core.server.dispatch import RequestDispatcher
 from cluster.core.server.extensions import Components, WriteGate
 from cluster.core.server.faults import is_storage_failure
 from cluster.core.server.fetching import Fetches
@@ -68,7 +68,7 @@ class Server:
         context = ReadContext(node, limits)
         tasks = RequestTasks(self.callers)
         self._reads = ReadScheduler(context, tasks, flush, contain)
-        self.dispatcher = Dispatcher(
+        self.dispatcher = RequestDispatcher(
             context,
             self.callers,
             reads=self._reads,

@@ -36,7 +36,7 @@ from cluster.core.raft.snapshot import UNCONFIRMED_NOTE
 from cluster.core.storage import contents
 from cluster.core.storage.contents import Position, Slice
 from cluster.core.storage.damaged_peers import DamagedPeers
-from cluster.core.storage.divergence import Diverged, Divergence, Verdict, compare_digests
+from cluster.core.storage.divergence import ComparisonVerdict, Diverged, Divergence, compare_digests
 from cluster.core.storage.storage import Storage, Work
 from cluster.core.storage.throttle import Stopped, Throttle
 from cluster.core.system.blocking import Blocking, cancellation_check, separate_threads
@@ -226,7 +226,7 @@ class Comparisons:
 
     # --- every member takes part ---
 
-    async def compare(self, work: Work, is_paced: bool) -> Verdict:
+    async def compare(self, work: Work, is_paced: bool) -> ComparisonVerdict:
         """See `Storage.compare`. With `is_paced`, the peers slow down under load."""
         request_id, leader = self._random.getrandbits(62), self._core.leader
         started: list[_Round] = []
@@ -315,7 +315,7 @@ class Comparisons:
         finally:
             self._end(round_)
 
-    async def _take_part(self, round_: _Round, work: Work) -> Verdict | None:
+    async def _take_part(self, round_: _Round, work: Work) -> ComparisonVerdict | None:
         """Return None, without calling `work`, if this node has no reader at the round's index."""
         order, began = round_.order, trio.current_time()
         with trio.move_on_after(APPLY_TIMEOUT_S):
@@ -396,7 +396,7 @@ class Comparisons:
             with trio.move_on_at(deadline):
                 await round_.changed.wait()
 
-    def _record(self, order: Message, own: Slice, verdict: Verdict, began: float) -> None:
+    def _record(self, order: Message, own: Slice, verdict: ComparisonVerdict, began: float) -> None:
         """Count the differences, and follow the progress of the pass."""
         self._divergence.mismatches_with.update(verdict.differing)
         if verdict.is_disputed and not verdict.is_outvoted:

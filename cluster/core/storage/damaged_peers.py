@@ -15,7 +15,7 @@ REPORT_EVERY_S: Final = 0.5
 REPORT_EXPIRES_S: Final = 5.0
 
 
-class Report(NamedTuple):
+class DamageReport(NamedTuple):
     """A `repair` message, which a damaged node repeats until it is repaired."""
 
     problem: str
@@ -23,7 +23,7 @@ class Report(NamedTuple):
     is_serving: bool = False  # it still uses its state
 
     @classmethod
-    def decode(cls, message: Message) -> Report:
+    def decode(cls, message: Message) -> DamageReport:
         return cls(message["problem"], message["index_min"], message.get("is_serving") is True)
 
     def encode(self) -> Message:
@@ -34,16 +34,16 @@ class DamagedPeers:
     """The latest report of each damaged peer."""
 
     def __init__(self) -> None:
-        self._reports: dict[str, tuple[Report, float]] = {}
+        self._reports: dict[str, tuple[DamageReport, float]] = {}
 
     def receive(self, sender: str, message: Message) -> None:
-        self._reports[sender] = Report.decode(message), trio.current_time()
+        self._reports[sender] = DamageReport.decode(message), trio.current_time()
 
     def link_down(self, name: str) -> None:
         """A repaired node reconnects, and one that is still damaged repeats its report."""
         self._reports.pop(name, None)
 
-    def reports(self) -> dict[str, Report]:
+    def reports(self) -> dict[str, DamageReport]:
         oldest = trio.current_time() - REPORT_EXPIRES_S
         return {name: report for name, (report, at) in self._reports.items() if at >= oldest}
 

@@ -57,7 +57,7 @@ class WrongDirectory(DataDirError):
     """The configuration names a directory that this node cannot use."""
 
 
-class Identity(NamedTuple):
+class DirectoryIdentity(NamedTuple):
     """The owner of a directory.
 
     Without a cluster id, the node has not joined or formed a cluster.
@@ -73,7 +73,9 @@ class Identity(NamedTuple):
 class DataDir:
     """An opened and locked directory."""
 
-    def __init__(self, path: Path, identity: Identity, lock: int, lost_data: str | None) -> None:
+    def __init__(
+        self, path: Path, identity: DirectoryIdentity, lock: int, lost_data: str | None
+    ) -> None:
         self.path = path
         self.log_path, self.state_path = path / LOG, path / STATE
         self.index_path, self.incoming_path = path / INDEX, path / INCOMING
@@ -127,7 +129,7 @@ class DataDir:
             try:
                 os.close(open_private(marker, os.O_CREAT | os.O_WRONLY))
                 _remove_restored(path)
-                yield cls(path, Identity(node, "", None, []), lock, None)
+                yield cls(path, DirectoryIdentity(node, "", None, []), lock, None)
             except BaseException:
                 _remove_restored(path)
                 if not was_interrupted:
@@ -165,7 +167,7 @@ class DataDir:
             _move_aside(path)
             identity = None
         if identity is None:
-            identity = Identity(node, new_uid(), None, [], lost_data is not None)
+            identity = DirectoryIdentity(node, new_uid(), None, [], lost_data is not None)
             _write_identity(path, identity)
         return cls(path, identity, lock, lost_data)
 
@@ -179,7 +181,7 @@ class DataDir:
     def form_cluster(self, cluster_id: str, founders: list[list[str]]) -> None:
         """Become the member of a new cluster, keeping the existing log and state."""
         ((node, uid, _, _),) = founders
-        self.identity = Identity(node, uid, cluster_id, founders)
+        self.identity = DirectoryIdentity(node, uid, cluster_id, founders)
         _write_identity(self.path, self.identity)
         stamp.renew(self.path)
         owner = self.path.stat()
@@ -284,7 +286,7 @@ def _lock(path: Path) -> int:
     return lock
 
 
-def _check_owner(path: Path, identity: Identity, node: str) -> None:
+def _check_owner(path: Path, identity: DirectoryIdentity, node: str) -> None:
     if identity.node != node:
         raise WrongDirectory(
             f"{path} belongs to node {identity.node!r}, this node is {node!r}: "
@@ -327,7 +329,7 @@ def _applied_index(path: Path, cluster_id: str) -> int:
         return 0
 
 
-def _read_identity(path: Path) -> Identity | None:
+def _read_identity(path: Path) -> DirectoryIdentity | None:
     try:
         values = json.loads(path.read_text())
         if values["format"] != FORMAT:
@@ -337,7 +339,7 @@ def _read_identity(path: Path) -> Identity | None:
         check = values.pop("check", None)  # releases before 0.6 wrote none
         if check is not None and check != _checksum(values):
             raise ValueError("its checksum does not match")
-        return Identity(
+        return DirectoryIdentity(
             values["node"],
             values["uid"],
             values["cluster_id"],
@@ -350,7 +352,7 @@ def _read_identity(path: Path) -> Identity | None:
         raise DataDirError(f"{path} is corrupt. {RECOVERY_ADVICE}") from error
 
 
-def _write_identity(path: Path, identity: Identity) -> None:
+def _write_identity(path: Path, identity: DirectoryIdentity) -> None:
     temporary = path / f"{IDENTITY}.tmp"
     with open(temporary, "w", opener=open_private) as file:
         values = {"format": FORMAT, **identity._asdict()}

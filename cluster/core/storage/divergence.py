@@ -32,7 +32,7 @@ class Diverged(CorruptState):
         self.peers = tuple(peers)
 
 
-class Verdict(NamedTuple):
+class ComparisonVerdict(NamedTuple):
     """The outcome of a comparison for one node. Members that abstained are in neither list."""
 
     agreeing: Sequence[str] = ()  # including the node itself
@@ -52,7 +52,7 @@ def compare_digests(
     voters: Sequence[str],
     quorum: int,
     unconfirmed: Collection[str] = (),
-) -> Verdict:
+) -> ComparisonVerdict:
     """Compare the digest of `node` with those of the other members.
 
     The `unconfirmed` ones have a copy of another's state, and cannot outvote a node.
@@ -60,7 +60,7 @@ def compare_digests(
     own = digests[node]
     votes = Counter(digests[voter] for voter in voters if voter in digests)
     against = votes - Counter(digests[voter] for voter in voters if voter in unconfirmed)
-    return Verdict(
+    return ComparisonVerdict(
         agreeing=sorted(name for name in digests if digests[name] == own),
         differing=sorted(name for name in digests if digests[name] != own),
         is_confirmed=votes[own] >= quorum,

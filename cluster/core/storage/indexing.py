@@ -40,7 +40,7 @@ from pubsub import log
 from pubsub.apply import Terms
 from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger
-from pubsub.index.event_query import Source
+from pubsub.index.event_query import IndexPart
 from pubsub.index.event_terms import RecentIndex
 from pubsub.log import Columns
 from tremula.events import ancestry
@@ -106,7 +106,7 @@ class AppliedLog:
 class IndexView(NamedTuple):
     """The view of the index for one query. It is taken at once, used in any thread, then closed."""
 
-    sources: list[Source]
+    sources: list[IndexPart]
     connection: apsw.Connection | None
     report_error: Callable[[apsw.Error], None] = lambda error: None  # reports a read error
 
@@ -470,7 +470,7 @@ def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
     if not readonly:
         create_private_database(path)
     flags = apsw.SQLITE_OPEN_READONLY if readonly else apsw.SQLITE_OPEN_READWRITE
-    connection = verified_wal.Connection(
+    connection = verified_wal.VerifyingConnection(
         path, None if readonly else _POSITION, flags=flags, vfs=state.CHECKSUMS
     )
     connection.set_busy_timeout(_BUSY_MS)

@@ -50,7 +50,7 @@ _COUNTERS: Final = (
 """The sources of identifiers. All others are revisions, or random."""
 
 
-class Plan(NamedTuple):
+class RecoveryPlan(NamedTuple):
     """How the new cluster starts."""
 
     address: str  # the node's peer address
@@ -60,7 +60,7 @@ class Plan(NamedTuple):
     paused: bool = False
 
 
-class Source(NamedTuple):
+class RecoverySource(NamedTuple):
     """The state from which a new cluster starts."""
 
     node: str
@@ -73,14 +73,14 @@ class Source(NamedTuple):
 class Recovered(NamedTuple):
     """The new cluster."""
 
-    source: Source
+    source: RecoverySource
     cluster_id: str
     margin: int
     paused: bool  # also if the source was paused
     dropped_dead_letters: dict[str, int]  # by group, of the removed nodes' own handlers
 
 
-def default_margin(source: Source, now_ms: int) -> int:
+def default_margin(source: RecoverySource, now_ms: int) -> int:
     """Return a margin above all that was issued since the source's time.
 
     Revisions advance at least to the microseconds since `EPOCH_MS`, so they also exceed those of
@@ -90,7 +90,7 @@ def default_margin(source: Source, now_ms: int) -> int:
     return max(since_source, (now_ms - EPOCH_MS) * REVISIONS_PER_MS - source.revision)
 
 
-def preview(directory: DataDir, *, ignores_checksums: bool = False) -> Source:
+def preview(directory: DataDir, *, ignores_checksums: bool = False) -> RecoverySource:
     """Describe a data directory without changing replicated state. Raises like `recover`."""
     _check(directory)
     path = directory.state_path
@@ -141,7 +141,7 @@ def would_end_hold(directory: DataDir, held_version: int) -> bool:
     return 0 < held_version < operations.VERSION and not is_upgraded
 
 
-def recover(directory: DataDir, plan: Plan) -> Recovered:
+def recover(directory: DataDir, plan: RecoveryPlan) -> Recovered:
     """Start a new cluster from a node's directory. Its whole log counts as committed. Blocks.
 
     Raises DataDirError, CorruptState, UnsupportedState, CorruptLog or StorageFailed.
@@ -162,7 +162,7 @@ def recover(directory: DataDir, plan: Plan) -> Recovered:
     return _start_cluster(directory, plan, "node.recover", catch_up)
 
 
-def restore(directory: DataDir, plan: Plan) -> Recovered:
+def restore(directory: DataDir, plan: RecoveryPlan) -> Recovered:
     """Start a new cluster from a directory that has only the verified state of a backup.
 
     It reads only a few pages of the state. Raises like `recover`.
@@ -172,7 +172,10 @@ def restore(directory: DataDir, plan: Plan) -> Recovered:
 
 
 def _start_cluster(
-    directory: DataDir, plan: Plan, action: str, catch_up: Callable[[Machine, SqliteLog], None]
+    directory: DataDir,
+    plan: RecoveryPlan,
+    action: str,
+    catch_up: Callable[[Machine, SqliteLog], None],
 ) -> Recovered:
     founders = [[directory.identity.node, plan.uid, plan.address, "voter"]]
     new_id, path = cluster_id(Membership.decode(founders)), directory.state_path
@@ -230,15 +233,15 @@ def _check(directory: DataDir) -> None:
         )
 
 
-def _describe(directory: DataDir, connection: apsw.Connection) -> Source:
+def _describe(directory: DataDir, connection: apsw.Connection) -> RecoverySource:
     node, meta = directory.identity.node, state.load(connection)
     wall_ms = correction_at(connection).wall_ms_at(meta.steady_ms)
     others = sorted(name for name, *_ in meta.members if name != node)
-    return Source(node, meta.cluster_id or "", meta.revision, wall_ms, others)
+    return RecoverySource(node, meta.cluster_id or "", meta.revision, wall_ms, others)
 
 
 def _begin_history(
-    connection: apsw.Connection, source: Source, margin: int, is_paused: bool, action: str
+    connection: apsw.Connection, source: RecoverySource, margin: int, is_paused: bool, action: str
 ) -> None:
     """Advance all counters, and append an audit event as the first event of the new history."""
     first = source.revision + margin + 1

@@ -36,7 +36,7 @@ from cluster.core.raft.log import LogStore, StorageFailed
 from cluster.core.raft.membership import Membership
 from cluster.core.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.core.storage.datadir import DataDir, replace_database
-from cluster.core.storage.divergence import Verdict
+from cluster.core.storage.divergence import ComparisonVerdict
 from cluster.core.storage.large_files import freed_in_thread
 from cluster.core.system.blocking import Blocking, cancellation_check, in_thread
 from cluster.core.system.private_files import open_private
@@ -142,7 +142,7 @@ class Storage:
         self.disk = DiskLatency()  # a running node sets these two to those of its Raft engine
         self.pause_apply: Callable[[], AbstractContextManager[None]] = nullcontext
         # Runs Work, and compares its hash with those of the peers (comparison.py).
-        self.compare: Callable[[Work, bool], Awaitable[Verdict]] = self.read_alone
+        self.compare: Callable[[Work, bool], Awaitable[ComparisonVerdict]] = self.read_alone
         self.report_damage: Callable[[CorruptState], None] = _stop_node  # found by a check
         self._calls_at: dict[int, list[Callable[[], None]]] = {}  # by log index
         for stale in directory.path.glob("*.db.copy-*"):
@@ -243,7 +243,7 @@ class Storage:
             self.machine.commit()
 
     def continue_entry(self) -> bool:
-        """See `Driver`."""
+        """See `RaftDriver`."""
         return bool(self.machine.deferred.by_revision) and _write_deferred(self.machine)
 
     def is_checkpoint_due(self) -> bool:
@@ -347,7 +347,7 @@ class Storage:
             raise Overloaded("the node's table of open files", descriptors.limit()) from None
         return connection
 
-    async def read_alone(self, work: Work, is_paced: bool) -> Verdict:
+    async def read_alone(self, work: Work, is_paced: bool) -> ComparisonVerdict:
         """Do the work of a comparison in which no peer can take part."""
 
         def run() -> None:
@@ -359,7 +359,7 @@ class Storage:
 
         await commit_in_steps(self)
         await self._blocking(run)
-        return Verdict()
+        return ComparisonVerdict()
 
     # --- defragmentation (cluster/features/space/defrag.py) ---
 
@@ -468,7 +468,7 @@ class Storage:
             self.machine.connection.close()
 
 
-def _open_verified(path: Path, verdict: Verdict, on_step: Callable[[], None]) -> Snapshot:
+def _open_verified(path: Path, verdict: ComparisonVerdict, on_step: Callable[[], None]) -> Snapshot:
     """Check what the hash of a copy does not cover. If a peer agreed, it covers the indexes."""
 
     def is_interrupted() -> bool:

@@ -69,7 +69,7 @@ class Manifest:
     encrypted: bool = False
 
 
-class Writer:
+class ArchiveWriter:
     """Writes one backup, given its manifest and then the output of `new_compressor`."""
 
     def __init__(

@@ -17,7 +17,7 @@ from cluster.core.config.backup import BackupSection
 from cluster.core.node.node import Node
 from cluster.core.server.reads import catch_up
 from cluster.core.system.private_files import make_private_directory
-from cluster.features.backup.archive import Manifest, Writer, read_passphrase
+from cluster.features.backup.archive import ArchiveWriter, Manifest, read_passphrase
 from cluster.features.backup.atomic_file import PARTIAL_SUFFIX, AtomicFile
 from cluster.features.backup.capture import Capture
 from cluster.features.backup.records import NEWEST, SCHEDULED, BackupRecords
@@ -83,11 +83,11 @@ class BackupSchedule:
         await catch_up(node)
         capture = Capture(node, self.running)
         passphrase, file = await node.blocking(self._prepare, path)
-        writer: Writer | None = None
+        writer: ArchiveWriter | None = None
 
         async def store(manifest: Manifest, chunk: bytes, is_last: bool) -> None:
             nonlocal writer
-            writer = writer or await node.blocking(Writer, file.write, manifest, passphrase)
+            writer = writer or await node.blocking(ArchiveWriter, file.write, manifest, passphrase)
             await node.blocking(writer.write, chunk)
 
         try:

@@ -18,7 +18,7 @@ import msgpack
 
 from cluster.features.erasure.events import WRITTEN, Tracer, erased_data
 from cluster.features.workflows import table
-from pubsub.group_state.job_tables import Content, has_erased_content
+from pubsub.group_state.job_tables import SubmittedData, has_erased_content
 from tremula.events.event import ERASED_TEXT, Event
 from tremula.jobs.options import EVENT_HEADER
 
@@ -37,7 +37,7 @@ def has_erased_origin(
         return is_erased(connection, tracer, parent)
     if EVENT_HEADER.encode() not in content:
         return False
-    headers = Content(*msgpack.unpackb(content)).headers or {}
+    headers = SubmittedData(*msgpack.unpackb(content)).headers or {}
     revision, _, key = headers.get(EVENT_HEADER, "").partition(" ")
     is_number = revision.isascii() and revision.isdecimal() and len(revision) < 20
     return is_number and tracer.is_target(int(revision), WRITTEN, key)

@@ -6,7 +6,7 @@ from typing import Final
 
 from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.features.erasure import table as erasure_table
 from cluster.features.erasure.purge import Purger
 from cluster.features.space.defrag import Defragmenter
@@ -23,5 +23,5 @@ def _install(node: Node) -> None:
 
 
 PLUGIN: Final = NodePlugin(
-    timers=[Timer("erasure.step", erasure_table.next_due, False)], install=_install
+    timers=[LeaderTimer("erasure.step", erasure_table.next_due, False)], install=_install
 )

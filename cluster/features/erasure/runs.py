@@ -46,7 +46,7 @@ def reach(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
 
 
 def _is_erased_origin(
-    connection: apsw.Connection, tracer: Tracer, origin: origin_table.Origin
+    connection: apsw.Connection, tracer: Tracer, origin: origin_table.JobOrigin
 ) -> bool:
     if origin.parent is not None and is_erased(connection, tracer, origin.parent):
         return True

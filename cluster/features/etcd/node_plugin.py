@@ -8,7 +8,7 @@ from typing import Final
 from cluster.core.metrics.registry import Sampled
 from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.core.server import Server
 from cluster.features.etcd import operations as etcd_operations
 from cluster.features.etcd.declaration import declare_port
@@ -40,7 +40,7 @@ def _install(node: Node) -> None:
 
 PLUGIN: Final = NodePlugin(
     access=RULES,
-    timers=[Timer("etcd.trim", etcd_operations.next_trim, True)],
+    timers=[LeaderTimer("etcd.trim", etcd_operations.next_trim, True)],
     metrics=_METRICS,
     extend_server=_extend_server,
     install=_install,

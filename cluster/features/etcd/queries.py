@@ -1,7 +1,7 @@
 """The requests that read keys and the cluster's state for etcd's clients.
 
-A single key is read at once. A range is returned as `Postponed`, which makes the client port queue
-it: a cheap page is read on the event loop (`Kind.PAGE`), and a long scan in a thread
+A single key is read at once. A range is returned as `PostponedRead`, which makes the client port
+queue it: a cheap page is read on the event loop (`Kind.PAGE`), and a long scan in a thread
 (`Kind.SEARCH`).
 
 A page is `(revision, term, rows, more, total, options for the next page)`. In key order, the next
@@ -20,7 +20,7 @@ import apsw
 
 from cluster.core.machine import state
 from cluster.core.machine.key_history import history
-from cluster.core.server.context import Postponed, ReadContext
+from cluster.core.server.context import PostponedRead, ReadContext
 from cluster.features.etcd import items, ranges
 from tremula.errors import LimitExceeded, Rejected
 from tremula.limits.keys import ETCD_GET_BYTES_MAX, ETCD_GET_KEYS_MAX, INTEGER_MAX
@@ -58,7 +58,7 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
     if not key:
         return items.EMPTY_KEY
     if end or not options.is_plain:
-        return Postponed(Kind.PAGE, partial(_page, context, key, end or b"", options))
+        return PostponedRead(Kind.PAGE, partial(_page, context, key, end or b"", options))
     machine = context.machine
     if (bounds := machine.history_bounds) is None:
         return history.OFF
@@ -82,7 +82,7 @@ def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options)
             and ranges.count_keys(connection, key, end, keys_max) > keys_max
         )
     )
-    return Postponed(Kind.SEARCH, read) if is_long else read(connection)
+    return PostponedRead(Kind.SEARCH, read) if is_long else read(connection)
 
 
 def _is_far_back(connection: apsw.Connection, revision: int) -> bool:

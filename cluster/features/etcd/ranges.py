@@ -111,7 +111,7 @@ class Options(NamedTuple):
 _DEFAULTS: Final = Options()
 
 
-class Page(NamedTuple):
+class RangePage(NamedTuple):
     """A part of a range."""
 
     kvs: list[KeyValue]
@@ -157,14 +157,14 @@ def read(
     rows_max: int,
     bytes_max: int,
     order: bytes | None = None,
-) -> Page | Rejection:
+) -> RangePage | Rejection:
     """Read a page, which always includes its first key. `options.revision` is 0 or in bounds.
 
     Without an `order`, it scans the keys of the range, and all changes after the revision.
     """
     total = 0 if options.is_continued else _count(connection, key, end, options.revision)
     if options.count_only:
-        return Page([], False, total)
+        return RangePage([], False, total)
     needed = options.positions_needed(rows_max)
     found = read_order(connection, key, end, options, needed) if order is None else order
     if isinstance(found, Rejection):
@@ -197,7 +197,7 @@ def read_order(
 
 def read_ordered(
     connection: apsw.Connection, order: bytes, options: Options, rows_max: int, bytes_max: int
-) -> Page:
+) -> RangePage:
     """Read a page of keys as they were when their order was read. It has no total."""
     start, end = options.skip, options.positions_needed(rows_max)
     positions = [*_POSITION.iter_unpack(order[start * _POSITION.size : end * _POSITION.size])]
@@ -209,7 +209,7 @@ def read_ordered(
             cursor.close(True)
             break
         kvs.append(row)
-    return Page(kvs, len(positions) > len(kvs), 0)
+    return RangePage(kvs, len(positions) > len(kvs), 0)
 
 
 def hash_all(connection: apsw.Connection, revision: int) -> int:

@@ -11,7 +11,7 @@ import trio
 
 from cluster.core.node.gateway import GatewaySupervisor
 from cluster.core.node.node import Node
-from cluster.features.etcd.view import Member, Report
+from cluster.features.etcd.view import ClusterReport, EtcdMember
 
 LEADERLESS_ELECTIONS: Final = 3
 """As in etcd, streams that require a leader end after this many election timeouts without one."""
@@ -43,11 +43,11 @@ class EtcdSupervisor(GatewaySupervisor):
         is_enabled = machine.history_bounds is not None
         query = "SELECT node, url FROM etcd_members"
         urls = dict(machine.connection.execute(query)) if is_enabled else {}
-        report = Report(
+        report = ClusterReport(
             node.cluster_id or "", node.uid, core.term, core.leader,
             is_leaderless=now - self._leader_seen_at > leaderless_s,
             problem=node.readiness_problem() or (None if is_enabled else _NOT_ENABLED),
-            members=[Member._make((*each, urls.get(each[0]))) for each in machine.members],
+            members=[EtcdMember._make((*each, urls.get(each[0]))) for each in machine.members],
             full_disks=list(node.disk_space.full), alarms=list(machine.alarms),
         )  # fmt: skip
         return [report, *super()._updates()]

@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import NamedTuple
 
 
-class Member(NamedTuple):
+class EtcdMember(NamedTuple):
     """A member of the cluster."""
 
     name: str
@@ -25,7 +25,7 @@ class Member(NamedTuple):
         return numeric_id(self.uid or self.name)
 
 
-class Report(NamedTuple):
+class ClusterReport(NamedTuple):
     """A node's view of its cluster."""
 
     cluster_id: str
@@ -34,7 +34,7 @@ class Report(NamedTuple):
     leader: str | None
     is_leaderless: bool  # for longer than an ordinary election takes
     problem: str | None  # why the node cannot serve etcd's API now
-    members: list[Member]
+    members: list[EtcdMember]
     full_disks: list[str]  # the names of the nodes that are low on disk space
     alarms: list[int]  # the member ids for which operators have set NOSPACE
 
@@ -50,15 +50,15 @@ class ClusterView:
     is_leaderless: bool = False
     on_leaderless: Callable[[], object] = lambda: None
     problem: str | None = "the node is starting"
-    members: dict[str, Member] = field(default_factory=dict)
+    members: dict[str, EtcdMember] = field(default_factory=dict)
     full_disks: list[str] = field(default_factory=list)
     alarms: list[int] = field(default_factory=list)
 
-    def update(self, report: Report) -> None:
+    def update(self, report: ClusterReport) -> None:
         """Adopt a report. The term never decreases."""
         self.cluster_id, self.member_id = numeric_id(report.cluster_id), numeric_id(report.uid)
         self.term, self.leader = max(self.term, report.term), report.leader
-        self.members = {each[0]: Member(*each) for each in report.members}
+        self.members = {each[0]: EtcdMember(*each) for each in report.members}
         self.full_disks, self.problem = report.full_disks, report.problem
         self.alarms, self.is_leaderless = report.alarms, report.is_leaderless
         if report.is_leaderless:

@@ -151,7 +151,7 @@ class WatchStream(Stream):
             self._send_progress(head)
         return bool(self.lagging) and self._credits > 0
 
-    def _send(self, watch: StreamedWatch, changes: list[history.Change]) -> None:
+    def _send(self, watch: StreamedWatch, changes: list[history.HistoryChange]) -> None:
         messages: deque[object] = deque()
         first = size = 0
         for count, change in enumerate(changes, 1):

@@ -54,7 +54,7 @@ class Watch(ABC):
     def wake(self, first: int) -> None:
         """Schedule the watch. If it was idle, no change before `first` concerns it."""
 
-    def read(self, machine: Machine, rows_max: int, bytes_max: int) -> list[history.Change]:
+    def read(self, machine: Machine, rows_max: int, bytes_max: int) -> list[history.HistoryChange]:
         """Advance by one bounded step of whole operations. Raises Compacted."""
         if lost := lost_with(machine.cluster_id, self.position):
             raise HistoryChanged(lost.next_revision, lost.last_revision)

@@ -24,8 +24,13 @@ from cluster.core.metrics.counters import RateLimitedCounters
 from cluster.core.net.network import TcpNetwork
 from cluster.features.forwarding import plan
 from cluster.features.forwarding.conflicts import ConflictDetector
-from cluster.features.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
-from cluster.features.forwarding.target import Target, retry_target_errors
+from cluster.features.forwarding.plan import (
+    POSITION_PREFIX,
+    ForwardedEvent,
+    ForwardPosition,
+    TargetTransaction,
+)
+from cluster.features.forwarding.target import TargetCluster, retry_target_errors
 from hooks.configuration.definition import group_name
 from tremula.client import Client, ClientOptions
 from tremula.client.api.client import make_client
@@ -78,7 +83,7 @@ class Forwarder:
             position = ForwardPosition.of(name, await client.get(name))
             if not position.revision:
                 position = await _inherited_position(client, context)
-        target = Target(client, name, position, context.log)
+        target = TargetCluster(client, name, position, context.log)
         if (target_id := client.cluster_id) is None:
             raise ConnectionError("the connection to the other cluster broke")
         prefix: str | None = settings["keys"]
@@ -137,7 +142,7 @@ class Forwarder:
                     )
 
 
-async def _follow_restore(context: AsyncHookContext, target: Target) -> None:
+async def _follow_restore(context: AsyncHookContext, target: TargetCluster) -> None:
     """Return to the position that the target was restored with, to send what it has lost.
 
     Writing the position again records that this is done, so it must follow the seek.
@@ -155,7 +160,7 @@ async def _follow_restore(context: AsyncHookContext, target: Target) -> None:
                 " replay that, unless you already have",
                 from_revision=position.done + 1,
             )
-        await target.commit_step(Step([], "", position.done), position)
+        await target.commit_step(TargetTransaction([], "", position.done), position)
     if is_rewound:
         raise TryAgain("the other cluster was restored: earlier events come first")
 
@@ -282,7 +287,7 @@ async def _mirror(
     context: AsyncHookContext,
     batch: list[Delivery],
     prefix: str,
-    target: Target,
+    target: TargetCluster,
     target_id: str,
     wall_ms: Callable[[], int],
     page_keys: int,
@@ -290,7 +295,7 @@ async def _mirror(
     """Forward key changes. Copy all keys on the first run, and at each manual trigger."""
     if target.position.revision == 0 or target.position.copied is not None:
         await _copy(context, prefix, target, wall_ms, page_keys)
-    items: list[Item] = []
+    items: list[ForwardedEvent] = []
     for each in plan.unforwarded(batch, target.position):
         if each.triggered:
             await target.apply_items(items)
@@ -298,7 +303,7 @@ async def _mirror(
             # The position passes the trigger, so that a retry resumes this copy, whereas another
             # trigger starts at the first key again.
             await target.commit_step(
-                Step([], "", each.revision), ForwardPosition(each.revision, "")
+                TargetTransaction([], "", each.revision), ForwardPosition(each.revision, "")
             )
             await _copy(context, prefix, target, wall_ms, page_keys)
             continue
@@ -308,7 +313,7 @@ async def _mirror(
         key = str(each.event.key)
         read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}
         effect = plan.mirror_effect(each, read, wall_ms())
-        item = Item(
+        item = ForwardedEvent(
             each.revision,
             effect,
             path=" ".join([*path, context.cluster_id]),
@@ -322,7 +327,7 @@ async def _mirror(
 async def _copy(
     context: AsyncHookContext,
     prefix: str,
-    target: Target,
+    target: TargetCluster,
     wall_ms: Callable[[], int],
     page_keys: int,
 ) -> None:
@@ -344,8 +349,8 @@ async def _copy(
             target_entries = {each.key: each for each in found.entries}
         writes = plan.missing_effects(page.entries, target_entries, wall_ms())
         *steps, final = plan.plan_steps(
-            Item(done, effect, context.cluster_id) for effect in writes
-        ) or [Step([], "", done)]
+            ForwardedEvent(done, effect, context.cluster_id) for effect in writes
+        ) or [TargetTransaction([], "", done)]
         for step in steps:
             await target.commit_step(step, ForwardPosition(done, copied))
         copied = last

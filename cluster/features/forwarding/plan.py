@@ -83,7 +83,7 @@ class ForwardPosition(NamedTuple):
         return str(self.done) if self.copied is None else f"{self.done} {self.copied}"
 
 
-class Item(NamedTuple):
+class ForwardedEvent(NamedTuple):
     """The forwarded form of one event of the log."""
 
     revision: int
@@ -93,7 +93,7 @@ class Item(NamedTuple):
     log_index: int | None = None  # items with the same one may be one transaction
 
 
-class Step(NamedTuple):
+class TargetTransaction(NamedTuple):
     """One transaction in the target."""
 
     effects: list[Effect]
@@ -113,7 +113,9 @@ def unforwarded(deliveries: Iterable[Delivery], position: ForwardPosition) -> li
     return [each for each in deliveries if each.revision > position.done]
 
 
-def plan_steps(items: Iterable[Item], items_max: int = STEP_ITEMS) -> list[Step]:
+def plan_steps(
+    items: Iterable[ForwardedEvent], items_max: int = STEP_ITEMS
+) -> list[TargetTransaction]:
     """Group items, in order, into as few transactions as possible.
 
     Each transaction has a single path and a limited size. Items without an effect need no
@@ -126,7 +128,7 @@ def plan_steps(items: Iterable[Item], items_max: int = STEP_ITEMS) -> list[Step]
         while rest:
             count = _step_length(rest, items_max)
             taken = rest[:count]
-            step = Step(
+            step = TargetTransaction(
                 effects=[item.effect for item in taken if item.effect is not None],
                 path=path,
                 done=taken[-1].revision,
@@ -138,7 +140,7 @@ def plan_steps(items: Iterable[Item], items_max: int = STEP_ITEMS) -> list[Step]
     return steps
 
 
-def _step_length(items: list[Item], items_max: int) -> int:
+def _step_length(items: list[ForwardedEvent], items_max: int) -> int:
     """Return how many items fit into a step, if possible without dividing a log entry."""
     count = size = whole = 0
     for item in items[:items_max]:
@@ -151,7 +153,7 @@ def _step_length(items: list[Item], items_max: int) -> int:
     return whole or count
 
 
-def _can_end_before(items: list[Item], index: int) -> bool:
+def _can_end_before(items: list[ForwardedEvent], index: int) -> bool:
     if index == len(items) or items[index].log_index is None:
         return True
     return items[index].log_index != items[index - 1].log_index
@@ -159,7 +161,7 @@ def _can_end_before(items: list[Item], index: int) -> bool:
 
 def publish_item(
     delivery: Delivery, cluster_id: str, target: str, target_topic: str | None
-) -> Item:
+) -> ForwardedEvent:
     """Return the publish for the target, or an empty item if the event has already been there.
 
     An event can reach the target by several routes, so its id in the origin cluster is used as the
@@ -173,7 +175,7 @@ def publish_item(
     if not event.is_system:
         path = path or path_of_change(delivery)
     if has_passed(path, target) or str(event.key).startswith(POSITION_PREFIX):
-        return Item(delivery.revision, None)
+        return ForwardedEvent(delivery.revision, None)
     origin = event_id(cluster_id, event.revision)
     # Otherwise a publisher could claim the id of a future local event and get that event dropped.
     if event.causation_id == PATH and not headers.get(ORIGIN, "").startswith(f"{cluster_id}-"):
@@ -191,7 +193,7 @@ def publish_item(
         message_id=None if delivery.replayed else origin,
         schema_version=None if event.is_system else event.schema_version,
     )
-    return Item(delivery.revision, effect, "" if fits else by, event.traceparent)
+    return ForwardedEvent(delivery.revision, effect, "" if fits else by, event.traceparent)
 
 
 def has_passed(path: Iterable[str], cluster_id: str) -> bool:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from cluster.features.forwarding import plan
-from cluster.features.forwarding.plan import ForwardPosition, Item, Step
+from cluster.features.forwarding.plan import ForwardedEvent, ForwardPosition, TargetTransaction
 from tremula.client import Client
 from tremula.client.api.results import Decided
 from tremula.effects import Effect, compare, put, txn
@@ -21,7 +21,7 @@ from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import TryAgain
 
 
-class Target:
+class TargetCluster:
     """The target cluster, and one handler's position in it."""
 
     def __init__(self, client: Client, name: str, position: ForwardPosition, log: Log) -> None:
@@ -30,7 +30,7 @@ class Target:
         self._name = name
         self._log = log
 
-    async def apply_items(self, items: Iterable[Item]) -> None:
+    async def apply_items(self, items: Iterable[ForwardedEvent]) -> None:
         """Apply the items to the target, advancing the position with each transaction."""
         items = list(items)
         steps = plan.plan_steps(items)
@@ -45,12 +45,12 @@ class Target:
                     rest = [item for item in items if item.revision > self.position.done]
                     steps = plan.plan_steps(rest, len(step.effects) // 2)
 
-    async def commit_step(self, step: Step, position: ForwardPosition) -> None:
+    async def commit_step(self, step: TargetTransaction, position: ForwardPosition) -> None:
         """Commit a step with its new position, unless another writer has moved the position."""
         with retry_target_errors():
             await self._commit(step, position)
 
-    async def _commit(self, step: Step, position: ForwardPosition) -> None:
+    async def _commit(self, step: TargetTransaction, position: ForwardPosition) -> None:
         unchanged = [compare(self._name, "mod_revision", "=", self.position.revision)]
         result = await self._send(step, unchanged, [*step.effects, put(self._name, position.text)])
         if not result.succeeded:
@@ -63,7 +63,9 @@ class Target:
                 split_after=step.done,
             )
 
-    async def _send(self, step: Step, compares: Sequence[Any], then: list[Effect]) -> Decided:
+    async def _send(
+        self, step: TargetTransaction, compares: Sequence[Any], then: list[Effect]
+    ) -> Decided:
         client = self.client.with_meta(causation_id=step.cause)
         if any(step.traceparents):
             arguments = [*txn(compares, then).arguments, [*step.traceparents, None]]

@@ -39,7 +39,7 @@ from hooks.ports import Unavailable
 from hooks.replicated import deploys, policies, registrations, worker_hooks
 from hooks.workers.definitions import parse_declaration, predecessors_first
 from tremula.errors import Forbidden, NoLeader, Stopping, TremulaError, UnknownRequest
-from tremula.groups.worker_session import GROUPS_TOO_OLD, Reason, Refusal
+from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal, Reason
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.runtime.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
@@ -64,7 +64,7 @@ class Deployer:
 
     async def accept(
         self, hooks: list[dict[str, Any]], *, is_resumed: bool
-    ) -> tuple[list[HandlerDefinition], list[Refusal]]:
+    ) -> tuple[list[HandlerDefinition], list[HookRefusal]]:
         """Deploy hooks, and return those that the worker may run and why it may not run others.
 
         A worker that only reconnects replaces no policy: a newer one may have been deployed.
@@ -136,27 +136,27 @@ class Deployer:
 
     async def _parse(
         self, hooks: list[dict[str, Any]]
-    ) -> tuple[list[HandlerDefinition], list[Refusal]]:
+    ) -> tuple[list[HandlerDefinition], list[HookRefusal]]:
         handlers, refusals = [], []
         names = [str(each.get("name"))[:NAME_BYTES_MAX] for each in hooks]
         counts = Counter(names)
         for name, declared in zip(names, hooks, strict=True):
             await trio.lowlevel.checkpoint()  # compiling a filter takes milliseconds
             if error := self._forbidden([permissions.need_to_deploy(name)]):
-                refusals.append(Refusal(name, "forbidden", error.message()))
+                refusals.append(HookRefusal(name, "forbidden", error.message()))
             elif self._runs_on_node(name):
-                refusals.append(Refusal(name, "on_nodes", f'"{name}" runs on the nodes'))
+                refusals.append(HookRefusal(name, "on_nodes", f'"{name}" runs on the nodes'))
             elif counts[name] > 1:
-                refusals.append(Refusal(name, "invalid", "several hooks have this name"))
+                refusals.append(HookRefusal(name, "invalid", "several hooks have this name"))
             else:
                 handler = parse_declaration(declared, self._node.config.limits.hooks)
                 if isinstance(handler, str):
-                    refusals.append(Refusal(name, "invalid", handler))
+                    refusals.append(HookRefusal(name, "invalid", handler))
                 elif (
                     handler.needs_version_14
                     and self._node.machine.entry_version < hook_groups.SINCE
                 ):
-                    refusals.append(Refusal(name, "invalid", GROUPS_TOO_OLD))
+                    refusals.append(HookRefusal(name, "invalid", GROUPS_TOO_OLD))
                 else:
                     prefixes = permissions.readable_prefixes(handler.pattern.text, self._grants)
                     if handler.keys is not None:
@@ -178,16 +178,16 @@ class Deployer:
             for each in filter(None, own)
         )
 
-    def _refusal(self, handler: HandlerDefinition) -> Refusal | None:
+    def _refusal(self, handler: HandlerDefinition) -> HookRefusal | None:
         """Check the grants for names first, so that a refusal reveals nothing about others."""
         connection = self._node.machine.connection
         if error := self._forbidden(self._needs(handler)):
-            return Refusal(handler.name, "forbidden", error.message())
+            return HookRefusal(handler.name, "forbidden", error.message())
         for name in affected_names(connection, handler.policy(), self._principal):
             if rejection := claim_refusal(connection, name, self._principal):
                 return _refusal_of(handler, rejection)
         if problem := self._after_problem(handler):
-            return Refusal(handler.name, "invalid", f"after: {problem}")
+            return HookRefusal(handler.name, "invalid", f"after: {problem}")
         return None
 
     def _needs(self, handler: HandlerDefinition) -> Needs:
@@ -253,7 +253,7 @@ class Deployer:
     def _active_names(self, handler: HandlerDefinition) -> list[str]:
         return deploys.successors(self._node.machine.connection, handler.policy()) or [handler.name]
 
-    async def _deploy(self, handler: HandlerDefinition, *, is_rollback: bool) -> Refusal | None:
+    async def _deploy(self, handler: HandlerDefinition, *, is_rollback: bool) -> HookRefusal | None:
         is_reserved = permissions.is_granted_by_name(self._grants, handler.name)
         arguments = [
             self._node.name, handler.policy(), handler.enabled, handler.key_prefixes, is_reserved,
@@ -264,7 +264,7 @@ class Deployer:
                 "hook.deploy", arguments, actor=self._principal, check=partial(self._check, handler)
             )
         except Forbidden as error:
-            return Refusal(handler.name, "forbidden", error.message())
+            return HookRefusal(handler.name, "forbidden", error.message())
         except Unavailable:
             raise NoLeader from None
         return _refusal_of(handler, result) if isinstance(result, Rejection) else None
@@ -282,5 +282,5 @@ class Deployer:
         return authorizer.with_targets(authorizer.meta_of(None), targets)
 
 
-def _refusal_of(handler: HandlerDefinition, rejection: Rejection) -> Refusal:
-    return Refusal(handler.name, _REASONS.get(rejection.code, "conflict"), rejection.detail)
+def _refusal_of(handler: HandlerDefinition, rejection: Rejection) -> HookRefusal:
+    return HookRefusal(handler.name, _REASONS.get(rejection.code, "conflict"), rejection.detail)

@@ -10,7 +10,7 @@ from typing import Final
 
 from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.core.raft.messages import Message
 from cluster.core.server import Server
 from cluster.features.handlers import key_rounds, timers
@@ -64,9 +64,9 @@ def _extend_server(server: Server) -> None:
 
 
 _TIMERS: Final = (
-    Timer("hook.feed", key_rounds.next_due, is_steady=False),
-    Timer("call.expire", call_table.next_due, is_steady=True),
-    Timer("timer.purge", timers.next_purge, is_steady=False),
+    LeaderTimer("hook.feed", key_rounds.next_due, is_steady=False),
+    LeaderTimer("call.expire", call_table.next_due, is_steady=True),
+    LeaderTimer("timer.purge", timers.next_purge, is_steady=False),
 )
 PLUGIN: Final = NodePlugin(
     access=RULES, timers=_TIMERS, extend_server=_extend_server, install=_install

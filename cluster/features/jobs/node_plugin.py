@@ -13,12 +13,12 @@ from cluster.core.node.metrics.backlogs import Sample
 from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.features.jobs.findings import JobFindings
 from cluster.features.jobs.node_worker import LocalRequests
 from cluster.features.jobs.permissions import RULES
 from pubsub.group_state import job_tables as tables
-from pubsub.job_statistics import BOUNDS_MS, Durations, Series
+from pubsub.job_statistics import BOUNDS_MS, AttemptStatistics, Durations
 from pubsub.jobs import changes, queues
 from tremula.client.api.jobs.consumer import Jobs
 
@@ -71,7 +71,7 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
 
 
 def _publish_statistics(node: Node) -> None:
-    def sample(metric: str, value_of: Callable[[Series], float | Counts]) -> None:
+    def sample(metric: str, value_of: Callable[[AttemptStatistics], float | Counts]) -> None:
         def values() -> Samples:
             series = node.machine.job_statistics.series
             return {labels: value_of(each) for labels, each in series.items()}
@@ -104,7 +104,7 @@ def _install(node: Node) -> None:
 
 PLUGIN: Final = NodePlugin(
     access=RULES,
-    timers=[Timer("job.due", changes.next_due, True)],
+    timers=[LeaderTimer("job.due", changes.next_due, True)],
     metrics=_METRICS,
     collect=_collect,
     install=_install,

@@ -8,11 +8,11 @@ from cluster.core.machine.machine import Machine
 from cluster.core.metrics.registry import Sampled, Values
 from cluster.core.node.node import Node
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import SLICE, Timer
+from cluster.core.node.timers import SLICE, LeaderTimer
 from cluster.features.leases import table
 from cluster.features.leases.permissions import RULES
 
-_EXPIRY: Final = Timer(
+_EXPIRY: Final = LeaderTimer(
     "kv.expire_leases",
     table.next_deadline,
     is_steady=False,

@@ -146,21 +146,21 @@ def _parse_timing(timing: dict[str, Any], name: str) -> Timing:
         raise Malformed(str(problem)) from None
 
 
-def _stored_timing(schedule: schedule_state.Schedule) -> Timing:
+def _stored_timing(schedule: schedule_state.ScheduleRow) -> Timing:
     try:
         return from_stored(schedule.definition)
     except ValueError as problem:
         raise Malformed(str(problem)) from None
 
 
-def _digest(node: Node, known: schedule_state.Schedule) -> list[bytes]:
+def _digest(node: Node, known: schedule_state.ScheduleRow) -> list[bytes]:
     """Return the argument that makes an operation fail if the effects are replaced before it."""
     return (
         [known.digest] if node.machine.entry_version >= schedule_state.AUTHENTICATED_SINCE else []
     )
 
 
-def _require_schedule(node: ServedNode, name: str) -> schedule_state.Schedule:
+def _require_schedule(node: ServedNode, name: str) -> schedule_state.ScheduleRow:
     known = schedule_state.find(node.machine.connection, name)
     if known is None:
         raise Rejected.of(schedule_state.unknown(name))

@@ -21,7 +21,7 @@ from cluster.features.schedules.findings import refused_declaration
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.schedules import file_state, periodic
-from hooks.schedules.file_state import Change
+from hooks.schedules.file_state import ScheduleChange
 from hooks.schedules.firing import next_times
 from hooks.schedules.timing import parse
 from tremula.values.rejection import Rejection
@@ -93,7 +93,7 @@ class ScheduleFileSync:
             await self.client.submit("job.withdraw", [queues])
         return True
 
-    def _changes(self) -> list[Change]:
+    def _changes(self) -> list[ScheduleChange]:
         runtime, replica = self.runtime, self.replica
         wanted = {schedule.name: dict(schedule.definition) for schedule in runtime.schedules}
         found = file_state.changes(
@@ -101,7 +101,7 @@ class ScheduleFileSync:
         )
         return [change for change in found if change.name not in self._refused]
 
-    async def _propose(self, change: Change) -> None:
+    async def _propose(self, change: ScheduleChange) -> None:
         replica, name = self.replica, change.name
         arguments: list[object] = [replica.name, name, change.definition]
         if change.definition is not None:

@@ -10,7 +10,7 @@ import apsw
 from cluster.core.machine.access.preconditions import Values
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.nesting import inner_lists
-from cluster.core.machine.plugins import Call, MachinePlugin, Nesting
+from cluster.core.machine.plugins import MachinePlugin, Nesting, OperationCall
 from hooks.schedules import file_state, state
 
 
@@ -23,7 +23,7 @@ def _observe_jobs(apply: ApplyContext) -> None:
     apply.job_ended = state.job_ended
 
 
-def _effects(args: list[Any]) -> Iterable[Call]:
+def _effects(args: list[Any]) -> Iterable[OperationCall]:
     return ((each[0], each[-1]) for each in inner_lists(args[2:3]))
 
 

@@ -12,7 +12,7 @@ from cluster.core.node.metrics.backlogs import Sample
 from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.node import Node, Stage
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.features.schedules.file_sync import ScheduleFileSync
 from cluster.features.schedules.permissions import RULES
 from cluster.features.schedules.slot_refresh import SlotRefresh
@@ -67,8 +67,8 @@ def _install(node: Node) -> None:
 PLUGIN: Final = NodePlugin(
     access=RULES,
     timers=[
-        Timer("schedule.install", periodic.next_due, True, plan=periodic.plan),
-        Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
+        LeaderTimer("schedule.install", periodic.next_due, True, plan=periodic.plan),
+        LeaderTimer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
     ],
     metrics=_METRICS,
     collect=_collect,

@@ -24,7 +24,8 @@ _TEXT_KEYS: Final = frozenset(
         "owner_networks", "trusted_proxies", "type",
     )
 )  # fmt: skip
-"""Configuration keys whose text is a name. Paths and choices are recognized by their `Key`."""
+"""Configuration keys whose text is a name. Paths and choices are recognized by their
+`ConfigKey`."""
 _PLAIN_CHECKS: Final = frozenset(
     (
         "access", "backup", "certificate", "clock", "descriptors", "disk", "gateway", "groups",

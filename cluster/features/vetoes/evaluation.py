@@ -2,9 +2,10 @@
 
 A *veto rule* can refuse a write before it is proposed. It is a condition, a JSON schema, or code.
 gate.py turns a request into *items*, one for each write, and groups those that fail together in a
-`Verdict`. `Rules` shows each item to the rules as the event that it would cause. An objection of an
-enforced rule becomes the verdict's `refusal`, and others become its `notes`. The verdict also lists
-the revisions of the keys that the rules have read, so that apply can see if it is out of date.
+`VetoVerdict`. `Rules` shows each item to the rules as the event that it would cause. An objection
+of an enforced rule becomes the verdict's `refusal`, and others become its `notes`. The verdict also
+lists the revisions of the keys that the rules have read, so that apply can see if it is out of
+date.
 
 The work is written as generators. They yield None after each small step, so that the caller can let
 other tasks run, and they yield each evaluation that is too costly for the event loop; the caller
@@ -20,10 +21,15 @@ from typing import Final
 
 from cluster.features.vetoes import increments
 from cluster.features.vetoes.key_states import KeyStates
-from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, delivery_of
+from cluster.features.vetoes.proposed_changes import (
+    ABSENT,
+    KEY_OPERATIONS,
+    ProposedItem,
+    delivery_of,
+)
 from hooks.conditions.clauses import Read
 from hooks.conditions.condition import Condition, ConditionFailed, condition
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.schema import schema
 from hooks.conditions.variables import TooCostly
 from hooks.limits import VETO_NOTES_MAX
@@ -43,19 +49,19 @@ _WITHOUT_VALUE: Final = _KEY_STATE_FIELDS | {"key"}
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Verdict:
+class VetoVerdict:
     """The evaluation state of writes that are rejected together.
 
     These are the writes of a request, or the effects of one event.
     """
 
-    items: list[Item]
+    items: list[ProposedItem]
     keys: KeyStates
     actor: str | None  # the caller
     now_ms: int
     is_scheduled: bool = False  # the writes are applied later, to whatever state there is then
     refusal: Objection | None = None
-    is_refused_for_listed_key: bool = False  # see `Item.is_listed`
+    is_refused_for_listed_key: bool = False  # see `ProposedItem.is_listed`
     is_unavailable: bool = False  # the refusal is for lack of a result from a rule's code
     notes: list[tuple[str, ...]] = field(default_factory=list)  # the mode and the objection
     seen: dict[str, int] = field(default_factory=dict)  # key -> the revision that the rules saw
@@ -65,7 +71,7 @@ class Verdict:
     deadline_s: float = 0.0  # the deadline for all rule code; 0 until the first call
     times: list[str] = field(default_factory=list)  # the time that each rule took
 
-    def delivery_of(self, item: Item, reads_key: bool) -> Delivery:
+    def delivery_of(self, item: ProposedItem, reads_key: bool) -> Delivery:
         """Build an item's event. With `reads_key` it shows the state of the key, and the verdict
         holds only while the key stays in that state. Hot path."""
         before = ABSENT
@@ -75,7 +81,7 @@ class Verdict:
             before = item.before or stored
         return delivery_of(item, before, self.actor, self.now_ms)
 
-    def record_objection(self, rule: Rule, item: Item, reason: str) -> bool:
+    def record_objection(self, rule: Rule, item: ProposedItem, reason: str) -> bool:
         """Record an objection, and return whether it ends the request."""
         found = Objection(rule.name, item.operation, item.about, reason)
         if rule.mode is Mode.ENFORCE:
@@ -85,7 +91,7 @@ class Verdict:
             self.notes.append((str(rule.mode), *found))
         return False
 
-    def record_failure(self, rule: Rule, item: Item, reason: str) -> bool:
+    def record_failure(self, rule: Rule, item: ProposedItem, reason: str) -> bool:
         """Record that a rule gave no result, and return whether that ends the request."""
         if rule.on_failure is OnFailure.ALLOW:
             return False
@@ -102,7 +108,7 @@ class _Condition:
         self.rule = rule
         self.scope = Scope(rule)
         self.text = str(rule.schema or rule.require)
-        self.kind = Kind.SCHEMA if rule.schema else Kind.CONDITION
+        self.kind = EvaluationKind.SCHEMA if rule.schema else EvaluationKind.CONDITION
         compiled = schema(self.text) if rule.schema else condition(self.text)
         self.decide: Callable[[Delivery, bool], bool | str | ConditionFailed] = (
             (lambda *_: compiled) if isinstance(compiled, ConditionFailed) else compiled.decide
@@ -113,7 +119,7 @@ class _Condition:
         self.reads_value = bool(rule.schema) or any(map(_reads_value, reads))
 
     def record_objection(
-        self, verdict: Verdict, item: Item, found: bool | str | ConditionFailed
+        self, verdict: VetoVerdict, item: ProposedItem, found: bool | str | ConditionFailed
     ) -> bool:
         """Record a result other than True. Returns whether it ends the request."""
         if isinstance(found, ConditionFailed):
@@ -137,7 +143,7 @@ class Rules:
         self.has_code = self._reads_keys = bool(self._code)
         self._value_readers = list(self._code)
 
-    def begin(self, verdicts: list[Verdict]) -> Steps:
+    def begin(self, verdicts: list[VetoVerdict]) -> Steps:
         """Select the code that must be called. If there is none, reach the verdicts. Hot path."""
         while self._uncompiled:
             self._conditions.append(each := _Condition(self._uncompiled.pop()))
@@ -163,7 +169,7 @@ class Rules:
             if is_ordered and verdict.refusal is None:
                 verdict.keys.accept_changes()
 
-    def evaluate(self, verdict: Verdict) -> Steps:
+    def evaluate(self, verdict: VetoVerdict) -> Steps:
         """Evaluate all conditions and schemas, up to the first refusal. Hot path."""
         for item in verdict.items:
             operation, about = item.operation, item.about
@@ -188,14 +194,14 @@ class Rules:
                 yield None
 
     def code_for(
-        self, verdict: Verdict, *, transforms: bool = False
-    ) -> Iterator[tuple[Rule, list[Item]]]:
+        self, verdict: VetoVerdict, *, transforms: bool = False
+    ) -> Iterator[tuple[Rule, list[ProposedItem]]]:
         """Yield the rules whose code must be called, in order, each with its items."""
         for rule, _ in self._code:
             if rule.transform is transforms and rule.name in verdict.code:
                 yield rule, [verdict.items[index] for index in verdict.code[rule.name]]
 
-    def _resolve_increments(self, verdicts: list[Verdict]) -> Steps:
+    def _resolve_increments(self, verdicts: list[VetoVerdict]) -> Steps:
         """Give each increment its value, if a rule reads that. Raises `increments.MustSplit`."""
         changed: set[str] = set()  # by the effects of earlier events
         for verdict in verdicts:
@@ -216,11 +222,11 @@ class Rules:
             changed.update(item.about for item in items if item.operation in KEY_OPERATIONS)
 
     def _stored_content(
-        self, verdict: Verdict, changed: set[str], key: str
-    ) -> increments.Content | increments.Unknown:
+        self, verdict: VetoVerdict, changed: set[str], key: str
+    ) -> increments.KeyContent | increments.Unknown:
         """Return what the first increment of a key finds, and tie the verdict to that."""
         if not self._readers_of(key):
-            return increments.Content(None)
+            return increments.KeyContent(None)
         if verdict.is_scheduled:
             return increments.IN_SCHEDULE
         if key in changed:
@@ -235,7 +241,7 @@ class Rules:
     def _may_rewrite(self, key: str) -> bool:
         return any(rule.transform for rule in self._readers_of(key))
 
-    def _select_code(self, verdict: Verdict) -> Steps:
+    def _select_code(self, verdict: VetoVerdict) -> Steps:
         for index, item in enumerate(verdict.items):
             for rule, scope in self._code:
                 if scope.covers(item.operation, item.about) and not item.lacks_value:
@@ -251,5 +257,5 @@ def _reads_value(read: Read) -> bool:
     return read.variable == "json" or (read.variable == "data" and read.field not in _WITHOUT_VALUE)
 
 
-def _has_increments(verdicts: list[Verdict]) -> bool:
+def _has_increments(verdicts: list[VetoVerdict]) -> bool:
     return any(item.keeps_ttl for verdict in verdicts for item in verdict.items)

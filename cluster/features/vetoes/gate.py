@@ -34,7 +34,7 @@ from cluster.core.server.extensions import WriteGate
 from cluster.core.server.node import ServedNode
 from cluster.core.server.write_queue import outside_window
 from cluster.features.etcd import vetoes as etcd_vetoes
-from cluster.features.vetoes.evaluation import Rules, Steps, Verdict
+from cluster.features.vetoes.evaluation import Rules, Steps, VetoVerdict
 from cluster.features.vetoes.increments import MustSplit
 from cluster.features.vetoes.key_states import KeyStates
 from cluster.features.vetoes.operations import (
@@ -48,15 +48,15 @@ from cluster.features.vetoes.operations import (
     lease_digest,
     may_apply,
 )
-from cluster.features.vetoes.ordering import Ticket, WriteOrder
+from cluster.features.vetoes.ordering import OrderTicket, WriteOrder
 from cluster.features.vetoes.permissions import SHOWS_STORED_DATA, redact_veto
 from cluster.features.vetoes.proposed_changes import (
     KEY_OPERATIONS,
-    Item,
+    ProposedItem,
     RequestNotApplied,
     items_of,
 )
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import (
     VETO_NOTES_MAX,
@@ -99,7 +99,7 @@ _CALLS_WITH_CODE_MAX: Final = 32
 _NO_OBJECTION: Final = Objection("", "", "", "")
 """An empty objection, which changes nothing. It carries a verdict that has no operation."""
 _NO_VERSION: Final = 0  # a verdict with this rules version is always outdated
-_FINISHED: Final = Evaluation(Kind.CONDITION, "")  # marks the end of `Steps`
+_FINISHED: Final = Evaluation(EvaluationKind.CONDITION, "")  # marks the end of `Steps`
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
 
 
@@ -121,7 +121,9 @@ class OwnRules:
     def note_rules_changed(self) -> None:
         """React to a change of the cluster's active rules."""
 
-    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+    async def call_rules(
+        self, rules: Rules, verdict: VetoVerdict, *, transforms: bool = False
+    ) -> None:
         """Call the rules' code within its time limits, and record the results in `verdict`.
 
         Rules that transform are called separately, before all others.
@@ -154,7 +156,7 @@ class _PendingRequest:
     request: _Request
     done: Done
     rules: Rules
-    verdicts: list[Verdict]  # one, or one for the effects of each event
+    verdicts: list[VetoVerdict]  # one, or one for the effects of each event
     rounds: int = 0  # the number of earlier evaluation rounds
     spent_s: float = 0.0  # on conditions and schemas, in all rounds
     checked_at: float = 0.0  # when it was last known not to be applied
@@ -224,11 +226,13 @@ class VetoGate(WriteGate):
 
     async def check_member(self, name: str, address: str, actor: str, override: str | None) -> None:
         if override is None:
-            await self.evaluate_action([Item(Operation.MEMBER, name, [name, address], [])], actor)
+            await self.evaluate_action(
+                [ProposedItem(Operation.MEMBER, name, [name, address], [])], actor
+            )
         elif not override or not is_text(override, NAME_BYTES_MAX):
             raise Malformed(NO_REASON)
 
-    async def evaluate_action(self, items: Sequence[Item], actor: str) -> None:
+    async def evaluate_action(self, items: Sequence[ProposedItem], actor: str) -> None:
         """Evaluate the rules for a request that is not a log operation. Raises Vetoed.
 
         The port starts such a request after a read barrier, so no rule is missed.
@@ -274,7 +278,7 @@ class VetoGate(WriteGate):
         request: _Request,
         done: Done,
         active: ActiveRules,
-        items: list[Item],
+        items: list[ProposedItem],
         spent_s: float,
     ) -> _PendingRequest:
         """Start a round of evaluation. Hot path."""
@@ -282,10 +286,10 @@ class VetoGate(WriteGate):
         now_ms = max(node.machine.wall_ms, node.wall_ms())  # an idle cluster's clock stands still
         if request.name in WITH_EFFECTS:
             units = groupby(items, attrgetter("unit"))
-            verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
+            verdicts = [VetoVerdict(list(each), keys, request.actor, now_ms) for _, each in units]
         else:
             is_action = request.name == REFUSE  # the only one with writes adds a schedule
-            verdicts = [Verdict(items, keys, request.actor, now_ms, is_scheduled=is_action)]
+            verdicts = [VetoVerdict(items, keys, request.actor, now_ms, is_scheduled=is_action)]
         for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
             is_range = key == etcd_vetoes.ANY_NEW_KEY
             verdicts[0].seen[key] = (
@@ -346,7 +350,7 @@ class VetoGate(WriteGate):
     def _delay(
         self,
         pending: _PendingRequest,
-        items: Sequence[Item],
+        items: Sequence[ProposedItem],
         steps: Steps | None,
         step: Evaluation | None,
     ) -> None:
@@ -358,7 +362,11 @@ class VetoGate(WriteGate):
         self._begin_task(self._finish, pending, ticket, steps, step)
 
     async def _finish(
-        self, pending: _PendingRequest, ticket: Ticket, steps: Steps | None, step: Evaluation | None
+        self,
+        pending: _PendingRequest,
+        ticket: OrderTicket,
+        steps: Steps | None,
+        step: Evaluation | None,
     ) -> None:
         """Continue a delayed request from `step`, and propose it."""
         self._new_slice.renew()
@@ -445,7 +453,7 @@ class VetoGate(WriteGate):
                 nursery.start_soon(self._evaluate_verdict, pending, verdict)
                 await trio.lowlevel.checkpoint()
 
-    async def _evaluate_verdict(self, pending: _PendingRequest, verdict: Verdict) -> None:
+    async def _evaluate_verdict(self, pending: _PendingRequest, verdict: VetoVerdict) -> None:
         """Run the transforming rules, then the conditions and schemas, then the remaining code."""
         rules = pending.rules
         await self._run(pending, verdict.keys.link_earlier_changes(verdict.items))
@@ -543,7 +551,7 @@ def _wrapped(request: _Request, args: list[Any]) -> bytes:
     return pack(request.client_id, request.seq, WITH_VERDICT, args, request.actor, request.meta)
 
 
-def _share_keys(verdicts: list[Verdict]) -> bool:
+def _share_keys(verdicts: list[VetoVerdict]) -> bool:
     """Check whether the effects of one event change a key that those of another one change."""
     keys = [
         {item.about for item in each.items if item.operation in KEY_OPERATIONS} for each in verdicts

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from cluster.core.machine import kv
 from cluster.features.etcd.vetoes import KeptExpiry
-from cluster.features.vetoes.proposed_changes import KEY_OPERATIONS, Item
+from cluster.features.vetoes.proposed_changes import KEY_OPERATIONS, ProposedItem
 from hooks.vetoes.rule import Operation
 from tremula.values.counters import incremented
 
@@ -32,7 +32,7 @@ class Unknown(NamedTuple):
     reason: str
 
 
-class Content(NamedTuple):
+class KeyContent(NamedTuple):
     """A key's value, and the arguments of a put that keep its expiry."""
 
     value: bytes | None
@@ -43,29 +43,29 @@ class Content(NamedTuple):
 AFTER_BRANCH: Final = Unknown("an earlier transaction may or may not write the key")
 AFTER_REWRITE: Final = Unknown("a rule may rewrite an earlier put of the key")
 IN_SCHEDULE: Final = Unknown("a schedule applies it later")
-_MISSING: Final = Content(None)
+_MISSING: Final = KeyContent(None)
 _NOT_A_COUNTER: Final = b""
 
 
-def stored_content(row: kv.Row | None) -> Content:
+def stored_content(row: kv.KeyRow | None) -> KeyContent:
     """Return the content of a stored key, without keeping a value that is not a counter."""
     if row is None:
         return _MISSING
     expiry = None if row.expires_ms is None else KeptExpiry(row.expires_ms)
-    return _add(Content(row.value, expiry, row.lease), 0)
+    return _add(KeyContent(row.value, expiry, row.lease), 0)
 
 
 def sums(
-    items: list[Item],
-    stored: Callable[[str], Content | Unknown],
+    items: list[ProposedItem],
+    stored: Callable[[str], KeyContent | Unknown],
     may_be_rewritten: Callable[[str], bool],
 ) -> Iterator[tuple[int, list[Any] | Unknown | None]]:
     """Yield the index of each item that keeps a TTL, and the arguments of an equal plain put.
 
     `items` are applied together or not at all. None stands for an increment that apply rejects.
     """
-    certain: dict[str, Content | Unknown] = {}  # whichever branches are taken
-    in_branch: dict[tuple[object, str], Content | Unknown] = {}
+    certain: dict[str, KeyContent | Unknown] = {}  # whichever branches are taken
+    in_branch: dict[tuple[object, str], KeyContent | Unknown] = {}
     transaction: int | None = None
     for index, item in enumerate(items):
         if item.operation not in KEY_OPERATIONS:
@@ -77,10 +77,10 @@ def sums(
             in_branch = {}
             transaction = current
         if not item.keeps_ttl:
-            content: Content | Unknown = _written(item)
+            content: KeyContent | Unknown = _written(item)
         else:
             content = in_branch.get((branch, key)) or certain.get(key) or stored(key)
-            if isinstance(content, Content):
+            if isinstance(content, KeyContent):
                 content = _written_over(content, item)
             yield index, _as_put(item, content)
         if item.amount is None and item.operation == Operation.PUT and may_be_rewritten(key):
@@ -91,29 +91,29 @@ def sums(
             in_branch[branch, key] = content
 
 
-def _written(item: Item) -> Content:
+def _written(item: ProposedItem) -> KeyContent:
     """Return the content of a key after a put or a delete."""
     if item.operation == Operation.DELETE:
         return _MISSING
     _, value, ttl_ms, _, lease = [*item.args, None, None, None, None][:5]
-    return Content(value if isinstance(value, bytes) else _NOT_A_COUNTER, ttl_ms, lease)
+    return KeyContent(value if isinstance(value, bytes) else _NOT_A_COUNTER, ttl_ms, lease)
 
 
-def _written_over(old: Content, item: Item) -> Content:
+def _written_over(old: KeyContent, item: ProposedItem) -> KeyContent:
     """Return the content of a key after a write whose TTL or lease applies only to a new key."""
     new = _written(item)
     value = new.value if item.amount is None else _add(old, item.amount).value
     return (new if old.value is None else old)._replace(value=value)
 
 
-def _add(content: Content, amount: int) -> Content:
+def _add(content: KeyContent, amount: int) -> KeyContent:
     try:
         return content._replace(value=incremented(content.value, amount))
     except ValueError:
         return content._replace(value=_NOT_A_COUNTER)
 
 
-def _as_put(item: Item, content: Content | Unknown) -> list[Any] | Unknown | None:
+def _as_put(item: ProposedItem, content: KeyContent | Unknown) -> list[Any] | Unknown | None:
     if isinstance(content, Unknown):
         return content
     if item.amount is not None and content.value == _NOT_A_COUNTER:

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from cluster.core.machine.machine import Machine
-from cluster.features.vetoes.increments import Content, stored_content
-from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, Item, KeyState
+from cluster.features.vetoes.increments import KeyContent, stored_content
+from cluster.features.vetoes.proposed_changes import ABSENT, KEY_OPERATIONS, KeyState, ProposedItem
 from hooks.vetoes.rule import Operation
 
 
@@ -25,9 +25,9 @@ class KeyStates:
         """`machine` returns the current state: a snapshot may replace it during the request."""
         self._machine = machine
         self._stored: dict[str, KeyState] = {}
-        self._contents: dict[str, Content] = {}
-        self._kept: dict[str, Item] = {}  # each key's last change among the accepted items
-        self._changed: dict[str, Item] = {}  # the same for the items being evaluated
+        self._contents: dict[str, KeyContent] = {}
+        self._kept: dict[str, ProposedItem] = {}  # each key's last change among the accepted items
+        self._changed: dict[str, ProposedItem] = {}  # the same for the items being evaluated
 
     def stored(self, key: str) -> KeyState:
         """Return the applied state of a key, as it was when the request first read it."""
@@ -37,7 +37,7 @@ class KeyStates:
             found = self._stored[key] = ABSENT if revisions is None else KeyState(*revisions)
         return found
 
-    def content(self, key: str) -> Content:
+    def content(self, key: str) -> KeyContent:
         """Return what an increment finds in a key. Call it before `stored`, which then agrees."""
         if key not in self._contents:
             assert key not in self._stored, "the value must belong to the revision"
@@ -46,7 +46,7 @@ class KeyStates:
             self._stored[key] = ABSENT if row is None else KeyState(*row[2:5])
         return self._contents[key]
 
-    def link_earlier_changes(self, items: list[Item]) -> Iterator[None]:
+    def link_earlier_changes(self, items: list[ProposedItem]) -> Iterator[None]:
         """Set `before` in each item whose key an earlier item changes, so that a key that may be
         written once cannot be written twice in one request. Yields after each read of a key.
 
@@ -54,7 +54,7 @@ class KeyStates:
         the transaction sees the puts of both and the deletes of neither.
         """
         changed = self._changed = {}
-        in_branch: dict[tuple[object, str], Item] = {}
+        in_branch: dict[tuple[object, str], ProposedItem] = {}
         transaction: int | None = None
         for index, item in enumerate(items):
             if item.operation not in KEY_OPERATIONS:
@@ -79,7 +79,7 @@ class KeyStates:
         """Make the items of the last `link_earlier_changes` visible to later ones: they passed."""
         self._kept |= self._changed
 
-    def _after(self, item: Item) -> KeyState:
+    def _after(self, item: ProposedItem) -> KeyState:
         """Return the state of a key after an item, whose revision is not known yet."""
         if item.operation == Operation.DELETE:
             return ABSENT
@@ -87,5 +87,5 @@ class KeyStates:
         return KeyState(before.create_revision or now, now, before.version + 1)
 
 
-def _puts(in_branch: dict[tuple[object, str], Item]) -> dict[str, Item]:
+def _puts(in_branch: dict[tuple[object, str], ProposedItem]) -> dict[str, ProposedItem]:
     return {item.about: item for item in in_branch.values() if item.operation == Operation.PUT}

@@ -20,7 +20,7 @@ from cluster.core.node.replica import Replica
 from cluster.core.server.request_reply import ReplyWaiters
 from cluster.core.system.findings import Finding
 from cluster.core.system.logs import NodeLog
-from cluster.features.vetoes.evaluation import Rules, Verdict
+from cluster.features.vetoes.evaluation import Rules, VetoVerdict
 from cluster.features.vetoes.gate import OwnRules, VetoGate
 from cluster.features.vetoes.operations import WITH_VERDICT, RuleCache
 from cluster.features.vetoes.rule_calls import RuleCaller
@@ -98,7 +98,9 @@ class NodeVetoRules(OwnRules):
         """See `OwnRules`."""
         self._rules_changed.set()
 
-    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+    async def call_rules(
+        self, rules: Rules, verdict: VetoVerdict, *, transforms: bool = False
+    ) -> None:
         """See `OwnRules`."""
         assert self._rule_caller is not None, "the client port opens later"
         await self._rule_caller.call_rules(rules, verdict, transforms=transforms)

@@ -1,8 +1,8 @@
 """Keep a session's writes to one key, topic or queue in order while veto rules delay one of them.
 
 Evaluating rules can take a while, and a later write must not overtake an earlier one to the same
-target (`item.about`). So each delayed request gets a `Ticket`, and waits for the previous ticket of
-each of its targets.
+target (`item.about`). So each delayed request gets a `OrderTicket`, and waits for the previous
+ticket of each of its targets.
 
 Writes to other targets do not wait, because all anonymous HTTP callers share one session. A retry
 names the same keys as its first attempt, so it waits for that attempt and is not evaluated beside
@@ -15,15 +15,17 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from cluster.features.vetoes.proposed_changes import Item
+from cluster.features.vetoes.proposed_changes import ProposedItem
 
 _LatestByTarget = dict[tuple[int, str], trio.Event]
 
 
-class Ticket:
+class OrderTicket:
     """The position of one delayed request."""
 
-    def __init__(self, last: _LatestByTarget, client_id: int, items: Iterable[Item]) -> None:
+    def __init__(
+        self, last: _LatestByTarget, client_id: int, items: Iterable[ProposedItem]
+    ) -> None:
         self._last = last
         self._released = trio.Event()
         self._targets = {(client_id, item.about): self._released for item in items}
@@ -51,13 +53,13 @@ class WriteOrder:
     def __init__(self) -> None:
         self.last: _LatestByTarget = {}  # the latest one for each session and key, topic or queue
 
-    def must_wait(self, client_id: int, items: Iterable[Item]) -> bool:
+    def must_wait(self, client_id: int, items: Iterable[ProposedItem]) -> bool:
         """Check whether a new request follows a delayed one."""
         return any((client_id, item.about) in self.last for item in items)
 
-    def enter(self, client_id: int, items: Iterable[Item]) -> Ticket:
+    def enter(self, client_id: int, items: Iterable[ProposedItem]) -> OrderTicket:
         """Put a request behind those that are delayed now."""
-        return Ticket(self.last, client_id, items)
+        return OrderTicket(self.last, client_id, items)
 
     async def in_place(self, finish: Callable[[], None]) -> None:
         """Call `finish` for a request that still holds its ticket.

@@ -1,9 +1,10 @@
 """Represent the changes that a request would make as events for veto rules to evaluate.
 
 A *veto rule* can refuse or rewrite a write before it is proposed. `items_of` splits any request
-into one `Item` for each put, delete, publish, reply or job. `delivery_of` then builds an item's
-event. An item keeps a reference into the request (`holder`), so that a rule can replace the value
-in place. The arguments of a put are `[key, value, ttl_ms, expected_revision, lease, keep_ttl]`.
+into one `ProposedItem` for each put, delete, publish, reply or job. `delivery_of` then builds an
+item's event. An item keeps a reference into the request (`holder`), so that a rule can replace the
+value in place. The arguments of a put are `[key, value, ttl_ms, expected_revision, lease,
+keep_ttl]`.
 
 A rule sees what a handler would get if the request were applied: the same topics, payloads and
 fields (docs/reference/events.md), but before the event exists. Pure code, no I/O.
@@ -59,7 +60,7 @@ class KeyState(NamedTuple):
 ABSENT: Final = KeyState(NO_REVISION, NO_REVISION, 0)
 
 
-class Item(NamedTuple):
+class ProposedItem(NamedTuple):
     """One change that a request would make."""
 
     operation: str
@@ -100,7 +101,7 @@ class RequestNotApplied(Exception):
     """A reply refers to a request that this node has not applied yet."""
 
 
-def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
+def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedItem]:
     """Yield every change that a request could make, in any branch. Hot path.
 
     Raises Malformed for arguments that the state machine would reject, so that nothing bypasses the
@@ -122,7 +123,7 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         elif name == "lease.revoke":
             lease = _count(named(name, args).id)
             for key in lease_table.keys_of(machine.connection, lease):
-                yield Item(Operation.DELETE.value, key, [key, None, lease], [])
+                yield ProposedItem(Operation.DELETE.value, key, [key, None, lease], [])
         elif name == "etcd.txn":  # no item sees another: only one branch may change a key
             changes = etcd_vetoes.changes(args, machine.connection)
             for number, (kind, native, holder) in enumerate(changes):
@@ -140,22 +141,22 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         raise Malformed(f"{name}: the arguments have the wrong shape") from None
 
 
-def _scheduled_jobs(args: list[Any]) -> Iterator[Item]:
+def _scheduled_jobs(args: list[Any]) -> Iterator[ProposedItem]:
     """Yield the job that each schedule of a worker's functions would submit."""
     queue, _member, functions, *_ = args
     for function in as_list(functions):
         for row in as_list(function.get("schedules") or []):
             submission = [queue, function["name"], RegisteredSchedule(*row).payload, JSON]
-            yield Item(Operation.JOB.value, _text(queue), submission, as_list(row))
+            yield ProposedItem(Operation.JOB.value, _text(queue), submission, as_list(row))
 
 
-def effects_of(effects: Any, machine: Machine) -> Iterator[Item]:
+def effects_of(effects: Any, machine: Machine) -> Iterator[ProposedItem]:
     """Yield the changes that a list of effects would make."""
     for name, arguments in as_list(effects):
         yield from _items_of(name, arguments, machine)
 
 
-def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
+def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedItem]:
     """Yield the items of an operation that can be an effect."""
     if name in _PLAIN:
         if item := _item(name, args, machine, args, 0, None):
@@ -182,7 +183,7 @@ def _item(
     holder: list[Any],
     offset: int,
     branch: tuple[int, int] | None,
-) -> Item | None:
+) -> ProposedItem | None:
     """Return the item of a single write, or None if the state machine will not write it."""
     operation = _PLAIN[name]
     if args.__class__ is not list:
@@ -193,8 +194,8 @@ def _item(
     if name == "increment":  # the value is filled in if a rule reads it
         increment = named("increment", args)
         put = [about, b"", increment.ttl_ms, None, increment.lease]
-        return Item(operation, about, put, holder, offset, branch, amount=_amount(args))
-    return _new(Item, (operation, about, args, holder, offset, branch, None, 0, None))
+        return ProposedItem(operation, about, put, holder, offset, branch, amount=_amount(args))
+    return _new(ProposedItem, (operation, about, args, holder, offset, branch, None, 0, None))
 
 
 def _amount(args: list[Any]) -> int:
@@ -212,7 +213,7 @@ def _topic_of(request_id: Any, machine: Machine) -> str | None:
     return replies.topic_of(machine.connection, request_id)
 
 
-def delivery_of(item: Item, before: KeyState, actor: str | None, now_ms: int) -> Delivery:
+def delivery_of(item: ProposedItem, before: KeyState, actor: str | None, now_ms: int) -> Delivery:
     """Build the event that a handler would get; it has no revision yet. Raises Malformed for
     arguments of a wrong type. Hot path."""
     topic, key, data = _EVENTS[item.operation](item, before, now_ms)
@@ -226,7 +227,7 @@ def delivery_of(item: Item, before: KeyState, actor: str | None, now_ms: int) ->
 _Built = tuple[str, str | None, tuple[Any, ...]]
 
 
-def _put(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _put(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     put = named("put", item.args)
     value = put.get("value")
     ttl_ms = put.ttl_ms
@@ -243,13 +244,13 @@ def _put(item: Item, before: KeyState, now_ms: int) -> _Built:
     return _WRITTEN, item.about, (value, *key_state, expires_ms)
 
 
-def _delete(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _delete(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     """Build a delete's event. An item of a revocation has the lease as its third argument."""
     leases = filter(is_count, item.args[2:3])
     return _DELETED, item.about, (before.mod_revision, before.version, *leases)
 
 
-def _publish(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _publish(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     """Build a publish's event. Rules do not see options such as message ids."""
     event = named("publish", item.args)
     return _user_event(
@@ -257,13 +258,13 @@ def _publish(item: Item, before: KeyState, now_ms: int) -> _Built:
     )
 
 
-def _respond(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _respond(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     """Build a reply's event as if it were published on the topic of its request."""
     reply = named("respond", item.args)
     return _user_event(item.about, None, reply.get("payload"), reply.content_type, reply.headers)
 
 
-def _job(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _job(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     """Build a job's event. Its name is the topic, as for handlers, and its queue is the key."""
     job = named("job.submit", item.args)
     name = job.get("name")
@@ -284,11 +285,11 @@ def _user_event(
     return topic, key, (payload, content_type, headers)
 
 
-def _member(item: Item, before: KeyState, now_ms: int) -> _Built:
+def _member(item: ProposedItem, before: KeyState, now_ms: int) -> _Built:
     return _ADDED, None, (item.about, named("member.add", item.args).address, "learner")
 
 
-_EVENTS: Final[dict[str, Callable[[Item, KeyState, int], _Built]]] = {
+_EVENTS: Final[dict[str, Callable[[ProposedItem, KeyState, int], _Built]]] = {
     Operation.PUT.value: _put,
     Operation.DELETE.value: _delete,
     Operation.PUBLISH.value: _publish,
@@ -309,7 +310,7 @@ _VALUES: Final[dict[str, int]] = {Operation.PUT: 1, Operation.PUBLISH: 2, Operat
 """The position of the written value among each operation's arguments."""
 
 
-def value_of(item: Item, effect: Effect) -> bytes | None:
+def value_of(item: ProposedItem, effect: Effect) -> bytes | None:
     """Return the value that an effect writes in place of an item, or None if the target differs."""
     position = _VALUES.get(item.operation)
     if position is None or _PLAIN.get(effect.name) != item.operation:

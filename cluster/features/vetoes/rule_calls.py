@@ -2,7 +2,7 @@
 
 A *veto rule* can refuse a write. Its code runs like a handler, with one attempt for each write
 (*item*) of the request. Success allows the write, and a final failure is an *objection*. Any other
-outcome is a *failure* of the rule, which its `on_failure` decides. The `Verdict` collects these
+outcome is a *failure* of the rule, which its `on_failure` decides. The `VetoVerdict` collects these
 results.
 
 Each rule has its own timeout, and all rules of a request share a budget. When time runs out, the
@@ -21,8 +21,8 @@ import trio
 
 from cluster.core.machine.machine import Machine
 from cluster.core.metrics.counters import RateLimitedCounters
-from cluster.features.vetoes.evaluation import Rules, Verdict
-from cluster.features.vetoes.proposed_changes import Item, value_of
+from cluster.features.vetoes.evaluation import Rules, VetoVerdict
+from cluster.features.vetoes.proposed_changes import ProposedItem, value_of
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerDefinition, HandlerType
@@ -58,7 +58,9 @@ class RuleCaller:
     subscribers: Callable[[str], Runner]
     _ignored: RateLimitedCounters[str] = field(default_factory=RateLimitedCounters, init=False)
 
-    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+    async def call_rules(
+        self, rules: Rules, verdict: VetoVerdict, *, transforms: bool = False
+    ) -> None:
         """Call the rules in order until one rejects, and record the results in `verdict`."""
         verdict.deadline_s = verdict.deadline_s or trio.current_time() + VETO_BUDGET_MS / 1000
         times = verdict.times
@@ -71,7 +73,9 @@ class RuleCaller:
             if await self._call_rule(rule, items, verdict):
                 return
 
-    async def _call_rule(self, rule: Rule, items: Sequence[Item], verdict: Verdict) -> bool:
+    async def _call_rule(
+        self, rule: Rule, items: Sequence[ProposedItem], verdict: VetoVerdict
+    ) -> bool:
         """Call one rule for all items concurrently, and return whether it ends the request."""
         code, times = self._code_of(rule), verdict.times
         if rule.type in _EXTERNAL and history.is_paused(self.machine().connection):
@@ -185,7 +189,7 @@ def reason_of(rule: Rule, outcome: Failed) -> str:
     return reason or rule.reason or "it gives no reason"
 
 
-def _apply_rewrite(item: Item, effects: Sequence[Effect]) -> str | None:
+def _apply_rewrite(item: ProposedItem, effects: Sequence[Effect]) -> str | None:
     """Rewrite an item with the effects that a rule returned. Return the problem, if any."""
     for effect in effects:
         value = value_of(item, effect)

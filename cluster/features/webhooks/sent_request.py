@@ -60,12 +60,14 @@ async def rebuild(node: Node, webhook: str, number: int) -> dict[str, Any]:
     }
 
 
-def _format(delivery: Delivery, cluster_id: str, settings: dict[str, Any]) -> formats.Content:
+def _format(
+    delivery: Delivery, cluster_id: str, settings: dict[str, Any]
+) -> formats.RequestContent:
     """Return the headers and the body for an event, without credentials and signature."""
     template = secret_files.template(settings)
     written = formats.format_content([delivery], cluster_id, settings, template, "...")
     own = {name: text for name, text in settings["headers"] if name.lower() != "authorization"}
-    return formats.Content({**own, **written.headers}, written.body)
+    return formats.RequestContent({**own, **written.headers}, written.body)
 
 
 def _dead_letter(connection: apsw.Connection, webhook: str, revision: int) -> Event | None:

@@ -23,7 +23,7 @@ from cluster.features.workflows import (
     released_origins,
     table,
 )
-from cluster.features.workflows.table import Entry, Task
+from cluster.features.workflows.table import EntryRow, Task
 from pubsub import chains
 from pubsub.jobs.changes import cancel_one, load_job
 from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
@@ -67,7 +67,7 @@ def process_due(apply: ApplyContext, steady_ms: Any) -> int | Rejection:
         "SELECT * FROM workflow_entries WHERE due_ms <= ? ORDER BY due_ms, run, number LIMIT ?",
         (steady_ms, budget),
     ).fetchall()
-    for entry in (Entry(*row) for row in rows):
+    for entry in (EntryRow(*row) for row in rows):
         entry.revision = apply.base_revision if entry.kind == "wait" else None
         # After a long wait, the run's earlier writes no longer count toward the loop limit.
         if apply.wall_ms - entry.started_ms >= NEW_CHAIN_DELAY_MS_MIN:
@@ -137,7 +137,7 @@ def _cancel_child(apply: ApplyContext, job_id: int) -> None:
         cancel_one(apply, *found)
 
 
-def _retry_child(apply: ApplyContext, entry: Entry, job_id: int) -> None:
+def _retry_child(apply: ApplyContext, entry: EntryRow, job_id: int) -> None:
     """Make the join wait for a failed child again. An operator may have retried it already."""
     if entry.state != entries.WAITING:
         return

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
-from cluster.features.workflows.table import Entry, Run
+from cluster.features.workflows.table import EntryRow, RunRow
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import RECEIPTS_MAX
 from tremula.values.arguments import is_count, malformed
@@ -87,7 +87,7 @@ def is_list_by_name(pairs: Any, is_valid: Callable[[Any], bool]) -> bool:
     return True
 
 
-def store(apply: ApplyContext, run: Run, entry: Entry, call: CallDetails) -> None:
+def store(apply: ApplyContext, run: RunRow, entry: EntryRow, call: CallDetails) -> None:
     """Store the details of a call whose entry was just saved. Hot path."""
     is_new = entry.number == run.next_number
     if is_new and call.fingerprint is not None:
@@ -101,7 +101,7 @@ def store(apply: ApplyContext, run: Run, entry: Entry, call: CallDetails) -> Non
 
 
 def set_detail(
-    apply: ApplyContext, run: Run, name: str, column: str, value: int | str | None
+    apply: ApplyContext, run: RunRow, name: str, column: str, value: int | str | None
 ) -> None:
     """Set one detail of the entry with this name, if there is such an entry. Hot path."""
     apply.execute(
@@ -117,7 +117,7 @@ def is_timer(apply: ApplyContext, name: str) -> bool:
     return apply.version >= TIMERS_SINCE and name.startswith(TIMER_PREFIX)
 
 
-def is_compensation(apply: ApplyContext, entry: Entry) -> bool:
+def is_compensation(apply: ApplyContext, entry: EntryRow) -> bool:
     """Check whether an entry is a step or children with which the function handles an exception."""
     if entry.kind not in ("step", "children"):
         return False

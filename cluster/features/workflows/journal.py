@@ -25,7 +25,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, table
 from cluster.features.workflows.details import CallDetails
-from cluster.features.workflows.table import Entry, Run, Task
+from cluster.features.workflows.table import EntryRow, RunRow, Task
 from cluster.features.workflows.wait_index import WaitIndex
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.job_tables import IS_ERASED
@@ -66,14 +66,14 @@ def under_lease(operation: Callable[..., Any]) -> Callable[..., Any]:
     return checked
 
 
-def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> Run | None:
+def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> RunRow | None:
     """Return a job's run, which may be new, or None if this lease does not hold it. Hot path."""
     leases = apply.execute(_LEASES, (token, run_id, group, apply.elapsed_ms)).fetchall()
     for jobs, is_erased, attempt, handler, *row in leases:
         if is_erased and apply.version >= details.SINCE:
             break  # its attempt may still have the erased data, and must not store it again
         if run_id in _job_ids(jobs):
-            run = Run(run_id) if row[0] is None else Run(*row)
+            run = RunRow(run_id) if row[0] is None else RunRow(*row)
             run.handler = handler
             run.job_attempt = attempt
             return run
@@ -87,8 +87,8 @@ def _job_ids(lease: bytes) -> frozenset[int]:
 
 
 def open_entry(
-    apply: ApplyContext, run: Run, name: Any, kind: str, *, will_wait: bool = True
-) -> Entry | Rejection:
+    apply: ApplyContext, run: RunRow, name: Any, kind: str, *, will_wait: bool = True
+) -> EntryRow | Rejection:
     """Return the entry with this name, or a new one. Nothing is written before `save`."""
     if not (name and is_text(name, NAME_BYTES_MAX)):
         return malformed(f"the name of a step must be a string of 1 to {NAME_BYTES_MAX} bytes")
@@ -107,10 +107,10 @@ def open_entry(
     if will_wait and _count_waiting_like(apply, run, name) >= ENTRIES_WAITING_MAX:
         detail = f"a run waits for at most {ENTRIES_WAITING_MAX} things at a time: use run.map"
         return Rejection("journal_full", detail)
-    return entry or Entry(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
+    return entry or EntryRow(run.id, run.next_number, run.restarts, name, kind, apply.wall_ms)
 
 
-def _is_at_entry_limit(apply: ApplyContext, run: Run, name: str) -> bool:
+def _is_at_entry_limit(apply: ApplyContext, run: RunRow, name: str) -> bool:
     """Check the number of timers, or else that of the other entries: each has its own limit."""
     count = run.next_number - run.first_number
     if count >= JOURNAL_ENTRIES_MAX and apply.version >= details.TIMERS_SINCE:
@@ -123,14 +123,14 @@ def _is_at_entry_limit(apply: ApplyContext, run: Run, name: str) -> bool:
     return count >= JOURNAL_ENTRIES_MAX
 
 
-def _count_waiting_like(apply: ApplyContext, run: Run, name: str) -> int:
+def _count_waiting_like(apply: ApplyContext, run: RunRow, name: str) -> int:
     """Count the waiting timers, or else the other waiting entries: each wait may have a timer."""
     is_timer = details.is_timer(apply, name)
     rows = apply.execute(f"SELECT name FROM {table.WAITING_ENTRIES}", (run.id,))
     return sum(details.is_timer(apply, each) == is_timer for (each,) in rows)
 
 
-def is_cancelled(run: Run, call: CallDetails) -> bool:
+def is_cancelled(run: RunRow, call: CallDetails) -> bool:
     """Check whether a run's cancellation interrupts a call.
 
     It interrupts the first call, and those of the branches that have not received it yet.
@@ -141,7 +141,12 @@ def is_cancelled(run: Run, call: CallDetails) -> bool:
 
 
 def save(
-    apply: ApplyContext, run: Run, entry: Entry, state: str, call: CallDetails, size_bytes: int = 0
+    apply: ApplyContext,
+    run: RunRow,
+    entry: EntryRow,
+    state: str,
+    call: CallDetails,
+    size_bytes: int = 0,
 ) -> list[Any]:
     """Store what a worker has recorded, and return the response to it. Hot path."""
     entry.state = state
@@ -163,7 +168,7 @@ def save(
     return [entry.number, state]
 
 
-def add_failure(apply: ApplyContext, entry: Entry, error: str) -> int:
+def add_failure(apply: ApplyContext, entry: EntryRow, error: str) -> int:
     """Add an error to an entry that the caller stores. Return how much the entry has grown."""
     size = len(entry.failures or b"")
     failures = table.unpack_list(entry.failures)
@@ -172,7 +177,7 @@ def add_failure(apply: ApplyContext, entry: Entry, error: str) -> int:
     return len(packed) - size
 
 
-def resolve(apply: ApplyContext, entry: Entry, state: str) -> None:
+def resolve(apply: ApplyContext, entry: EntryRow, state: str) -> None:
     """End the wait of an entry, and wake its run."""
     stop_waiting(apply, entry)
     entry.state = state
@@ -181,7 +186,7 @@ def resolve(apply: ApplyContext, entry: Entry, state: str) -> None:
     wake(apply, entry.run, len(entry.event or b""))
 
 
-def stop_waiting(apply: ApplyContext, entry: Entry) -> None:
+def stop_waiting(apply: ApplyContext, entry: EntryRow) -> None:
     """Remove the timer and the wake conditions of an entry that the caller stores."""
     entry.due_ms = None
     if entry.kind == "wait":
@@ -216,7 +221,7 @@ def start_task(apply: ApplyContext, task: Task, run_id: int, number: int = 0) ->
 def cancel_waiting(apply: ApplyContext, run_id: int, *, spare_compensation: bool = False) -> int:
     """Cancel the waiting entries of a run and their children, and return how many entries."""
     query = f"SELECT * FROM {table.WAITING_ENTRIES} ORDER BY number"
-    entries = [Entry(*row) for row in apply.execute(query, (run_id,)).fetchall()]
+    entries = [EntryRow(*row) for row in apply.execute(query, (run_id,)).fetchall()]
     if spare_compensation:
         entries = [entry for entry in entries if not details.is_compensation(apply, entry)]
         # A timer has no call that could raise the cancellation.

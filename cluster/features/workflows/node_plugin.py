@@ -11,7 +11,7 @@ from cluster.core.metrics.registry import Sampled
 from cluster.core.node.metrics.backlogs import Sample
 from cluster.core.node.metrics.groups import label_at
 from cluster.core.node.plugin import NodePlugin
-from cluster.core.node.timers import Timer
+from cluster.core.node.timers import LeaderTimer
 from cluster.features.workflows import background
 from cluster.features.workflows.permissions import RULES
 from tremula.jobs.states import SCHEDULED
@@ -43,7 +43,7 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
 
 PLUGIN: Final = NodePlugin(
     access=RULES,
-    timers=[Timer("workflow.due", background.next_due, True)],
+    timers=[LeaderTimer("workflow.due", background.next_due, True)],
     metrics=_METRICS,
     collect=_collect,
 )

@@ -53,7 +53,7 @@ _OPTIONS: Final = 5
 _VETO_REFUSAL: Final = "veto.refuse"  # accepting another internal effect needs an entry version
 
 
-def begin_attempt(apply: ApplyContext, run: table.Run) -> list[Any]:
+def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
     """Apply `workflow.begin`, and return what the worker needs before it calls the function."""
     if run.has_died:
         retries.reopen_fatal_entries(apply, run)
@@ -82,7 +82,7 @@ begin: Final = journal.under_lease(begin_attempt)
 @journal.under_lease
 def step(
     apply: ApplyContext,
-    run: table.Run,
+    run: table.RunRow,
     effects: Any,
     name: Any,
     is_cleanup: Any,
@@ -133,7 +133,7 @@ def step(
 @journal.under_lease
 def spawn(
     apply: ApplyContext,
-    run: table.Run,
+    run: table.RunRow,
     effects: Any,
     name: Any,
     first: Any,
@@ -195,7 +195,7 @@ def spawn(
 
 @journal.under_lease
 def restart(
-    apply: ApplyContext, run: table.Run, effects: Any, sources: Any
+    apply: ApplyContext, run: table.RunRow, effects: Any, sources: Any
 ) -> list[Any] | Rejection:
     """Apply `workflow.restart`. The input comes as a submission, so that veto rules check it."""
     jobs = validate_sources(sources, RESTART_SOURCES_MAX) or _submissions(apply, run.id, effects)
@@ -216,7 +216,7 @@ def restart(
     if run.cancellation:
         run.cancellation = table.REQUESTED  # the new journal does not have it yet
     table.store(apply.connection, run)
-    entry = table.Entry(
+    entry = table.EntryRow(
         run.id, run.next_number, run.restarts, RESTART_ENTRY, "restart", apply.wall_ms
     )
     entry.sources = msgpack.packb(sources)
@@ -227,7 +227,7 @@ def restart(
 @journal.under_lease
 def note(
     apply: ApplyContext,
-    run: table.Run,
+    run: table.RunRow,
     receipts: Any,
     warnings: Any,
     status: Any = None,
@@ -283,7 +283,7 @@ def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
 
 
 def _pause_step(
-    apply: ApplyContext, run: table.Run, name: str, call: details.CallDetails, refusal: Rejection
+    apply: ApplyContext, run: table.RunRow, name: str, call: details.CallDetails, refusal: Rejection
 ) -> list[Any] | Rejection:
     """Let a step that cannot commit wait as for a retry, so that its run needs no worker."""
     pause_ms = contention.pause_ms(apply, run.id) if refusal.code == CONFLICT else 0

@@ -42,7 +42,7 @@ END;
 """
 
 
-class Origin(NamedTuple):
+class JobOrigin(NamedTuple):
     """The parent of a job, and the event that started it or its first ancestor."""
 
     parent: int | None = None
@@ -58,10 +58,10 @@ class Origin(NamedTuple):
         return self.revision if self.parent is None else None
 
 
-NO_ORIGIN: Final = Origin()
+NO_ORIGIN: Final = JobOrigin()
 
 
-def of_event(delivered: Event, read: Read) -> Origin:
+def of_event(delivered: Event, read: Read) -> JobOrigin:
     """Return the origin of a run that this event has started.
 
     If the event only passes on another one, as a replay or the notice of a key's change does, the
@@ -70,25 +70,25 @@ def of_event(delivered: Event, read: Read) -> Origin:
     """
     resolved = resolve(delivered, read)
     if resolved is None:
-        return Origin(revision=original_revision(delivered), key=delivered.key)
+        return JobOrigin(revision=original_revision(delivered), key=delivered.key)
     event = resolved.event
     if event.topic == KEY_CHANGED:
         written = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
-        return Origin(revision=original_revision(event), topic=written, key=event.key)
+        return JobOrigin(revision=original_revision(event), topic=written, key=event.key)
     topic = event.topic
     if topic == TRIGGERED:  # a manual trigger names the topic that it imitates
         headers = event.data[2]
         topic = headers[TRIGGERED_TOPIC_HEADER]
-    return Origin(revision=event.revision, topic=topic, key=event.key)
+    return JobOrigin(revision=event.revision, topic=topic, key=event.key)
 
 
-def find(connection: apsw.Connection, job_id: int) -> Origin | None:
+def find(connection: apsw.Connection, job_id: int) -> JobOrigin | None:
     query = "SELECT parent, revision, topic, key, is_presumed FROM workflow_origins WHERE id = ?"
     row = connection.execute(query, (job_id,)).get
-    return None if row is None else Origin(*row)
+    return None if row is None else JobOrigin(*row)
 
 
-def store(connection: apsw.Connection, job_id: int, origin: Origin) -> None:
+def store(connection: apsw.Connection, job_id: int, origin: JobOrigin) -> None:
     statement = "REPLACE INTO workflow_origins VALUES(?, ?, ?, ?, ?, ?, NULL)"
     connection.execute(statement, (job_id, *origin))
 

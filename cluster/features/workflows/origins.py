@@ -13,13 +13,13 @@ from collections.abc import Iterable
 import apsw
 
 from cluster.features.workflows import origin_table, released_origins
-from cluster.features.workflows.origin_table import NO_ORIGIN, SINCE, Origin
+from cluster.features.workflows.origin_table import NO_ORIGIN, SINCE, JobOrigin
 from pubsub.apply import Apply
 from tremula.events.event import Event
 from tremula.jobs.options import EVENT_HEADER, PARENT_HEADER
 
 
-def origin_of(connection: apsw.Connection, job_id: int) -> Origin:
+def origin_of(connection: apsw.Connection, job_id: int) -> JobOrigin:
     """Return the origin of any job."""
     origin = origin_table.find(connection, job_id)
     if origin is not None:
@@ -38,7 +38,7 @@ def record_start(apply: Apply, job_id: int, headers: dict[str, str]) -> None:
     if event is None:
         # Without a topic, the key grants no access. It only lets an erasure find the run.
         key = headers[EVENT_HEADER].partition(" ")[2]
-        origin = Origin(revision=min(revision, job_id), key=key or None)
+        origin = JobOrigin(revision=min(revision, job_id), key=key or None)
     else:
         origin = origin_table.of_event(event, apply.event_at)
     origin_table.store(apply.connection, job_id, origin)

@@ -13,9 +13,9 @@ from typing import Any, Final
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from cluster.features.workflows import retries, table
-from cluster.features.workflows.table import Entry
+from cluster.features.workflows.table import EntryRow
 from pubsub.group_state import deadlines
-from pubsub.group_state.job_tables import Job
+from pubsub.group_state.job_tables import JobRow
 from tremula.errors import Rejected
 from tremula.jobs.states import CANCELLED, NAMES, SCHEDULED
 from tremula.jobs.validation import QUEUE_PREFIX
@@ -33,7 +33,7 @@ def timeline(
     """`workflow.show` -> a map."""
     connection = context.machine.connection
     queue, job = _job(context, queue, run_id)
-    run = table.find_run(connection, job.id) or table.Run(job.id)
+    run = table.find_run(connection, job.id) or table.RunRow(job.id)
     rows = connection.execute(
         f"SELECT {', '.join(_DETAILS)}, e.* FROM workflow_entries AS e"
         " LEFT JOIN workflow_entry_details USING(run, number)"
@@ -97,7 +97,7 @@ def children(
     return [dict(zip(fields, row, strict=False), state=NAMES[row[-1]]) for row in _page(rows)]
 
 
-def _job(context: ReadContext, queue: str, run_id: int | str) -> tuple[str, Job]:
+def _job(context: ReadContext, queue: str, run_id: int | str) -> tuple[str, JobRow]:
     found = table.find_job(context.machine.connection, queue, run_id)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
@@ -116,7 +116,7 @@ def _page(rows: Iterable[Any]) -> Iterator[Any]:
 
 def _describe(row: Any, offset_ms: int) -> dict[str, Any]:
     details = dict(zip(_DETAILS, row, strict=False))
-    entry = Entry(*row[len(_DETAILS) :])
+    entry = EntryRow(*row[len(_DETAILS) :])
     failures = [
         {"attempt": attempt, "ended_ms": ended_ms, "error": error}
         for attempt, ended_ms, error in table.unpack_list(entry.failures)

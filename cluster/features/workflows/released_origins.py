@@ -23,7 +23,7 @@ import apsw
 
 from cluster.core.machine import state
 from cluster.features.workflows import origin_table, table
-from cluster.features.workflows.origin_table import NO_ORIGIN, SINCE, Origin
+from cluster.features.workflows.origin_table import NO_ORIGIN, SINCE, JobOrigin
 from cluster.features.workflows.table import Task
 from pubsub import log
 from pubsub.apply import Apply
@@ -71,7 +71,7 @@ def is_untraced(connection: apsw.Connection, job_id: int) -> bool:
     return bool(connection.execute(query, (Task.TRACE_ORIGINS, job_id)).get)
 
 
-def trace(connection: apsw.Connection, job_id: int) -> dict[int, Origin]:
+def trace(connection: apsw.Connection, job_id: int) -> dict[int, JobOrigin]:
     """Return the origins of a job and of its ancestors that are not stored yet, by id."""
     correlation = connection.execute("SELECT correlation FROM jobs WHERE id = ?", (job_id,)).get
     if correlation is None:  # every effect has one
@@ -95,18 +95,18 @@ def trace(connection: apsw.Connection, job_id: int) -> dict[int, Origin]:
     return {each: origin._replace(parent=parent) for each, parent in parents.items()}
 
 
-def _of_job(connection: apsw.Connection, job_id: int) -> Origin:
+def _of_job(connection: apsw.Connection, job_id: int) -> JobOrigin:
     """Return the parent or the event of a job. A header counts only if its cause confirms it."""
     parent = connection.execute("SELECT run FROM workflow_children WHERE id = ?", (job_id,)).get
     if parent is not None:
-        return Origin(parent)
+        return JobOrigin(parent)
     content = job_tables.summary_of(connection, job_id)
     headers = content.headers or {}
     _, correlation, cause, hops, _ = expand_meta(content.meta)
     if not (isinstance(cause, int) and 0 < cause < job_id):
         return NO_ORIGIN
     if headers.get(PARENT_HEADER) == str(cause):
-        return Origin(cause)
+        return JobOrigin(cause)
     if hops and content.headers == {} and "unique_ms" in content.policy:
         # The summary of a large run omits a header with a long key.
         headers = job_tables.content_of(connection, job_id).headers or {}
@@ -120,11 +120,11 @@ def _of_job(connection: apsw.Connection, job_id: int) -> Origin:
 
 def _of_header(
     connection: apsw.Connection, header: str, cause: int, correlation: int | str | None
-) -> Origin:
+) -> JobOrigin:
     revision, _, key = header.partition(" ")
     origin = _of_revision(connection, cause)
     if origin.topic is None and isinstance(correlation, int) and revision == str(correlation):
-        origin = Origin(revision=min(correlation, cause))  # the cause was a replay or a redrive
+        origin = JobOrigin(revision=min(correlation, cause))  # the cause was a replay or a redrive
     if revision != str(origin.revision):
         return NO_ORIGIN
     if origin.topic is None and key:
@@ -132,7 +132,7 @@ def _of_header(
     return origin
 
 
-def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops: int) -> Origin:
+def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops: int) -> JobOrigin:
     """In release 0.4, a run that `on=` started always has an id, and a child never."""
     unique_key = connection.execute("SELECT unique_key FROM jobs WHERE id = ?", (run_id,)).get
     origin = _presumed(connection, cause, hops)
@@ -146,7 +146,7 @@ def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops
     return origin
 
 
-def _of_deleted_run(connection: apsw.Connection, run_id: int, correlation: int | str) -> Origin:
+def _of_deleted_run(connection: apsw.Connection, run_id: int, correlation: int | str) -> JobOrigin:
     """Use its submission, or else the first revision in its descendant's chain of effects."""
     submission = log.event_at(connection, run_id)
     cause = correlation if submission is None else submission.causation_id
@@ -155,21 +155,21 @@ def _of_deleted_run(connection: apsw.Connection, run_id: int, correlation: int |
     return _presumed(connection, cause, 1 if submission is None else submission.hops)
 
 
-def _presumed(connection: apsw.Connection, cause: int, hops: int) -> Origin:
+def _presumed(connection: apsw.Connection, cause: int, hops: int) -> JobOrigin:
     """Guess whether a cause is the job's parent or its event.
 
     `hops` counts the event handlers in the chain of causes. Without any, the cause is a job.
     """
     origin = _of_revision(connection, cause)
     if not hops or origin.topic == SYSTEM_TOPICS[JOB_SUBMITTED] or _exists(connection, cause):
-        return Origin(cause)
+        return JobOrigin(cause)
     return origin._replace(is_presumed=True)
 
 
-def _of_revision(connection: apsw.Connection, revision: int) -> Origin:
+def _of_revision(connection: apsw.Connection, revision: int) -> JobOrigin:
     read = partial(log.event_at, connection)
     event = read(revision)
-    return Origin(revision=revision) if event is None else origin_table.of_event(event, read)
+    return JobOrigin(revision=revision) if event is None else origin_table.of_event(event, read)
 
 
 def _has_lost_children(connection: apsw.Connection, job_id: int) -> bool:

@@ -18,7 +18,7 @@ import apsw
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, table
-from cluster.features.workflows.table import Fatal, Run, Task
+from cluster.features.workflows.table import Fatal, RunRow, Task
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import ENTRIES_WAITING_MAX
 from tremula.values.arguments import malformed
@@ -52,7 +52,7 @@ SELECT * FROM workflow_entries WHERE run = ?1 AND due_ms IS NULL AND number IN (
 
 @journal.under_lease
 def abort(
-    apply: ApplyContext, run: Run, names: Any, is_compensated: Any = None
+    apply: ApplyContext, run: RunRow, names: Any, is_compensated: Any = None
 ) -> bool | Rejection:
     """Apply `workflow.abort`: mark the named entries as fatal. No names mean a cancelled run."""
     is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
@@ -86,7 +86,7 @@ def _mark_all(apply: ApplyContext, run_id: int, fatal: Fatal) -> None:
     apply.execute(statement, (fatal, run_id))
 
 
-def is_compensated(connection: apsw.Connection, run: Run) -> bool:
+def is_compensated(connection: apsw.Connection, run: RunRow) -> bool:
     """Check whether a dead run has reacted to its fatal failure with further steps."""
     last = connection.execute(
         "SELECT is_fatal, number, ended_ms FROM workflow_entries"
@@ -106,7 +106,7 @@ def is_compensated(connection: apsw.Connection, run: Run) -> bool:
     return later_step is not None
 
 
-def reopen_fatal_entries(apply: ApplyContext, run: Run) -> None:
+def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
     """Repeat what ended the run. Failures that the function handled stay as they are."""
     has_details = apply.version >= details.SINCE
     if has_details and is_compensated(apply.connection, run):
@@ -119,7 +119,7 @@ def reopen_fatal_entries(apply: ApplyContext, run: Run) -> None:
     if apply.version >= details.TIMERS_SINCE:
         rows += apply.execute(_FATAL_TIMERS, (run.id, run.first_number)).fetchall()
     for row in rows:
-        entry = table.Entry(*row)
+        entry = table.EntryRow(*row)
         entry.fatal = Fatal.NO
         entry.attempts = 0
         entry.failed = 0

@@ -15,7 +15,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import details, journal, table
-from cluster.features.workflows.table import Entry
+from cluster.features.workflows.table import EntryRow
 from tremula.events.event import Event, expand_meta
 from tremula.jobs import states
 from tremula.limits.events import NAME_BYTES_MAX
@@ -66,7 +66,7 @@ def signal(
     return job.id
 
 
-def give_back(apply: ApplyContext, entry: Entry) -> None:
+def give_back(apply: ApplyContext, entry: EntryRow) -> None:
     """Offer the signal that a wait has taken, if any, to the next wait, ahead of newer signals."""
     if entry.source is None or entry.event is None:
         return

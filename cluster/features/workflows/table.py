@@ -157,7 +157,7 @@ WAITING_ENTRIES: Final = (
 
 
 @dataclass(slots=True)
-class Run:
+class RunRow:
     """A row of `workflow_runs`."""
 
     id: int
@@ -173,7 +173,7 @@ class Run:
 
 
 @dataclass(slots=True)
-class Entry:
+class EntryRow:
     """A row of `workflow_entries`."""
 
     run: int
@@ -217,28 +217,31 @@ def _writer(kind: type, name: str) -> tuple[str, Callable[[Any], Any]]:
     return f"REPLACE INTO {name} VALUES({', '.join('?' * len(columns))})", attrgetter(*columns)
 
 
-_WRITERS: Final = {Run: _writer(Run, "workflow_runs"), Entry: _writer(Entry, "workflow_entries")}
+_WRITERS: Final = {
+    RunRow: _writer(RunRow, "workflow_runs"),
+    EntryRow: _writer(EntryRow, "workflow_entries"),
+}
 
 
-def store(connection: apsw.Connection, row: Run | Entry) -> None:
+def store(connection: apsw.Connection, row: RunRow | EntryRow) -> None:
     statement, values = _WRITERS[type(row)]
     connection.execute(statement, values(row))
 
 
-def find_run(connection: apsw.Connection, run_id: int) -> Run | None:
+def find_run(connection: apsw.Connection, run_id: int) -> RunRow | None:
     row = connection.execute("SELECT * FROM workflow_runs WHERE id = ?", (run_id,)).get
-    return None if row is None else Run(*row)
+    return None if row is None else RunRow(*row)
 
 
-def entry_at(connection: apsw.Connection, run_id: int, number: int) -> Entry:
+def entry_at(connection: apsw.Connection, run_id: int, number: int) -> EntryRow:
     query = "SELECT * FROM workflow_entries WHERE run = ? AND number = ?"
-    return Entry(*connection.execute(query, (run_id, number)).get)
+    return EntryRow(*connection.execute(query, (run_id, number)).get)
 
 
-def entry_named(connection: apsw.Connection, run: Run, name: str) -> Entry | None:
+def entry_named(connection: apsw.Connection, run: RunRow, name: str) -> EntryRow | None:
     query = "SELECT * FROM workflow_entries WHERE run = ? AND restarts = ? AND name = ?"
     row = connection.execute(query, (run.id, run.restarts, name)).get
-    return None if row is None else Entry(*row)
+    return None if row is None else EntryRow(*row)
 
 
 def count_waiting(connection: apsw.Connection, run_id: int) -> int:
@@ -265,13 +268,13 @@ def unpack_list(packed: bytes | None) -> list[Any]:
     return [] if packed is None else list(msgpack.unpackb(packed, strict_map_key=False))
 
 
-def is_cancelling(job: job_tables.Job, run: Run | None) -> bool:
+def is_cancelling(job: job_tables.JobRow, run: RunRow | None) -> bool:
     return job.ended_ms is None and bool(job.is_cancelling or (run and run.cancellation))
 
 
 def find_job(
     connection: apsw.Connection, queue: str, run: object, *, by_generated_id: bool = True
-) -> tuple[str, job_tables.Job] | Rejection:
+) -> tuple[str, job_tables.JobRow] | Rejection:
     """Return the current queue and the job of a run that is named by its job's id or as NAME/ID."""
     job_id: Any = run
     if isinstance(run, str):

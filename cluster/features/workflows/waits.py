@@ -19,7 +19,7 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, look_back, matching
 from cluster.features.workflows.details import CallDetails
-from cluster.features.workflows.table import Entry, Run
+from cluster.features.workflows.table import EntryRow, RunRow
 from cluster.features.workflows.wait_index import WaitIndex
 from tremula.events.topics import validate_pattern, validate_topic
 from tremula.limits.events import DELAY_MS_MAX
@@ -52,7 +52,7 @@ def validate_sources(sources: Any, count_max: int) -> Rejection | None:
 @journal.under_lease
 def wait(
     apply: ApplyContext,
-    run: Run,
+    run: RunRow,
     name: Any,
     sources: Any,
     timeout_ms: Any = None,
@@ -101,13 +101,15 @@ def wait(
     return response
 
 
-def _save(apply: ApplyContext, run: Run, entry: Entry, state: str, call: CallDetails) -> list[Any]:
+def _save(
+    apply: ApplyContext, run: RunRow, entry: EntryRow, state: str, call: CallDetails
+) -> list[Any]:
     size = len(entry.sources or b"") + len(entry.event or b"")
     return journal.save(apply, run, entry, state, call, size)
 
 
 def _take(
-    apply: ApplyContext, entry: Entry, sources: list[Any], arrival: look_back.Arrival
+    apply: ApplyContext, entry: EntryRow, sources: list[Any], arrival: look_back.Arrival
 ) -> Rejection | None:
     """Give a wait an event or a signal that has already arrived."""
     entry.source = arrival.source
@@ -123,7 +125,7 @@ def _take(
     return None
 
 
-def _last_step_revision(apply: ApplyContext, run: Run) -> int:
+def _last_step_revision(apply: ApplyContext, run: RunRow) -> int:
     """Return the revision at which a run last acted. A reply to that cannot be much older."""
     revision = apply.execute(
         "SELECT revision FROM workflow_entries WHERE run = ? AND number >= ?"
@@ -134,7 +136,7 @@ def _last_step_revision(apply: ApplyContext, run: Run) -> int:
 
 
 def _register(
-    apply: ApplyContext, entry: Entry, sources: list[Any], timeout_ms: int | None
+    apply: ApplyContext, entry: EntryRow, sources: list[Any], timeout_ms: int | None
 ) -> None:
     entry.due_ms = None if timeout_ms is None else apply.steady_ms + timeout_ms
     for position, (kind, name, key, *_) in enumerate(sources):

@@ -12,7 +12,7 @@ from typing import Any
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.features.workflows import details, journal, signals, table
-from cluster.features.workflows.table import Entry, Run, Task
+from cluster.features.workflows.table import EntryRow, RunRow, Task
 from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -21,7 +21,7 @@ from tremula.workflows.entries import COMPLETED, FAILED, INTERRUPTED_ERROR, READ
 
 @journal.under_lease
 def interrupt(
-    apply: ApplyContext, run: Run, name: Any, kind: Any, took_ms: Any, after_ms: Any, call: Any
+    apply: ApplyContext, run: RunRow, name: Any, kind: Any, took_ms: Any, after_ms: Any, call: Any
 ) -> list[Any] | Rejection:
     """Apply `workflow.interrupt`: record that a call's task was cancelled, as a failure.
 
@@ -54,7 +54,7 @@ def interrupt(
 
 
 @journal.under_lease
-def withdraw(apply: ApplyContext, run: Run, name: Any) -> bool | Rejection:
+def withdraw(apply: ApplyContext, run: RunRow, name: Any) -> bool | Rejection:
     """Apply `workflow.withdraw`: reset a wait, as if it had not begun."""
     if not is_text(name, NAME_BYTES_MAX):
         return malformed("workflow.withdraw: expected the name of a wait")
@@ -69,7 +69,7 @@ def withdraw(apply: ApplyContext, run: Run, name: Any) -> bool | Rejection:
 
 
 @journal.under_lease
-def rename(apply: ApplyContext, run: Run, name: Any, new_name: Any) -> bool | Rejection:
+def rename(apply: ApplyContext, run: RunRow, name: Any, new_name: Any) -> bool | Rejection:
     """Apply `workflow.rename`: let a call with another name continue a recorded wait."""
     if not all(each and is_text(each, NAME_BYTES_MAX) for each in (name, new_name)):
         return malformed(f"workflow.rename: expected two names of 1 to {NAME_BYTES_MAX} bytes")
@@ -81,7 +81,7 @@ def rename(apply: ApplyContext, run: Run, name: Any, new_name: Any) -> bool | Re
     return True
 
 
-def _release(apply: ApplyContext, entry: Entry) -> None:
+def _release(apply: ApplyContext, entry: EntryRow) -> None:
     """Stop an entry's wait, and leave what it has taken to the next wait. The caller stores it."""
     journal.stop_waiting(apply, entry)
     signals.give_back(apply, entry)

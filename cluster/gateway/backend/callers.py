@@ -57,7 +57,7 @@ _TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 
 
-class Caller:
+class GatewayCaller:
     """The client for one token."""
 
     def __init__(self, token: str, client: AsyncioClient) -> None:
@@ -97,9 +97,9 @@ class CallerLease:
     _token: str
     _refused: Callable[[], None] | None
     _certificate: Certificate
-    _caller: Caller = field(init=False)
+    _caller: GatewayCaller = field(init=False)
 
-    async def __aenter__(self) -> Caller:
+    async def __aenter__(self) -> GatewayCaller:
         try:
             caller = self._callers.find(self._key) or await self._callers.admit(
                 self._key, self._token, self._certificate
@@ -133,7 +133,7 @@ class Callers:
         self._open = open_client
         self._callers_max = callers_max
         self._tickets_max = tickets_max
-        self._callers: OrderedDict[bytes, Caller] = OrderedDict()  # by the hash of the token
+        self._callers: OrderedDict[bytes, GatewayCaller] = OrderedDict()  # by the hash of the token
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
         self._turns = {is_jwt: asyncio.Semaphore(VERIFICATIONS_MAX) for is_jwt in (False, True)}
         self._jwt_verifications: set[bytes] = set()  # a subset of those keys
@@ -152,7 +152,7 @@ class Callers:
         """Lease the client for a token. `refused` is called if the nodes refuse the token."""
         return CallerLease(self, _key(token, certificate), token, refused, certificate)
 
-    def find(self, key: bytes) -> Caller | None:
+    def find(self, key: bytes) -> GatewayCaller | None:
         """Return a cached caller, or raise Unauthorized if its token was just refused."""
         if (refusal := self._refusals.get(key)) is not None:
             raise Unauthorized(refusal.detail)
@@ -161,13 +161,13 @@ class Callers:
             self._callers.move_to_end(key)
         return caller
 
-    async def admit(self, key: bytes, token: str, certificate: Certificate) -> Caller:
+    async def admit(self, key: bytes, token: str, certificate: Certificate) -> GatewayCaller:
         """Verify a new token with the nodes, and return its caller."""
         while (caller := self.find(key)) is None:
             await self._verify_once(key, token, certificate)
         return caller
 
-    def release(self, key: bytes, caller: Caller, *, is_refused: bool) -> None:
+    def release(self, key: bytes, caller: GatewayCaller, *, is_refused: bool) -> None:
         """End a lease. After a refusal, evict the caller so that its token is verified again."""
         if is_refused:
             self._evict(key, caller)
@@ -255,7 +255,7 @@ class Callers:
             self._close(client)
             raise
         if renewals == self._renewals:
-            self._callers[key] = Caller(token, client)
+            self._callers[key] = GatewayCaller(token, client)
         else:  # it may have the old list of nodes, so `admit` opens another
             self._close(client)
 
@@ -282,7 +282,7 @@ class Callers:
                 return True
         return False
 
-    def _evict(self, key: bytes, caller: Caller) -> None:
+    def _evict(self, key: bytes, caller: GatewayCaller) -> None:
         if self._callers.get(key) is caller:
             del self._callers[key]
             caller.is_evicted = True

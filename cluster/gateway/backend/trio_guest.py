@@ -21,7 +21,7 @@ from tremula.client.api.requesting import in_ms
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link
-from tremula.client.facades.portal import Host
+from tremula.client.facades.portal import TrioStarter
 from tremula.errors import TremulaError
 from tremula.net.byte_session import TcpSession, TlsSession
 from tremula.net.dialer import Session
@@ -113,7 +113,7 @@ async def receive_on_loop(session: Session, feed: Callable[[bytes], None]) -> No
 
 
 @asynccontextmanager
-async def guest() -> AsyncIterator[Host]:
+async def guest() -> AsyncIterator[TrioStarter]:
     """Host portals in the thread of the running loop. At the end, cancel those that remain."""
     loop = asyncio.get_running_loop()
     nursery: asyncio.Future[trio.Nursery] = loop.create_future()

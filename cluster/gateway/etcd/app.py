@@ -21,7 +21,7 @@ from cluster.gateway.backend.service import Service
 from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import errors, health, maintenance
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call, Peer
+from cluster.gateway.etcd.call import EtcdCall, Peer
 from cluster.gateway.etcd.deadlines import Deadlines
 from cluster.gateway.etcd.errors import Code, EtcdError
 from cluster.gateway.etcd.exchanges import (
@@ -72,7 +72,7 @@ class Application:
         self, peer: Peer, stream: Stream, headers: dict[bytes, bytes]
     ) -> Coroutine[Any, Any, None]:
         """Serve a request on an HTTP/2 connection. Hot path."""
-        call, path = Call(self._service, self._view, peer), headers[b":path"]
+        call, path = EtcdCall(self._service, self._view, peer), headers[b":path"]
         stream.on_reset = call.end
         if headers[b":method"] == b"POST" and _GRPC_TYPE.match(headers.get(b"content-type", b"")):
             exchange = GrpcExchange(call, stream, self._deadlines)
@@ -80,7 +80,7 @@ class Application:
         return self._serve_plain_http2(call, stream, headers)
 
     async def _serve_plain_http2(
-        self, call: Call, stream: Stream, headers: dict[bytes, bytes]
+        self, call: EtcdCall, stream: Stream, headers: dict[bytes, bytes]
     ) -> None:
         """Serve a request that is not a gRPC call, as on HTTP/1.1."""
         verb = headers[b":method"].decode("latin-1")
@@ -109,7 +109,7 @@ class Application:
         method = _JSON_METHODS.get(path)
         if method is not None and method.is_stream:
             scope[ENDS_AT_EOF] = True
-        call = Call(self._service, self._view, scope["state"][PEER])
+        call = EtcdCall(self._service, self._view, scope["state"][PEER])
         exchange = JsonExchange(call, partial(_receive_data, receive), send)
         try:
             await self._serve(method, scope["raw_path"], exchange, dict(scope["headers"]))
@@ -156,7 +156,7 @@ class Application:
             exchange.close()
         await exchange.end(failure)
 
-    def _admit(self, call: Call, headers: dict[bytes, bytes]) -> str:
+    def _admit(self, call: EtcdCall, headers: dict[bytes, bytes]) -> str:
         """Check the metadata of a call, and return its token."""
         if self._calls > CALLS_MAX:
             self._service.refusals.record(Limit.fixed(CALLS_MAX, "calls"), call.peer.address)

@@ -7,12 +7,12 @@ every node and across restarts.
 from __future__ import annotations
 
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import AUTH_FAILED, AUTH_NOT_ENABLED, EtcdError
 from tremula.errors import Unauthorized
 
 
-async def authenticate(call: Call, request: pb.Message) -> pb.Message:
+async def authenticate(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Verify the password. The user name is ignored, because a token identifies its holder."""
     token = request.password.strip()
     if token and await _is_accepted(call, token):
@@ -23,7 +23,7 @@ async def authenticate(call: Call, request: pb.Message) -> pb.Message:
     raise EtcdError(*(AUTH_NOT_ENABLED if is_open else AUTH_FAILED))
 
 
-async def _is_accepted(call: Call, token: str) -> bool:
+async def _is_accepted(call: EtcdCall, token: str) -> bool:
     try:
         async with call.lease(token) as caller:
             await caller.client.request("ping")

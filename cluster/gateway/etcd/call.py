@@ -11,12 +11,12 @@ from time import monotonic
 from typing import Any, Final
 
 from cluster.features.etcd.view import ClusterView
-from cluster.gateway.backend.callers import Caller, CallerLease, Certificate
+from cluster.gateway.backend.callers import CallerLease, Certificate, GatewayCaller
 from cluster.gateway.backend.service import Service
 from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.errors import DEADLINE_EXCEEDED, NO_LEADER, STOPPED, Code, EtcdError
-from tremula.client.connection.call import Call as Request
+from tremula.client.connection.call import ClientCall
 from tremula.errors import TremulaError
 from tremula.protocol import LOCAL
 
@@ -34,7 +34,7 @@ class Peer:
     address: str
     certificate: Certificate
     disconnect: Callable[[], None]
-    streams: set[Call] = field(default_factory=set)
+    streams: set[EtcdCall] = field(default_factory=set)
     is_gone: bool = False
 
     def end_streams(self, reason: tuple[Code, str]) -> None:
@@ -45,17 +45,17 @@ class Peer:
                 call.end(reason)
 
 
-class Call:
+class EtcdCall:
     """One unary or streaming call. A method that needs no credentials has no caller or client."""
 
-    caller: Caller
+    caller: GatewayCaller
     client: SameThreadClient
     scope: asyncio.Timeout | None = None  # in which the handler of a stream runs
     end_reason: tuple[Code, str] | None = None
     requires_leader = False
     reserved_bytes = 0
     deadline = inf  # the caller's own, in `monotonic` time
-    _request: Request | None = None  # the newest
+    _request: ClientCall | None = None  # the newest
 
     def __init__(self, service: Service, view: ClusterView, peer: Peer) -> None:
         self.service = service

@@ -17,7 +17,7 @@ from jh2.errors import ErrorCodes
 from starlette.types import Send
 
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.deadlines import Deadlines
 from cluster.gateway.etcd.errors import (
     DEADLINE_EXCEEDED,
@@ -65,7 +65,7 @@ class Exchange:
     _is_started = False
     _is_inside_message = False  # at the end: the client did not read, and the call was cancelled
 
-    def __init__(self, call: Call, receive: Receive) -> None:
+    def __init__(self, call: EtcdCall, receive: Receive) -> None:
         self.call = call
         self._receive = receive
 
@@ -153,7 +153,7 @@ class GrpcExchange(Exchange):
     body_bytes_max = _PREFIX_BYTES + MESSAGE_BYTES_MAX
     _encoding = b"identity"
 
-    def __init__(self, call: Call, stream: Stream, deadlines: Deadlines) -> None:
+    def __init__(self, call: EtcdCall, stream: Stream, deadlines: Deadlines) -> None:
         super().__init__(call, stream.receive)
         self._deadlines = deadlines
         self._stream = stream
@@ -254,7 +254,7 @@ class JsonExchange(Exchange):
 
     body_bytes_max = JSON_BYTES_MAX
 
-    def __init__(self, call: Call, receive: Receive, send: Send) -> None:
+    def __init__(self, call: EtcdCall, receive: Receive, send: Send) -> None:
         super().__init__(call, receive)
         self._send = send
 

@@ -13,7 +13,7 @@ from typing import Final
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import Code, EtcdError
 from cluster.gateway.etcd.methods import Method
 
@@ -21,14 +21,16 @@ POLL_INTERVAL_S: Final = 1.0
 _SERVING, _NOT_SERVING, _SERVICE_UNKNOWN = 1, 2, 3
 
 
-async def check(call: Call, request: pb.Message) -> pb.Message:
+async def check(call: EtcdCall, request: pb.Message) -> pb.Message:
     if request.value:
         raise EtcdError(Code.NOT_FOUND, "unknown service")
     return Int32Value(value=await _status(call))
 
 
 async def watch(
-    call: Call, requests: AsyncIterator[pb.Message], send: Callable[[pb.Message], Awaitable[None]]
+    call: EtcdCall,
+    requests: AsyncIterator[pb.Message],
+    send: Callable[[pb.Message], Awaitable[None]],
 ) -> None:
     """Send the status, and then each change of it."""
     if (request := await anext(requests, None)) is None:
@@ -41,7 +43,7 @@ async def watch(
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _status(call: Call) -> int:
+async def _status(call: EtcdCall) -> int:
     return _NOT_SERVING if await call.service.problem() else _SERVING
 
 

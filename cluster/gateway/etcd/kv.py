@@ -8,7 +8,7 @@ from typing import Any, Final
 from cluster.core.machine.key_history.keys import as_text
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import EtcdError
 from cluster.gateway.etcd.key_reads import Found, KeyReads
 from tremula.errors import Malformed, Rejected
@@ -39,7 +39,7 @@ def key_value(row: Sequence[Any]) -> pb.Message:
     return pb.KeyValue(**_fields(row))
 
 
-async def range_(call: Call, request: pb.Message) -> pb.Message:
+async def range_(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Read a range. Hot path."""
     key = request.key
     if 0 < len(key) <= KEY_BYTES_MAX and len(request.ListFields()) == 1:  # it has no options
@@ -49,7 +49,7 @@ async def range_(call: Call, request: pb.Message) -> pb.Message:
     return await _read_pages(call, request)
 
 
-def _key_response(call: Call, found: Found) -> pb.Message:
+def _key_response(call: EtcdCall, found: Found) -> pb.Message:
     revision, term, row = found
     header = call.header_fields(revision, term)
     if row is None:
@@ -57,7 +57,7 @@ def _key_response(call: Call, found: Found) -> pb.Message:
     return pb.RangeResponse(header=header, kvs=[_fields(row)], count=1)
 
 
-async def _read_pages(call: Call, request: pb.Message) -> pb.Message:
+async def _read_pages(call: EtcdCall, request: pb.Message) -> pb.Message:
     options, attempts = _range_options(request), 0
     while True:
         revision, term, rows, more, count, following = await _read_page(call, request, options)
@@ -80,7 +80,7 @@ async def _read_pages(call: Call, request: pb.Message) -> pb.Message:
                 raise
 
 
-async def put(call: Call, request: pb.Message) -> pb.Message:
+async def put(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Write a key. Hot path.
 
     A plain put is the native one, so that concurrent calls reach the log as one series.
@@ -95,13 +95,13 @@ async def put(call: Call, request: pb.Message) -> pb.Message:
     return pb.PutResponse(header=header, prev_kv=previous and _fields(previous))
 
 
-async def delete_range(call: Call, request: pb.Message) -> pb.Message:
+async def delete_range(call: EtcdCall, request: pb.Message) -> pb.Message:
     arguments = [[], [_delete(request)]]
     revision, term, _, (result,) = await _write(call, request, "etcd.txn", arguments)
     return pb.DeleteRangeResponse(header=call.header(revision, term), **_deleted(result))
 
 
-async def txn(call: Call, request: pb.Message) -> pb.Message:
+async def txn(call: EtcdCall, request: pb.Message) -> pb.Message:
     arguments = _branches(request)
     try:
         revision, term, succeeded, results = await _write(call, request, "etcd.txn", arguments)
@@ -114,7 +114,7 @@ async def txn(call: Call, request: pb.Message) -> pb.Message:
     return pb.TxnResponse(header=call.header_fields(revision, term), **outcome)
 
 
-async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> pb.Message:
+async def _long_reads(call: EtcdCall, request: pb.Message, compares: list[Any]) -> pb.Message:
     """Serve a transaction whose ranges are too long for a log entry: decide its compares, and read
     the ranges in pages at that revision."""
     revision, term, succeeded, _ = await call.request("etcd.txn", [compares, []])
@@ -129,19 +129,21 @@ async def _long_reads(call: Call, request: pb.Message, compares: list[Any]) -> p
     return response
 
 
-async def compact(call: Call, request: pb.Message) -> pb.Message:
+async def compact(call: EtcdCall, request: pb.Message) -> pb.Message:
     revision, term = await call.request("etcd.compact", [request.revision])
     return pb.CompactionResponse(header=call.header(revision, term))
 
 
-def _read_page(call: Call, request: pb.Message, options: dict[str, Any] | None) -> Awaitable[Any]:
+def _read_page(
+    call: EtcdCall, request: pb.Message, options: dict[str, Any] | None
+) -> Awaitable[Any]:
     level = LOCAL if request.serializable else LINEARIZABLE
     if request.range_end or request.revision:
         return call.read_long("etcd.range", [request.key, request.range_end, options], level)
     return call.request("etcd.range", [request.key, b"", options, level])
 
 
-def _write(call: Call, request: pb.Message, name: str, arguments: list[Any]) -> Awaitable[Any]:
+def _write(call: EtcdCall, request: pb.Message, name: str, arguments: list[Any]) -> Awaitable[Any]:
     if call.reserved_bytes and request.ByteSize() > WRITE_BYTES_MAX:  # small ones reserve nothing
         raise EtcdError(*errors.REQUEST_TOO_LARGE)
     return call.request(name, arguments)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, EtcdError
 from tremula.errors import Malformed, partly_applied_if
 from tremula.limits.keys import LEASE_RENEW_IDS_MAX, TTL_MS_MAX
@@ -19,7 +19,7 @@ TTL_S_MAX: Final = 9_000_000_000
 """etcd's maximum. A TTL between 100 years and this is lowered to 100 years."""
 
 
-async def grant(call: Call, request: pb.Message) -> pb.Message:
+async def grant(call: EtcdCall, request: pb.Message) -> pb.Message:
     if request.TTL > TTL_S_MAX:
         raise EtcdError(*LEASE_TTL_TOO_LARGE)
     if request.ID < 0:
@@ -30,7 +30,7 @@ async def grant(call: Call, request: pb.Message) -> pb.Message:
         return pb.LeaseGrantResponse(header=await _header(call), ID=lease_id, TTL=ttl_s)
 
 
-async def revoke(call: Call, request: pb.Message) -> pb.Message:
+async def revoke(call: EtcdCall, request: pb.Message) -> pb.Message:
     if request.ID <= 0:
         raise EtcdError(*LEASE_NOT_FOUND)
     await call.request("lease.revoke", [request.ID])
@@ -38,7 +38,7 @@ async def revoke(call: Call, request: pb.Message) -> pb.Message:
         return pb.LeaseRevokeResponse(header=await _header(call))
 
 
-async def time_to_live(call: Call, request: pb.Message) -> pb.Message:
+async def time_to_live(call: EtcdCall, request: pb.Message) -> pb.Message:
     lease = await call.request("lease.get", [request.ID]) if request.ID > 0 else None
     response = pb.LeaseTimeToLiveResponse(header=await _header(call), ID=request.ID, TTL=-1)
     if lease is not None:
@@ -48,7 +48,7 @@ async def time_to_live(call: Call, request: pb.Message) -> pb.Message:
     return response
 
 
-async def leases(call: Call, request: pb.Message) -> pb.Message:
+async def leases(call: EtcdCall, request: pb.Message) -> pb.Message:
     response, after, more = pb.LeaseLeasesResponse(), 0, True
     while more:
         page, more = await call.request("lease.list", [after])
@@ -59,7 +59,9 @@ async def leases(call: Call, request: pb.Message) -> pb.Message:
 
 
 async def keep_alive(
-    call: Call, requests: AsyncIterator[pb.Message], send: Callable[[pb.Message], Awaitable[None]]
+    call: EtcdCall,
+    requests: AsyncIterator[pb.Message],
+    send: Callable[[pb.Message], Awaitable[None]],
 ) -> None:
     """Respond to renewals in order. Those that arrive during one operation share the next."""
     waiting: asyncio.Queue[int | Exception | None] = asyncio.Queue(LEASE_RENEW_IDS_MAX)
@@ -89,7 +91,7 @@ async def keep_alive(
         reader.cancel()
 
 
-async def _renew(call: Call, ids: list[int]) -> list[pb.Message]:
+async def _renew(call: EtcdCall, ids: list[int]) -> list[pb.Message]:
     """Renew leases. One that is gone is no error: its TTL is 0."""
     valid = [each for each in dict.fromkeys(ids) if each > 0]
     gone = set(await call.request("lease.renew", [valid])) if valid else ()
@@ -101,7 +103,7 @@ async def _renew(call: Call, ids: list[int]) -> list[pb.Message]:
     return [pb.LeaseKeepAliveResponse(header=header, ID=i, TTL=ttls_s.get(i, 0)) for i in ids]
 
 
-async def _header(call: Call) -> pb.Message:
+async def _header(call: EtcdCall) -> pb.Message:
     """Read the revision from the node that has just responded, so it covers that request."""
     status = await call.request("etcd.status", [LOCAL])
     return call.header(status["revision"], status["term"])

@@ -10,7 +10,7 @@ from typing import Any, Final
 from cluster.features.etcd.view import ClusterView
 from cluster.gateway.backend.service import Service
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import NO_LEADER, Code, EtcdError
 from tremula.errors import Malformed
 from tremula.protocol import LOCAL
@@ -27,7 +27,7 @@ _ONLY_NOSPACE: Final = (
 )
 
 
-async def member_list(call: Call, request: pb.Message) -> pb.Message:
+async def member_list(call: EtcdCall, request: pb.Message) -> pb.Message:
     """List the members. As in etcd, clients do this before they authenticate."""
     response = pb.MemberListResponse(header=call.header(0))
     for member in call.view.members.values():
@@ -38,7 +38,7 @@ async def member_list(call: Call, request: pb.Message) -> pb.Message:
     return response
 
 
-async def status(call: Call, request: pb.Message) -> pb.Message:
+async def status(call: EtcdCall, request: pb.Message) -> pb.Message:
     state, view = await call.request("etcd.status", [LOCAL]), call.view
     leader = view.members.get(view.leader or "")
     errors = [] if leader else [NO_LEADER[1]]
@@ -53,7 +53,7 @@ async def status(call: Call, request: pb.Message) -> pb.Message:
     )  # fmt: skip
 
 
-async def alarm(call: Call, request: pb.Message) -> pb.Message:
+async def alarm(call: EtcdCall, request: pb.Message) -> pb.Message:
     """List, set or clear alarms. That of a full disk clears only itself."""
     member_id, is_space = request.memberID, request.alarm == _NOSPACE
     state = await call.request("etcd.status", [])
@@ -75,7 +75,7 @@ async def alarm(call: Call, request: pb.Message) -> pb.Message:
     return pb.AlarmResponse(header=call.header(state["revision"], state["term"]), alarms=alarms)
 
 
-async def hash_kv(call: Call, request: pb.Message) -> pb.Message:
+async def hash_kv(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Hash this member's keys. As in etcd, that needs no quorum."""
     found = await call.read_long("etcd.hash", [max(request.revision, 0)], LOCAL)
     _require_own_node(call, found["node"])
@@ -83,12 +83,12 @@ async def hash_kv(call: Call, request: pb.Message) -> pb.Message:
     return pb.HashKVResponse(header=header, hash=found["hash"], compact_revision=floor)
 
 
-async def hash_(call: Call, request: pb.Message) -> pb.Message:
+async def hash_(call: EtcdCall, request: pb.Message) -> pb.Message:
     found = await hash_kv(call, pb.HashKVRequest())
     return pb.HashResponse(header=found.header, hash=found.hash)
 
 
-async def defragment(call: Call, request: pb.Message) -> pb.Message:
+async def defragment(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Defragment this member, which keeps serving, and respond when that is done."""
 
     async def progress(name: str) -> Any:
@@ -107,7 +107,7 @@ async def defragment(call: Call, request: pb.Message) -> pb.Message:
     return pb.DefragmentResponse()
 
 
-async def move_leader(call: Call, request: pb.Message) -> pb.Message:
+async def move_leader(call: EtcdCall, request: pb.Message) -> pb.Message:
     """Transfer the leadership. Unlike in etcd, any member accepts this."""
     view = call.view
     voters = {each.id: each.name for each in view.members.values() if each.role == "voter"}
@@ -142,7 +142,7 @@ async def _until_reported(is_reported: Callable[[], bool]) -> None:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _require_own_node(call: Call, name: str) -> None:
+def _require_own_node(call: EtcdCall, name: str) -> None:
     """Fail if another node has responded, as it does after the port has lost its own."""
     member = call.view.members.get(name)
     if member is None or member.id != call.view.member_id:

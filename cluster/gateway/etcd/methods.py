@@ -12,8 +12,9 @@ from cluster.gateway.etcd import messages as pb
 class Method(NamedTuple):
     """A gRPC method and its JSON paths.
 
-    A unary handler takes a `Call` and a request, and returns the response. A stream's handler takes
-    a `Call`, an asynchronous iterator of requests, and a coroutine function that sends a response.
+    A unary handler takes an `EtcdCall` and a request, and returns the response. A stream's handler
+    takes an `EtcdCall`, an asynchronous iterator of requests, and a coroutine function that sends a
+    response.
     """
 
     name: str

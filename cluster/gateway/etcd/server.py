@@ -27,8 +27,8 @@ from cluster.gateway.listener.certificate import ReloadingCertificate
 from cluster.gateway.listener.connections import (
     RETRY_AFTER_S,
     TOO_MANY,
-    Connection,
     ConnectionSlots,
+    GatewayConnection,
     protocols,
 )
 from cluster.gateway.listener.serving import Heartbeat, run_server
@@ -93,7 +93,7 @@ def _load_context(
     return context
 
 
-class _SharedConnection(Connection):
+class _SharedConnection(GatewayConnection):
     """A connection that speaks HTTP/1.1, unless its first bytes are those of HTTP/2."""
 
     application: Application

@@ -14,10 +14,10 @@ from time import monotonic
 from typing import Any, Final
 
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import EtcdCall
 from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, EtcdError
 from cluster.gateway.etcd.kv import key_value
-from cluster.gateway.etcd.watch_backlog import Backlog
+from cluster.gateway.etcd.watch_backlog import WatchBacklog
 from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, Forbidden, LimitExceeded, TremulaError
 from tremula.protocol import LOCAL
@@ -37,10 +37,10 @@ _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _TOO_SLOW: Final = "tremula: the watcher does not read its events; resume after the last one"
 _FORBIDDEN: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
-_BACKLOG: Final = Backlog()
+_BACKLOG: Final = WatchBacklog()
 
 
-async def watch(call: Call, requests: AsyncIterator[pb.Message], send: Send) -> None:
+async def watch(call: EtcdCall, requests: AsyncIterator[pb.Message], send: Send) -> None:
     """Serve a stream of watches. The end of the requests ends no watch."""
     session = _Session(call)
     reader = asyncio.create_task(session.read(requests))
@@ -56,7 +56,7 @@ async def watch(call: Call, requests: AsyncIterator[pb.Message], send: Send) -> 
 class _Session:
     """One call of Watch. It implements `Listener` and `Holder`."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: EtcdCall) -> None:
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._call = call
         self._watches: dict[int, Watch] = {}

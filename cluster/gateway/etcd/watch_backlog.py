@@ -26,7 +26,7 @@ class Holder(Protocol):
     def close_stalled(self) -> None: ...
 
 
-class Backlog:
+class WatchBacklog:
     """The unsent changes, by stream."""
 
     def __init__(self) -> None:

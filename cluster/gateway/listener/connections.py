@@ -124,7 +124,7 @@ class _CoalescingTransport:
             self._transport.write(data)
 
 
-class Connection(FramedProtocol):
+class GatewayConnection(FramedProtocol):
     """An HTTP connection."""
 
     slots: ConnectionSlots
@@ -158,7 +158,7 @@ class Socket(WebSocketsSansIOProtocol):
 
 
 def protocols(
-    slots: ConnectionSlots, http: type[Connection] = Connection
+    slots: ConnectionSlots, http: type[GatewayConnection] = GatewayConnection
 ) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
     """Return uvicorn's protocol classes for HTTP and WebSocket connections."""
     shared = {"slots": slots, "limits": slots.limits}

@@ -39,7 +39,7 @@ TYPES: Final = {
 }
 
 
-class Page(NamedTuple):
+class StaticFile(NamedTuple):
     """One file."""
 
     content: bytes
@@ -69,9 +69,9 @@ async def redirect_to_dashboard(_: Request) -> Response:
 
 
 @cache
-def pages() -> dict[str, Page]:
+def pages() -> dict[str, StaticFile]:
     """Return all files by their path below /ui/."""
-    found: dict[str, Page] = {}
+    found: dict[str, StaticFile] = {}
     folders = [("", files("cluster.gateway") / "ui")]
     while folders:
         head, folder = folders.pop()
@@ -84,11 +84,11 @@ def pages() -> dict[str, Page]:
 
 
 @cache
-def _manual_page(name: str) -> Page:
+def _manual_page(name: str) -> StaticFile:
     from cluster.gateway.pages.manual import render  # slow to import
 
     return make_page(render(name), TYPES[".html"])
 
 
-def make_page(content: bytes, kind: str) -> Page:
-    return Page(content, kind, f'"{hashlib.sha256(content).hexdigest()[:24]}"')
+def make_page(content: bytes, kind: str) -> StaticFile:
+    return StaticFile(content, kind, f'"{hashlib.sha256(content).hexdigest()[:24]}"')

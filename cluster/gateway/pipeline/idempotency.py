@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from cluster.gateway.protocol.headers import header
 from cluster.gateway.protocol.problems import problem
-from cluster.gateway.requests.route_call import Call
+from cluster.gateway.requests.route_call import RouteCall
 from cluster.gateway.routes.table import Route
 from tremula.client.connection.call import RESULT_FORGOTTEN
 from tremula.errors import Malformed, RetryRefused, UnknownRequest
@@ -29,7 +29,7 @@ _WITH_MESSAGE_ID: Final = ("publish", "emit")
 
 
 async def respond_once(
-    route: Route, call: Call, given: str, handle: Callable[[], Awaitable[Response]]
+    route: Route, call: RouteCall, given: str, handle: Callable[[], Awaitable[Response]]
 ) -> Response:
     """Handle a request whose header has the value `given`."""
     key, plain_client = _parse(given), call.client
@@ -63,7 +63,7 @@ def _parse(given: str) -> str:
     return key
 
 
-def _context(route: Route, call: Call) -> bytes:
+def _context(route: Route, call: RouteCall) -> bytes:
     """Digest what a retry must repeat. Other headers count where they become arguments."""
     conditions = [header(call.request, name) for name in (b"if-match", b"if-none-match")]
     head = route.method, route.path, sorted(call.path.items()), sorted(call.query.items())

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.gateway.backend.callers import Caller
+from cluster.gateway.backend.callers import GatewayCaller
 from cluster.gateway.backend.service import Service
 from cluster.gateway.protocol.bodies import JSON, dumps, parsed_bytes, plain
 from cluster.gateway.protocol.headers import headers_of, parse_query
@@ -34,10 +34,10 @@ INLINE_BODY_BYTES_MAX: Final = 32 * 1024
 """A JSON body up to this size is decoded on the event loop, in at most some 20 ms."""
 
 
-class Call(IncomingRequest):
+class RouteCall(IncomingRequest):
     """The parsed request, and the caller's client of the cluster."""
 
-    def __init__(self, request: Request, service: Service, caller: Caller) -> None:
+    def __init__(self, request: Request, service: Service, caller: GatewayCaller) -> None:
         super().__init__(request, service)
         self.caller = caller
         self.client = caller.client

@@ -7,7 +7,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import JSON, bytes_of
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from cluster.gateway.schemas.jobs import JobContent
 from tremula.errors import Malformed, TremulaError
 from tremula.jobs import options as job_options
@@ -15,7 +15,7 @@ from tremula.jobs import options as job_options
 _CONTENT: Final = JobContent.__annotations__.keys()
 
 
-async def submit(call: Call) -> Response:
+async def submit(call: RouteCall) -> Response:
     """`POST /queues/QUEUE/jobs`: `{"name": "send", "payload": {...}, "delay": "10m"}`."""
     arguments = await call.decode(_job_arguments, call.fields)
     job_id, is_new = await call.send_request("job.submit", call.path["queue"], *arguments)
@@ -34,7 +34,7 @@ def _job_arguments(fields: dict[str, Any]) -> list[Any]:
     return [name, payload, content_type, fields.get("headers"), options]
 
 
-async def define_queue(call: Call) -> Response:
+async def define_queue(call: RouteCall) -> Response:
     """`PUT /queues/QUEUE`: change only the given options, such as `{"rate": "100/1m"}`."""
     try:
         options = await call.decode(job_options.parse_queue_options, call.fields)
@@ -48,14 +48,14 @@ async def define_queue(call: Call) -> Response:
     return json_response(await call.keep_for_retries(queue))
 
 
-async def define_group(call: Call) -> Response:
+async def define_group(call: RouteCall) -> Response:
     """`PUT /groups/GROUP`: `{"pattern": "orders.>", "mode": "competing"}`."""
     fields = {name: value for name, value in call.fields.items() if value is not None}
     floor = await call.client.group(call.path["group"]).create(**fields)
     return json_response({"floor": floor})
 
 
-async def redrive(call: Call) -> Response:
+async def redrive(call: RouteCall) -> Response:
     """`POST /groups/GROUP/redrive`: `{"revisions": [5, 8]}`."""
     group = call.client.group(call.path["group"])
     done = await group.redrive(call.fields["revisions"], force=bool(call.fields.get("force")))

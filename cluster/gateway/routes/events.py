@@ -9,13 +9,13 @@ from starlette.responses import Response
 
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.arguments import number
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from cluster.gateway.schemas import SearchFilter
 from tremula.client.api.results import event_from_wire
 from tremula.client.asyncio import AsyncioSubscription
 
 
-async def publish(call: Call) -> Response:
+async def publish(call: RouteCall) -> Response:
     """`POST /topics/TOPIC`: the body is the payload."""
     headers, topic, body = call.request.headers, call.path["topic"], call.body
     options = {
@@ -36,7 +36,7 @@ async def publish(call: Call) -> Response:
     return json_response({"revision": revision}, status=201)
 
 
-async def page(call: Call) -> Response:
+async def page(call: RouteCall) -> Response:
     """`GET /events?after=R&pattern=P&wait=30`: return the next events and the next position."""
     after, pattern, limit = (
         call.count("after", 0) or 0,
@@ -72,7 +72,7 @@ async def _wait_for_event(
         closed.cancel()
 
 
-async def search(call: Call) -> Response:
+async def search(call: RouteCall) -> Response:
     """`GET /events/search`: search for events by their fields."""
     wanted = {
         name: call.count(name) if name.endswith(("revision", "_ms")) else call.query[name]
@@ -89,7 +89,7 @@ async def search(call: Call) -> Response:
     return await _respond_with_rows(call, rows, cursor=cursor, newest=newest)
 
 
-async def trace(call: Call) -> Response:
+async def trace(call: RouteCall) -> Response:
     """`GET /traces/ID`: return the events with a correlation id."""
     identifier = _identifier(call.path["correlation_id"])
     rows, more = await call.send_request(
@@ -98,7 +98,7 @@ async def trace(call: Call) -> Response:
     return await _respond_with_rows(call, rows, more=more)
 
 
-async def get_event(call: Call) -> Response:
+async def get_event(call: RouteCall) -> Response:
     """`GET /events/REVISION`."""
     revision = call.revision()
     event = await call.client.event(revision, level=call.level)
@@ -108,7 +108,7 @@ async def get_event(call: Call) -> Response:
     return await call.respond_with_events(event, [event])
 
 
-async def dead_letter(call: Call) -> Response:
+async def dead_letter(call: RouteCall) -> Response:
     """`GET /groups/GROUP/letters/REVISION`: return a dead letter, with its event if it is
     stored."""
     found = dict(
@@ -119,7 +119,7 @@ async def dead_letter(call: Call) -> Response:
     return await call.respond_with_events({**found, "event": event}, [event] if event else [])
 
 
-async def topics(call: Call) -> Response:
+async def topics(call: RouteCall) -> Response:
     """`GET /topics`."""
     arguments = [call.query.get("after"), call.count("limit"), call.level]
     rows, more = await call.send_request("topics.list", *arguments)
@@ -135,6 +135,8 @@ def _identifier(text: str) -> int | str:
         return text
 
 
-async def _respond_with_rows(call: Call, rows: list[list[object]], **fields: object) -> Response:
+async def _respond_with_rows(
+    call: RouteCall, rows: list[list[object]], **fields: object
+) -> Response:
     events = [event_from_wire(row) for row in rows]
     return await call.respond_with_events({"events": events, **fields}, events)

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from typing_extensions import TypedDict
 
 from cluster.gateway.protocol.problems import problem
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.events.calls import DECLINED
 from tremula.requests.types.base import Count, Doc
 from tremula.runtime.api.exceptions import Decline
@@ -30,7 +30,7 @@ class Called(TypedDict):
     result_encoding: NotRequired[Annotated[Literal["utf-8", "base64"], Doc("Only for bytes.")]]
 
 
-async def call_hook(call: Call) -> Response:
+async def call_hook(call: RouteCall) -> Response:
     """`POST /handlers/HANDLER/call`: the body is the payload."""
     content_type = call.request.headers.get("content-type")
     try:

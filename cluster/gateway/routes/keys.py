@@ -14,7 +14,7 @@ from cluster.gateway.protocol.headers import header
 from cluster.gateway.protocol.preconditions import Preconditions, Tags, conditional, read_status
 from cluster.gateway.protocol.problems import problem
 from cluster.gateway.requests.arguments import arguments_of, effects_of
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.effects import lease_id
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.protocol import INTEGER_MAX, prefix_range
@@ -29,13 +29,13 @@ ABSENT: Final = 0
 _REVISION: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 
 
-def key_of(call: Call) -> str:
+def key_of(call: RouteCall) -> str:
     """Return the key from the path, or from `?key=`, which survives proxies that normalize
     paths."""
     return call.query[KEY_PARAMETER] if KEY_PARAMETER in call.query else call.path[KEY_PARAMETER]
 
 
-async def read(call: Call) -> Response:
+async def read(call: RouteCall) -> Response:
     """`GET /kv/KEY`: return a value, or without a key a page of keys."""
     if not call.path.get(KEY_PARAMETER) and KEY_PARAMETER not in call.query:
         return conditional(call.request, await _page(call))
@@ -54,7 +54,7 @@ async def read(call: Call) -> Response:
     return Response(value, headers=headers, media_type=BYTES)
 
 
-async def write(call: Call) -> Response:
+async def write(call: RouteCall) -> Response:
     """`PUT /kv/KEY`: the body is the value."""
     key = key_of(call)
     lease = lease_id(call.query["lease"]) if "lease" in call.query else None
@@ -68,7 +68,7 @@ async def write(call: Call) -> Response:
     return json_response({"revision": revision}, {"ETag": f'"{revision}"'})
 
 
-async def delete(call: Call) -> Response:
+async def delete(call: RouteCall) -> Response:
     """`DELETE /kv/KEY`."""
     key = key_of(call)
     try:
@@ -78,7 +78,7 @@ async def delete(call: Call) -> Response:
     return json_response({"revision": revision or None, "existed": bool(revision)})
 
 
-async def increment(call: Call) -> Response:
+async def increment(call: RouteCall) -> Response:
     """`POST /increment`: `{"key": "visits", "amount": 2}`."""
     key, amount = call.fields["key"], call.fields.get("amount")
     expiry = arguments_of("increment", call.fields)[2:]
@@ -86,7 +86,7 @@ async def increment(call: Call) -> Response:
     return json_response({"value": int(row[1]), "revision": row[3]})
 
 
-async def transact(call: Call) -> Response:
+async def transact(call: RouteCall) -> Response:
     """`POST /txn`: `{"if": [{"key": "a", "revision": 7}], "then": [effect], "else": []}`."""
     compares, then, otherwise = await call.decode(_txn_arguments, call.fields)
     succeeded, results = await call.send_request("txn", compares, then, otherwise)
@@ -118,7 +118,7 @@ def _compares(given: dict[str, Any]) -> Iterator[list[Any]]:
         yield [given["key"], "mod_revision", "=", given.get("revision", 0)]
 
 
-async def _page(call: Call) -> Response:
+async def _page(call: RouteCall) -> Response:
     start, end = prefix_range(call.query.get("prefix", ""))
     rows, more, revision = await call.send_request(
         "range", start, end, call.count("limit"), call.query.get("after"), call.flag("keys_only"),
@@ -146,7 +146,7 @@ def _key_fields(
 
 
 async def _change(
-    call: Call, name: str, key: str, *arguments: Any, last: tuple[Any, ...] = ()
+    call: RouteCall, name: str, key: str, *arguments: Any, last: tuple[Any, ...] = ()
 ) -> Any:
     """Apply `put` or `delete` if the preconditions hold, atomically. Hot path.
 
@@ -199,7 +199,7 @@ def _mismatch(key: str) -> Rejected:
     return Rejected("revision_mismatch", f'key "{key}" does not meet the precondition')
 
 
-async def _explain_mismatch(call: Call, key: str, error: Rejected) -> Response:
+async def _explain_mismatch(call: RouteCall, key: str, error: Rejected) -> Response:
     """Respond to a failed conditional write with the key's current revision."""
     if error.code != "revision_mismatch":
         raise error

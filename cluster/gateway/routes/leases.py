@@ -7,14 +7,14 @@ from typing import Any
 
 from starlette.responses import Response
 
-from cluster.gateway.requests.route_call import PREFIX, Call, json_response
+from cluster.gateway.requests.route_call import PREFIX, RouteCall, json_response
 from tremula.client.api.leases.lease import unknown_lease
 from tremula.client.api.leases.requests import ttl_of
 from tremula.client.effects import lease_id
 from tremula.values.lease_ids import format_lease_id
 
 
-async def grant(call: Call) -> Response:
+async def grant(call: RouteCall) -> Response:
     """`POST /leases`: `{"ttl": "10s"}`."""
     ttl_ms = ttl_of(call.fields.get("ttl"), call.fields.get("ttl_ms"))
     name = format_lease_id(await call.client.leases.grant(ttl_ms=ttl_ms, id=call.fields.get("id")))
@@ -22,7 +22,7 @@ async def grant(call: Call) -> Response:
     return json_response({"id": name, "ttl_ms": ttl_ms}, headers, HTTPStatus.CREATED)
 
 
-async def renew(call: Call) -> Response:
+async def renew(call: RouteCall) -> Response:
     """`POST /leases/ID/renew`."""
     renewed = lease_id(call.path["id"])
     if await call.client.leases.renew(renewed):
@@ -30,23 +30,23 @@ async def renew(call: Call) -> Response:
     return json_response({"id": format_lease_id(renewed)})
 
 
-async def renew_many(call: Call) -> Response:
+async def renew_many(call: RouteCall) -> Response:
     """`POST /leases/renew`: `{"ids": [...]}`."""
     gone = await call.client.leases.renew(*call.fields["ids"])
     return json_response({"gone": [format_lease_id(each) for each in gone]})
 
 
-async def revoke(call: Call) -> Response:
+async def revoke(call: RouteCall) -> Response:
     """`DELETE /leases/ID`."""
     return json_response({"deleted": await call.client.leases.revoke(call.path["id"])})
 
 
-async def read(call: Call) -> Response:
+async def read(call: RouteCall) -> Response:
     """`GET /leases/ID`."""
     return json_response(_with_hex_id(await call.client.leases.info(call.path["id"])))
 
 
-async def page(call: Call) -> Response:
+async def page(call: RouteCall) -> Response:
     """`GET /leases?after=ID`."""
     after = lease_id(call.query["after"]) if "after" in call.query else None
     leases, more = await call.send_request("lease.list", after, call.count("limit"), call.level)

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import bytes_of, text_of
 from cluster.gateway.protocol.headers import ENDS_AT_EOF
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.locks import Contender, LockOptions
 from tremula.client.effects import lease_id
 from tremula.client.facades.asyncio_coordination import AsyncioHeldLock, AsyncioLock
@@ -22,7 +22,7 @@ from tremula.errors import Malformed, Stopping, partly_applied_if
 from tremula.values.lease_ids import format_lease_id
 
 
-async def acquire(call: Call) -> Response:
+async def acquire(call: RouteCall) -> Response:
     """`POST /locks/NAME`: the gateway renews the lease during the wait, and then the caller."""
     name, fields = call.path["name"], call.fields
     value = bytes_of(fields, "value") if "value" in fields else b""
@@ -49,7 +49,7 @@ async def acquire(call: Call) -> Response:
     )
 
 
-async def _wait(call: Call, lock: AsyncioLock) -> AsyncioHeldLock:
+async def _wait(call: RouteCall, lock: AsyncioLock) -> AsyncioHeldLock:
     """Acquire a lock, but leave its queue if the caller disconnects or the gateway stops."""
     call.request.scope[ENDS_AT_EOF] = True
     acquiring = asyncio.ensure_future(lock.acquire())
@@ -67,20 +67,20 @@ async def _wait(call: Call, lock: AsyncioLock) -> AsyncioHeldLock:
     raise Stopping() if call.service.closing.is_set() else ClientDisconnect()
 
 
-async def watch(call: Call) -> Response:
+async def watch(call: RouteCall) -> Response:
     """`GET /contenders?key=NAME/LEASE&token=7&state=waiting&wait=30`."""
     arguments = call.query["key"], call.count("token"), call.query["state"]
     return json_response({"state": await call.poll("lock.wait", *arguments)})
 
 
-async def release(call: Call) -> Response:
+async def release(call: RouteCall) -> Response:
     """`DELETE /locks/NAME?lease=ID`."""
     key = f"{call.path['name']}/{lease_id(call.query['lease']):x}"
     was_holder, _ = await call.send_request("lock.release", key, True)
     return json_response({"released": was_holder})
 
 
-async def read(call: Call) -> Response:
+async def read(call: RouteCall) -> Response:
     """`GET /locks/NAME`."""
     rows, after, revision = await call.send_request(
         "lock.get", call.path["name"], call.count("after"), call.count("limit"), call.level

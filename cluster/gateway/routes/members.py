@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.errors import Rejected
 
 
-async def health(call: Call) -> Response:
+async def health(call: RouteCall) -> Response:
     """`GET /members/health`."""
     return json_response(await call.send_request("member.health"))
 
 
-async def ok_to_stop(call: Call) -> Response:
+async def ok_to_stop(call: RouteCall) -> Response:
     """`GET /members/NAME/ok-to-stop`: the status is the answer, as in `curl --fail`."""
     health = await call.send_request("member.health", [call.path["name"]])
     if not health["ok_to_stop"]:

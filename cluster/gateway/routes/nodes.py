@@ -26,13 +26,13 @@ from cluster.features.support.diagnosis import (
     handler_list_arguments,
 )
 from cluster.gateway.backend.trio_guest import SameThreadClient, receive_on_loop
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from hooks.attempts.activity import merge_activity
 from hooks.control.stage import merge
 from tremula.client import ClientOptions, Endpoint, open_trio_client
 from tremula.client.asyncio import AsyncioClient
 from tremula.client.facades.lifetime import Lifetime
-from tremula.client.facades.portal import Host, Portal
+from tremula.client.facades.portal import Portal, TrioStarter
 from tremula.errors import Rejected, TremulaError
 from tremula.net.address import Address, parse_address
 from tremula.net.dialer import Dialer, Session
@@ -89,7 +89,7 @@ class Nodes:
         self._tls = tls
         # Not the default executor: admitting a new caller needs a thread of that one.
         self._threads = ThreadPoolExecutor(NODE_QUERIES_MAX, "node queries")
-        self.host: Host | None = None  # until the event loop runs and can host the clients
+        self.host: TrioStarter | None = None  # until the event loop runs and can host the clients
 
     def update(self, names: Names) -> None:
         """Replace the list of nodes for new clients."""
@@ -116,7 +116,9 @@ class Nodes:
         _ = lifetime.portal  # start it now
         return SameThreadClient(lifetime, lambda client: client)
 
-    async def query_nodes(self, call: Call, *requests: NodeRequest) -> dict[Endpoint, NodeResults]:
+    async def query_nodes(
+        self, call: RouteCall, *requests: NodeRequest
+    ) -> dict[Endpoint, NodeResults]:
         """Send requests to all members, or to the configured nodes if the members are unknown."""
         queried: dict[Endpoint, str | None] = {}
         try:
@@ -163,7 +165,7 @@ class Nodes:
         return found
 
 
-async def _needs_members(call: Call, requests: Sequence[NodeRequest]) -> bool:
+async def _needs_members(call: RouteCall, requests: Sequence[NodeRequest]) -> bool:
     """Return False for a caller that may query its own handlers, but not list the members."""
     if not all(REQUESTS[name].for_deployer for name, _ in requests):
         return True
@@ -171,7 +173,7 @@ async def _needs_members(call: Call, requests: Sequence[NodeRequest]) -> bool:
     return "observe" in actions or "handlers.manage" not in actions
 
 
-async def health(call: Call) -> Response:
+async def health(call: RouteCall) -> Response:
     """`GET /health`."""
     results = await _nodes(call).query_nodes(call, ("status", ()), ("doctor.node", ()))
     rows = [_row(endpoint, each["status"]) for endpoint, each in results.items()]
@@ -184,7 +186,7 @@ async def health(call: Call) -> Response:
     )
 
 
-async def history(call: Call) -> Response:
+async def history(call: RouteCall) -> Response:
     """`GET /handlers/HANDLER/history`: return the attempts of all nodes, newest first."""
     limit = min(call.count("limit") or ATTEMPTS_MAX, ATTEMPTS_MAX)
     name = call.path["handler"]
@@ -197,7 +199,7 @@ async def history(call: Call) -> Response:
     return json_response({"handler": name, "attempts": attempts[:limit], **fields})
 
 
-async def explain(call: Call) -> Response:
+async def explain(call: RouteCall) -> Response:
     """`GET /events/REVISION/handlers`: return what `cluster hook explain` shows."""
     query = {"revision": call.revision()}
     reached, queried = await _query_all(call, "hooks.explain", query)
@@ -208,7 +210,9 @@ async def explain(call: Call) -> Response:
     return json_response(fields)
 
 
-async def _query_all(call: Call, name: str, *arguments: Any) -> tuple[list[dict[str, Any]], int]:
+async def _query_all(
+    call: RouteCall, name: str, *arguments: Any
+) -> tuple[list[dict[str, Any]], int]:
     """Return the results of the nodes that respond, and the number of nodes queried.
 
     Raise an error of a node if none responds.
@@ -222,7 +226,7 @@ async def _query_all(call: Call, name: str, *arguments: Any) -> tuple[list[dict[
     return reached, len(results)
 
 
-def _nodes(call: Call) -> Nodes:
+def _nodes(call: RouteCall) -> Nodes:
     nodes: Nodes = call.request.app.state.nodes
     return nodes
 
@@ -232,7 +236,7 @@ def _row(endpoint: Endpoint, status: Any) -> dict[str, Any]:
     return {"endpoint": str(Address(*endpoint)), **fields}
 
 
-async def _handlers(call: Call) -> list[Finding]:
+async def _handlers(call: RouteCall) -> list[Finding]:
     try:
         settings = await call.send_request("hooks.settings")
         rows = await call.send_request("hooks.list", *handler_list_arguments(settings))

@@ -11,7 +11,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.events.request_reply import REPLY_MARGIN_MS
 from tremula.effects import REPLY_MS
 from tremula.errors import Malformed, Timeout, TremulaError
@@ -19,7 +19,7 @@ from tremula.errors import Malformed, Timeout, TremulaError
 WAIT_MS_MIN: Final = 250  # the wait of a request without `wait`
 
 
-async def send_request(call: Call) -> Response:
+async def send_request(call: RouteCall) -> Response:
     """`POST /requests/TOPIC`: the body is the payload."""
     headers, body = call.request.headers, call.body
     wait_ms = (call.count("wait", 0) or 0) * 1_000
@@ -42,20 +42,20 @@ async def send_request(call: Call) -> Response:
     return json_response({"id": request_id, "reply": None}, status=202)
 
 
-async def fetch(call: Call) -> Response:
+async def fetch(call: RouteCall) -> Response:
     """`GET /requests/ID`: wait for the reply."""
     wait_ms = (call.count("wait", 0) or 0) * 1_000
     return await _reply(call, call.number("id"), max(wait_ms, WAIT_MS_MIN))
 
 
-async def respond(call: Call) -> Response:
+async def respond(call: RouteCall) -> Response:
     """`POST /requests/ID/reply`: the body is the reply."""
     body, content_type = call.body, call.request.headers.get("content-type")
     accepted = await call.client.respond(call.number("id"), body, content_type=content_type)
     return json_response({"accepted": accepted})
 
 
-async def _reply(call: Call, request_id: int, timeout_ms: int) -> Response:
+async def _reply(call: RouteCall, request_id: int, timeout_ms: int) -> Response:
     """Wait for a reply. It is kept for a retry, because the response may get lost."""
     try:
         reply = await call.client.reply(request_id, keep=True, timeout_ms=timeout_ms)

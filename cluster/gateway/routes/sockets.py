@@ -15,7 +15,7 @@ from typing import Any, Final
 from starlette.status import WS_1011_INTERNAL_ERROR
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from cluster.gateway.backend.callers import SUBPROTOCOL, Caller
+from cluster.gateway.backend.callers import SUBPROTOCOL, GatewayCaller
 from cluster.gateway.backend.service import Service
 from cluster.gateway.protocol.bodies import dumps, loads
 from cluster.gateway.routes.streams import error_fields, messages, subscribe
@@ -28,7 +28,7 @@ _FIELDS: Final = ("id", "pattern", "after")
 class Socket:
     """One connection."""
 
-    def __init__(self, websocket: WebSocket, service: Service, caller: Caller) -> None:
+    def __init__(self, websocket: WebSocket, service: Service, caller: GatewayCaller) -> None:
         self._websocket = websocket
         self._service = service
         self._client = caller.client

@@ -18,7 +18,7 @@ from starlette.responses import Response, StreamingResponse
 from cluster.gateway.backend.service import Service
 from cluster.gateway.protocol.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.requests.arguments import number
-from cluster.gateway.requests.route_call import Call, decode_body
+from cluster.gateway.requests.route_call import RouteCall, decode_body
 from tremula.client.api.results import Event
 from tremula.client.asyncio import AsyncioClient, AsyncioSubscription
 from tremula.errors import (
@@ -48,7 +48,7 @@ _MARKED_ID: Final = re.compile(r"0[0-9]")
 """The id of such an error event. With a leading zero it is still the same number to any client."""
 
 
-async def stream(call: Call) -> Response:
+async def stream(call: RouteCall) -> Response:
     """`GET /events/stream`: stream new events, or those after a revision."""
     last_id = call.request.headers.get("last-event-id", "")
     after = last_id or call.query.get("after")
@@ -82,7 +82,7 @@ async def stream(call: Call) -> Response:
     return StreamingResponse(lines, 200, HEADERS, kind)
 
 
-async def _check_start(call: Call, pattern: str, after: int | None) -> None:
+async def _check_start(call: RouteCall, pattern: str, after: int | None) -> None:
     """Raise the error that the stream would end with at once, while it can set the status."""
     first = INTEGER_MAX if after is None else after + 1
     kept_from: int | None = await call.caller.check("events.kept", first, pattern, LOCAL)

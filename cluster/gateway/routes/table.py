@@ -18,7 +18,7 @@ from cluster.core.api.validation import fields_of
 from cluster.gateway import schemas as t
 from cluster.gateway import webhooks
 from cluster.gateway.requests.arguments import json_fields
-from cluster.gateway.requests.route_call import Call
+from cluster.gateway.requests.route_call import RouteCall
 from cluster.gateway.routes import (
     definitions,
     events,
@@ -49,7 +49,9 @@ class Route:
 
     method: str
     path: str
-    handler: Callable[[Call], Awaitable[Response]] | str  # a function, or the name of a request
+    handler: (
+        Callable[[RouteCall], Awaitable[Response]] | str
+    )  # a function, or the name of a request
     example: str  # arguments for `curl`; a word in capitals is a value from an earlier response
     description: str = ""  # the summary, if the description of the request does not fit
     request_name: str = ""  # the request that the function sends

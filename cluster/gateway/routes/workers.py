@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import bytes_of, dumps_field, event_of, parsed_bytes
 from cluster.gateway.requests.arguments import effects_of, number
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from tremula.client.api.results import Event, event_from_wire
 from tremula.errors import Malformed, Rejected, TremulaError
 from tremula.events.topics import validate_name
@@ -30,7 +30,7 @@ RESPONSE_MARGIN_MS: Final = 5_000
 LOST_MS: Final = 1_000  # the timeout for reading the count of lost events
 
 
-async def fetch(call: Call) -> Response:
+async def fetch(call: RouteCall) -> Response:
     """Lease the events that are due, waiting for some if there are none."""
     fields = call.fields
     group, member = _group(call), fields["member"]
@@ -57,7 +57,7 @@ async def fetch(call: Call) -> Response:
     return await call.convert(size, _fetch_response, lease, items, events, lost)
 
 
-async def settle(call: Call) -> Response:
+async def settle(call: RouteCall) -> Response:
     """Acknowledge fetched events."""
     settlements, effects = await call.decode(_settlements, call.fields["answers"])
     refused = await call.send_request(
@@ -67,7 +67,7 @@ async def settle(call: Call) -> Response:
     return json_response({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
 
 
-async def report_progress(call: Call) -> Response:
+async def report_progress(call: RouteCall) -> Response:
     """Record the progress of a fetched job."""
     fields = call.fields
     note = [*_receipt(fields["receipt"]), fields.get("percent"), fields.get("text") or ""]
@@ -75,7 +75,7 @@ async def report_progress(call: Call) -> Response:
     return json_response({"is_active": is_active})
 
 
-async def _lost_events(call: Call, group: str) -> int:
+async def _lost_events(call: RouteCall, group: str) -> int:
     if group.startswith(QUEUE_PREFIX):
         return 0
     try:
@@ -94,7 +94,7 @@ def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
     return settlements, effects
 
 
-def _group(call: Call) -> str:
+def _group(call: RouteCall) -> str:
     queue = call.path.get("queue")
     return call.path["group"] if queue is None else QUEUE_PREFIX + queue
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from cluster.gateway.protocol.bodies import JSON, dumps_field
-from cluster.gateway.requests.route_call import Call, json_response
+from cluster.gateway.requests.route_call import RouteCall, json_response
 from cluster.gateway.routes import definitions
 from tremula.events.event import Event
 from tremula.workflows.starting import UNIQUE
 
 
-async def start(call: Call) -> Response:
+async def start(call: RouteCall) -> Response:
     """`POST /queues/QUEUE/runs`: `{"name": "fulfil", "id": "42", "input": {...}}`."""
     fields = call.fields
     payload = await call.decode(dumps_field, fields.pop("input", None))
@@ -23,14 +23,14 @@ async def start(call: Call) -> Response:
     return await definitions.submit(call)
 
 
-async def signal(call: Call) -> Response:
+async def signal(call: RouteCall) -> Response:
     """`POST /queues/QUEUE/runs/RUN/signals`: `{"name": "approve", "value": true}`."""
     value = await call.decode(dumps_field, call.fields.get("value"))
     arguments = call.path["queue"], call.fields["name"], value, JSON, None, _run(call)
     return json_response({"id": await call.send_request("workflow.signal", *arguments)})
 
 
-async def timeline(call: Call) -> Response:
+async def timeline(call: RouteCall) -> Response:
     """`GET /queues/QUEUE/runs/RUN`: return a page of the journal."""
     run = await call.send_request("workflow.show", call.path["queue"], _run(call), *_page(call))
     received = [entry for entry in run["entries"] if entry["event"]]
@@ -39,15 +39,15 @@ async def timeline(call: Call) -> Response:
     return await call.respond_with_events(run, [entry["event"] for entry in received])
 
 
-async def children(call: Call) -> Response:
+async def children(call: RouteCall) -> Response:
     """`GET /queues/QUEUE/runs/RUN/children/NUMBER`: return a page of an entry's children."""
     entry = call.path["queue"], _run(call), call.number("number")
     return json_response(await call.send_request("workflow.children", *entry, *_page(call)))
 
 
-def _run(call: Call) -> int | str:
+def _run(call: RouteCall) -> int | str:
     return call.number("run") if call.path["run"].isdigit() else call.path["run"]
 
 
-def _page(call: Call) -> tuple[object, ...]:
+def _page(call: RouteCall) -> tuple[object, ...]:
     return call.count("after"), call.count("limit"), call.level

@@ -7,7 +7,7 @@ module supplies them, and knows those that are still in flight on this node.
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from hooks.execution.events.partition import Item, PartitionWork, State
+from hooks.execution.events.partition import Item, ItemState, PartitionWork
 from pubsub.group_state.failed_changes import SUPERSEDED_ERROR, FailedChange
 from tremula.events.addressing import KEY_CHANGES
 from tremula.runtime.api.delivery import Delivery
@@ -37,7 +37,9 @@ class KeyChanges:
     def forget_settled(self) -> None:
         """Drop the changes that are no longer waiting for a checkpoint."""
         handled = self._handled.items()
-        self._handled = {item: change for item, change in handled if item.state is State.FINISHED}
+        self._handled = {
+            item: change for item, change in handled if item.state is ItemState.FINISHED
+        }
 
     def check_redrive(self, delivery: Delivery, partition: PartitionWork) -> Failed | None:
         """Return a failure that makes a superseded change a dead letter again, or None."""

@@ -30,7 +30,7 @@ from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
 
 
-class State(Enum):
+class ItemState(Enum):
     QUEUED = "queued"
     READY = "ready"
     HELD = "held"
@@ -123,7 +123,7 @@ class Item:
         self.key = key  # the ordering key
         self.size_bytes = delivery.event.size_bytes
         self.partition = partition
-        self.state = State.QUEUED
+        self.state = ItemState.QUEUED
         self.attempt = 1 if delivery.fact is None else 1 + delivery.failures  # running or next
         self.stop: Callable[[], None] | None = None  # stops the running attempt
         self.effects: tuple[Effect, ...] = ()
@@ -164,7 +164,7 @@ class Item:
         return self.guard is not None and not self.guard.is_current()
 
     def finish(self) -> None:
-        self.state = State.FINISHED
+        self.state = ItemState.FINISHED
         self.delivery = None
 
     def execution_row(self) -> list[object]:
@@ -181,7 +181,7 @@ class Item:
         return dead_letter
 
 
-_UNSTARTED = frozenset((State.QUEUED, State.READY, State.HELD))
+_UNSTARTED = frozenset((ItemState.QUEUED, ItemState.READY, ItemState.HELD))
 
 
 class PendingRecord(NamedTuple):
@@ -231,7 +231,7 @@ class PartitionWork(OwnedPartition):
         self.folded_to = 0  # the mark of that fold
         # A former owner's completions beyond that fold. Only reading on can fold them.
         self.unreached = 0
-        self.attempt_records: dict[attempt_log.Key, PendingRecord] = {}  # oldest first
+        self.attempt_records: dict[attempt_log.AttemptKey, PendingRecord] = {}  # oldest first
         self.bytes = 0  # the size of the unfinished events
 
     @property
@@ -318,7 +318,7 @@ class PartitionWork(OwnedPartition):
             del self.failed_keys[item.delivery.order_key]
             self.scanned = item.revision if self.reading else min(self.scanned, item.revision)
             self.reading = False
-        item.state = State.QUEUED
+        item.state = ItemState.QUEUED
         item.effects, item.effects_bytes = (), 0
         item.error = item.took_ms = item.traceparent = None
         item.skipped, item.others = False, ()
@@ -338,7 +338,7 @@ class PartitionWork(OwnedPartition):
                 continue
             self._end_snooze(key)
             for item in list(queue):
-                if item.state is not State.RUNNING:
+                if item.state is not ItemState.RUNNING:
                     self._drop(item)
                     queue.remove(item)
             if not queue:
@@ -346,9 +346,9 @@ class PartitionWork(OwnedPartition):
 
     def drop_all(self) -> list[Item]:
         """Drop all events. Return the running ones, which the caller must stop."""
-        running = [item for item in self.open.values() if item.state is State.RUNNING]
+        running = [item for item in self.open.values() if item.state is ItemState.RUNNING]
         for item in self.open.values():
-            item.state = State.GONE
+            item.state = ItemState.GONE
         return running
 
     def forget_running(self, item: Item) -> None:
@@ -392,7 +392,7 @@ class PartitionWork(OwnedPartition):
         self.scanned = scanned
 
     def _drop(self, item: Item) -> None:
-        item.state = State.GONE
+        item.state = ItemState.GONE
         del self.open[item.revision]
         self.unfinished -= 1
         self.bytes -= item.size_bytes

@@ -69,7 +69,7 @@ class Selection:
         """Like `select`, for the filter alone. An event on which it fails is wanted, and fails."""
         if (decision := self._decide_filter(definition, delivery)) is None:
             return None
-        if decision.kind is not routing.Verdict.ERROR:
+        if decision.kind is not routing.RoutingVerdict.ERROR:
             metrics.filtered += not decision.matches
             return _WANTED if decision.matches else _SKIPPED
         metrics.filter_failures += 1

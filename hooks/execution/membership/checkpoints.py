@@ -12,7 +12,7 @@ from hooks.attempts.history import History
 from hooks.execution.membership.lane import Lane
 from hooks.execution.work.folding import on_folded
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Checkpoint, Progress
+from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import key_feeds
@@ -138,7 +138,7 @@ class Checkpoints:
         return found
 
     def _confirm(
-        self, progress: Progress, checkpoint: Checkpoint, refused: Sequence[tuple[int, str]]
+        self, progress: HandlerProgress, checkpoint: Checkpoint, refused: Sequence[tuple[int, str]]
     ) -> None:
         handler = progress.work.definition.name
         retried = KEY_RETRIED if progress.work.definition.keys is not None else None

@@ -15,10 +15,10 @@ from enum import Enum
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.events.partition import Item, State
+from hooks.execution.events.partition import Item, ItemState
 from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from pubsub.groups import Assignment
 
 SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
@@ -37,7 +37,7 @@ class Membership(Enum):
 class Lane:
     """One handler on one node."""
 
-    def __init__(self, placement: Placement, work: HandlerWork, progress: Progress) -> None:
+    def __init__(self, placement: Placement, work: HandlerWork, progress: HandlerProgress) -> None:
         self.placement = placement
         self.work = work
         self.progress = progress
@@ -119,7 +119,7 @@ class Lane:
             item
             for partition in self.work.partitions.values()
             for item in partition.open.values()
-            if item.state is State.RUNNING
+            if item.state is ItemState.RUNNING
         ]
 
     def owned(self, assignments: Iterable[Assignment]) -> list[Assignment]:

@@ -25,7 +25,7 @@ from hooks.execution.membership.roster import (
 from hooks.execution.membership.session import RESIDENT_JOINS_MAX, MemberSession
 from hooks.execution.reading.reader import EventReader
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.routing import view_warning
@@ -251,7 +251,7 @@ class Lanes:
         )
         work.retry_times.recorded_age_ms = partial(self._port.failing_for_ms, placement.group)
         work.metrics = self._history.metrics_of(placement.definition.name)
-        lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
+        lane = Lane(placement, work, HandlerProgress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane
         lane.is_on_demand = is_on_demand
         if not is_on_demand:

@@ -27,7 +27,7 @@ from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
-from pubsub.consumer_groups.sleeping import Status
+from pubsub.consumer_groups.sleeping import SleepStatus
 from pubsub.history import is_paused
 from tremula.groups.assignment import rendezvous
 
@@ -195,7 +195,7 @@ class OnDemandLanes:
                     self._wanted[each.name] = None
         return bool(awake)
 
-    def _should_share(self, group: Status, completed: int, nodes: list[str]) -> bool:
+    def _should_share(self, group: SleepStatus, completed: int, nodes: list[str]) -> bool:
         """Return whether to join a group because it is busy, or because its members are slow."""
         port, slow = self._port, self._port.slow_nodes()
         if port.node in slow:
@@ -247,7 +247,7 @@ class OnDemandLanes:
         return placed if placed.is_member and placed.group == group_name(webhook.id) else None
 
 
-def _needs_member(status: Status | None, may_share: bool) -> bool:
+def _needs_member(status: SleepStatus | None, may_share: bool) -> bool:
     if status is None or not status.is_awake or status.is_stopped:
         return False
     return may_share or not status.has_members

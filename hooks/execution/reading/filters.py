@@ -7,11 +7,11 @@ import trio
 
 from hooks import routing
 from hooks.conditions.condition import ConditionFailed
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.conditions.variables import TooCostly
 from hooks.configuration.definition import HandlerDefinition
-from hooks.routing import Decision, Verdict
+from hooks.routing import Decision, RoutingVerdict
 from tremula.runtime.api.delivery import Delivery
 
 RESULTS_KEPT_MAX: Final = 4_096  # decisions that handlers will come back to; the oldest are dropped
@@ -69,7 +69,7 @@ class Filters:
             del self._results[next(iter(self._results))]
 
     async def _evaluate(self, definition: HandlerDefinition, delivery: Delivery) -> None:
-        evaluation = Evaluation(Kind.CONDITION, str(definition.filter), delivery)
+        evaluation = Evaluation(EvaluationKind.CONDITION, str(definition.filter), delivery)
         await self._evaluator.evaluate(evaluation)
         self._cache(definition, delivery, routing.decision_of(definition, evaluation.result))
         self.waiting.remove(definition.name)
@@ -94,7 +94,7 @@ class Router:
         decision = routing.decide_topic(definition, delivery, publish_topics)
         if definition.filter is None or not decision.matches:
             return decision
-        evaluation = Evaluation(Kind.CONDITION, definition.filter, delivery)
+        evaluation = Evaluation(EvaluationKind.CONDITION, definition.filter, delivery)
         await self._evaluate(evaluation)
         return routing.decision_of(definition, evaluation.result)
 
@@ -102,9 +102,12 @@ class Router:
         self, definition: HandlerDefinition, delivery: Delivery, decision: Decision
     ) -> list[tuple[str, bool | str]]:
         """Return the result of each clause of a handler's filter, if the event got that far."""
-        if definition.filter is None or decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED):
+        if definition.filter is None or decision.kind in (
+            RoutingVerdict.PATTERN,
+            RoutingVerdict.NOT_PUBLISHED,
+        ):
             return []
-        evaluation = Evaluation(Kind.CLAUSES, definition.filter, delivery)
+        evaluation = Evaluation(EvaluationKind.CLAUSES, definition.filter, delivery)
         await self._evaluate(evaluation)
         return [] if isinstance(evaluation.result, ConditionFailed) else list(evaluation.result)
 

@@ -14,7 +14,7 @@ from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
-from hooks.execution.events.partition import Item, PendingRecord, State
+from hooks.execution.events.partition import Item, ItemState, PendingRecord
 from hooks.execution.running.running_series import RunningSeries
 from hooks.execution.running.slots import Slot, Slots
 from hooks.execution.scheduling.start_queue import Blocked
@@ -247,7 +247,7 @@ class Attempts:
                 self._record_failure(items, attempt, outcome, started_ms, now_ms)
             work.end(items, outcome, now_ms, port.random(), took_ms)
             if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
-                is_retried = items[0].state is State.WAITING
+                is_retried = items[0].state is ItemState.WAITING
                 retry_ms = wall_ms + items[0].due_ms - started_ms if is_retried else None
                 self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed) and attempt.delivery.logs_failure(attempt.number):
@@ -313,7 +313,7 @@ class Attempts:
         """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
         pending = item.partition.attempt_records
         # The last attempt at an event is always kept: `unsettled_events_max` bounds those.
-        is_dropped = len(pending) >= DELIVERIES_KEPT_MAX and item.state is not State.FINISHED
+        is_dropped = len(pending) >= DELIVERIES_KEPT_MAX and item.state is not ItemState.FINISHED
         if isinstance(outcome, Postponed) or is_dropped:
             return
         details, response_body = outcome.exchange or ({}, None)
@@ -325,7 +325,7 @@ class Attempts:
         # A resend starts again with attempt 1, possibly in the same millisecond as the delivery
         # before it. The cluster would ignore its record as a repetition.
         connection, handler = self._port.connection, attempt.handler.name
-        key = attempt_log.Key(attempt.delivery.event.revision, attempt.number, wall_ms)
+        key = attempt_log.AttemptKey(attempt.delivery.event.revision, attempt.number, wall_ms)
         while key in pending or attempt_log.contains(connection, handler, key):
             key = key._replace(started_ms=key.started_ms + 1)
         size = _RECORD_OVERHEAD_BYTES + len(repr(details)) + len(response_body or b"")

@@ -16,11 +16,11 @@ import apsw
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
-from hooks.execution.events.partition import Item, State
+from hooks.execution.events.partition import Item, ItemState
 from hooks.execution.events.selection import DecideFilter
 from hooks.execution.membership.roster import ActiveConfig
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.routing import Verdict, decide_topic
+from hooks.routing import RoutingVerdict, decide_topic
 from pubsub import groups
 from tremula.groups.assignment import partition_of
 from tremula.runtime.api.delivery import Delivery
@@ -82,7 +82,7 @@ class Predecessors:
             return True
         if definition.filter is not None:
             decision = self._decide_filter(definition, delivery)
-            if decision is None or decision.kind is Verdict.FILTER:
+            if decision is None or decision.kind is RoutingVerdict.FILTER:
                 return decision is not None
         work = self._works.get(definition.name)
         known = None if work is None else is_done(work, delivery)
@@ -131,7 +131,7 @@ def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
     if (item := partition.open.get(revision)) is not None:
         # A batch's effects are stored on its newest event, and a kept event may run again.
         may_have_effects = item.effects or item.kept or work.definition.batch_max > 1
-        return item.state is State.FINISHED and not may_have_effects
+        return item.state is ItemState.FINISHED and not may_have_effects
     if revision <= partition.floor or revision in partition.completed_above:
         return True
     return revision <= work.position_of(partition)

@@ -11,7 +11,7 @@ from tremula.runtime.calls.outcomes import Outcome, Succeeded
 
 
 class RunningSeries:
-    """Implements `Series`."""
+    """Implements `AttemptSeries`."""
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ incomplete batch is therefore *filling*: it waits for the next slices.
 from collections.abc import Callable
 from typing import Final
 
-from hooks.execution.events.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
 
 FILL_MS: Final = 1_000
 """The longest that a batch is filling, because a backlog may have no more of its partition."""
@@ -26,7 +26,7 @@ def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[
     """
     found: list[Item] = []
     for queue in partition.queues.values():
-        if queue[0].state is not State.READY and not is_waiting_for_batch(queue[0]):
+        if queue[0].state is not ItemState.READY and not is_waiting_for_batch(queue[0]):
             continue
         for item in queue:
             if not is_batchable(item) or not may_start(item):
@@ -38,7 +38,7 @@ def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[
 
 def is_waiting_for_batch(item: Item) -> bool:
     """Return whether an event is held until its batch is full."""
-    return item.state is State.HELD and item.held is HoldReason.BATCH
+    return item.state is ItemState.HELD and item.held is HoldReason.BATCH
 
 
 def due_ms(batch: list[Item], wait_ms: int) -> int | None:

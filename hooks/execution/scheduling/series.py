@@ -12,7 +12,7 @@ from itertools import islice, takewhile, zip_longest
 from typing import Final
 
 from hooks.attempts import spans
-from hooks.execution.events.partition import Item, State
+from hooks.execution.events.partition import Item, ItemState
 from tremula.runtime.calls.series import SERIES_BYTES_MAX, SERIES_MS_MAX
 
 SERIES_EVENTS_MAX: Final = 64
@@ -55,7 +55,7 @@ def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool)
             bytes_left -= item.size_bytes
             if bytes_left < 0:
                 break
-            item.state = State.RUNNING
+            item.state = ItemState.RUNNING
             taken.append(item)
         if not taken:
             break
@@ -68,7 +68,7 @@ def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool)
 
 def _next_ready(ready: deque[Item]) -> Item | None:
     """Return the next ready event, unless it has already waited in vain behind another key."""
-    while ready and ready[0].state is not State.READY:
+    while ready and ready[0].state is not ItemState.READY:
         ready.popleft()
     return ready[0] if ready and not ready[0].was_returned else None
 

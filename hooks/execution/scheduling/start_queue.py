@@ -12,7 +12,7 @@ from typing import Final
 
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.events.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
 from hooks.execution.scheduling import batches
 from hooks.execution.scheduling.shaping import Shaping, shaping
 from hooks.limits import HookLimits
@@ -52,7 +52,7 @@ class StartQueue:
         self.shaping = shaping(definition, self._limits, self._partitions, self.shaping)
         self.set_owned(owned)
         for _, _, item in sorted(self._timers, key=lambda entry: entry[:2]):
-            if item.state is State.HELD:  # the new policy may not hold it
+            if item.state is ItemState.HELD:  # the new policy may not hold it
                 item.timer_id = 0
                 self.make_ready(item)
         self.sweep()
@@ -77,7 +77,7 @@ class StartQueue:
 
     def make_ready(self, item: Item, first: bool = False) -> None:
         """Queue an event to start as soon as a slot is free. Hot path."""
-        item.state = State.READY
+        item.state = ItemState.READY
         if first:
             self.ready.appendleft(item)
         else:
@@ -85,7 +85,7 @@ class StartQueue:
 
     def hold(self, item: Item, reason: HoldReason) -> None:
         """Take an event out of the ready queue, until the caller makes it ready again."""
-        item.state, item.held, item.due_ms, item.timer_id = State.HELD, reason, 0, 0
+        item.state, item.held, item.due_ms, item.timer_id = ItemState.HELD, reason, 0, 0
         while item in self.ready:
             self.ready.remove(item)
 
@@ -98,10 +98,10 @@ class StartQueue:
         """Check the events again that wait for a commit."""
         held, self._uncommitted = self._uncommitted, []
         for item in reversed(held):
-            if item.state is State.HELD and item.held is HoldReason.COMMIT:
+            if item.state is ItemState.HELD and item.held is HoldReason.COMMIT:
                 self.make_ready(item, first=True)
 
-    def delay(self, item: Item, state: State, due_ms: int) -> None:
+    def delay(self, item: Item, state: ItemState, due_ms: int) -> None:
         """Delay an event until `due_ms`."""
         self._last_timer_id += 1
         item.state, item.due_ms, item.timer_id = state, due_ms, self._last_timer_id
@@ -131,9 +131,9 @@ class StartQueue:
             if item.partition.is_quiet:
                 item.partition.forget_running(item)
             elif item.is_first:
-                self.delay(item, State.WAITING, due_ms)
+                self.delay(item, ItemState.WAITING, due_ms)
             else:
-                item.state = State.QUEUED
+                item.state = ItemState.QUEUED
 
     def wake(self, now_ms: int) -> list[Item]:
         """Make due events ready. Return those whose filter must be evaluated again."""
@@ -154,7 +154,7 @@ class StartQueue:
                 heappush(self._timers, (min(item.due_ms, now_ms + _CANCEL_POLL_MS), timer_id, item))
         for _ in range(min(len(self._blocked), self._limits.after_checks_max)):
             item = self._blocked.popleft()
-            if item.state is State.HELD:
+            if item.state is ItemState.HELD:
                 woken.append(item)
         # Probes take turns, or one bad event would keep the breaker open for all others.
         is_first = self.shaping is None or not self.shaping.is_tripped
@@ -195,7 +195,7 @@ class StartQueue:
         ready = self.ready
         while ready:
             item = ready.popleft()
-            if item.state is State.READY:
+            if item.state is ItemState.READY:
                 return self._start([item])
         return ()
 
@@ -206,11 +206,11 @@ class StartQueue:
         self._timers_kept = len(self._timers)
         while self._filling:
             self.ready.extend(self._filling.popitem()[1])
-        for queue, state in ((self.ready, State.READY), (self._blocked, State.HELD)):
+        for queue, state in ((self.ready, ItemState.READY), (self._blocked, ItemState.HELD)):
             left = [item for item in queue if item.state is state]
             queue.clear()
             queue.extend(left)
-        self._arrived = [item for item in self._arrived if item.state is not State.GONE]
+        self._arrived = [item for item in self._arrived if item.state is not ItemState.GONE]
 
     def _note_arrivals(self, now_ms: int) -> None:
         for item in self._arrived:
@@ -224,7 +224,7 @@ class StartQueue:
         self._note_arrivals(now_ms)
         while ready:
             item = ready[0]
-            if item.state is not State.READY:
+            if item.state is not ItemState.READY:
                 ready.popleft()
                 continue
             if item.failure is not None:  # the handler will not run, so shaping does not apply
@@ -250,11 +250,21 @@ class StartQueue:
     def _is_held(self, item: Item, now_ms: int, blocked: Blocked | None) -> bool:
         if blocked is not None and blocked(item):
             self.metrics.held_by_after += item.held is not HoldReason.AFTER
-            item.state, item.held, item.due_ms, item.timer_id = State.HELD, HoldReason.AFTER, 0, 0
+            item.state, item.held, item.due_ms, item.timer_id = (
+                ItemState.HELD,
+                HoldReason.AFTER,
+                0,
+                0,
+            )
             self._blocked.append(item)
             return True
         if self.awaits_commit is not None and self.awaits_commit(item):
-            item.state, item.held, item.due_ms, item.timer_id = State.HELD, HoldReason.COMMIT, 0, 0
+            item.state, item.held, item.due_ms, item.timer_id = (
+                ItemState.HELD,
+                HoldReason.COMMIT,
+                0,
+                0,
+            )
             self._uncommitted.append(item)
             return True
         hold = None if self.shaping is None else self.shaping.event_hold(item, now_ms)
@@ -264,7 +274,7 @@ class StartQueue:
         self.metrics.throttled += held is HoldReason.THROTTLE
         self.metrics.rate_limited += held is HoldReason.KEY_RATE
         item.held = held
-        self.delay(item, State.HELD, due_ms)
+        self.delay(item, ItemState.HELD, due_ms)
         return True
 
     def _gather(self, head: Item, now_ms: int, blocked: Blocked | None) -> list[Item]:
@@ -288,7 +298,7 @@ class StartQueue:
             due_ms = batches.due_ms(batch, self.definition.batch_wait_ms)
             if due_ms is not None and due_ms > now_ms:
                 head.held = HoldReason.BATCH
-                self.delay(head, State.HELD, due_ms)
+                self.delay(head, ItemState.HELD, due_ms)
                 partition.batch_head = head
                 return []
         if head not in batch:  # older events filled the batch
@@ -308,7 +318,7 @@ class StartQueue:
     def _start(self, items: list[Item]) -> list[Item]:
         metrics = self.metrics
         for item in items:
-            item.state = State.RUNNING
+            item.state = ItemState.RUNNING
         metrics.attempts += 1
         metrics.retries += items[-1].attempt > 1
         return items
@@ -322,4 +332,4 @@ class StartQueue:
 def _is_live_timer(entry: tuple[int, int, Item]) -> bool:
     """Return whether a heap entry is still valid. Its event may have started or been dropped."""
     _, timer_id, item = entry
-    return item.timer_id == timer_id and item.state in (State.WAITING, State.HELD)
+    return item.timer_id == timer_id and item.state in (ItemState.WAITING, ItemState.HELD)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 
-from hooks.execution.events.partition import Item, PartitionWork, State
+from hooks.execution.events.partition import Item, ItemState, PartitionWork
 from hooks.execution.scheduling.start_queue import StartQueue
 from hooks.execution.transactions import conditional_writes
 from hooks.execution.transactions.reruns import STARVING_FROM, STUCK_FROM, Reruns, is_slow, is_stuck
@@ -184,7 +184,7 @@ class Transactions:
     def on_rejected(self, item: Item, code: str, reason: str, now_ms: int) -> None:
         """Handle the first event of a chain that the cluster has not completed."""
         chain = self.uncommitted.chain_of(item)
-        if item.state is not State.FINISHED or chain is None:  # its partition was lost
+        if item.state is not ItemState.FINISHED or chain is None:  # its partition was lost
             return
         later = chain.tentative[chain.tentative.index(item) :]
         for each in later:
@@ -206,7 +206,7 @@ class Transactions:
         self.uncommitted.rebuild(self._finished)
         self.update()
         self._starts.release_committed()
-        for item in [each for each in self.losers if each.state is State.GONE]:
+        for item in [each for each in self.losers if each.state is ItemState.GONE]:
             del self.losers[item]
             self._reruns.on_gone(item)
 
@@ -227,21 +227,21 @@ class Transactions:
         if is_slow(loser):  # its runs are far enough apart
             backoffs = 0
         for item in items:
-            item.state = State.QUEUED
+            item.state = ItemState.QUEUED
         firsts = []
         for key in dict.fromkeys(item.key for item in items):
             queue = loser.partition.queues[key]
             for item in queue:
-                if item.state is State.RUNNING:
+                if item.state is ItemState.RUNNING:
                     item.is_stale = True
                 else:
-                    item.state = State.QUEUED
+                    item.state = ItemState.QUEUED
             firsts.append(queue[0])
         for first in firsts:  # only now, because resuming may drop the events of any key
             first.conflict, first.due_ms = reason, now_ms + _backoff_ms(backoffs)
             first.conflicts = max(first.conflicts, loser.conflicts)
             self.losers.setdefault(first, 0)
-            if first.state is not State.GONE:
+            if first.state is not ItemState.GONE:
                 self._set_aside(first)
                 self._resume(first)
 
@@ -256,7 +256,7 @@ class Transactions:
     def put_back_stale(self, item: Item) -> None:
         """Queue an event whose attempt did not count, because one before it runs again."""
         item.is_stale = False
-        item.state = State.QUEUED
+        item.state = ItemState.QUEUED
         self._resume(item.partition.queues[item.key][0])
 
     def _resume(self, first: Item) -> None:
@@ -269,7 +269,7 @@ class Transactions:
         elif first.failure is not None:  # waking it would replace that with its filter's decision
             self._starts.make_ready(first)
         else:
-            self._starts.delay(first, State.WAITING, first.due_ms)
+            self._starts.delay(first, ItemState.WAITING, first.due_ms)
 
 
 def _note_run(items: Sequence[Item], took_ms: int) -> None:

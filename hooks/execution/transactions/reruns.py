@@ -17,7 +17,7 @@ from collections.abc import Collection
 from operator import attrgetter
 from typing import Final
 
-from hooks.execution.events.partition import HoldReason, Item, State
+from hooks.execution.events.partition import HoldReason, Item, ItemState
 from hooks.execution.scheduling.start_queue import StartQueue
 from tremula.limits.keys import WRITE_DELAY_MS_MAX
 
@@ -26,7 +26,7 @@ STUCK_FROM: Final = 12  # only a writer outside of transactions causes so many
 _SLOW_FROM_MS: Final = 100  # of a run, for which the other events do not wait
 _WAIT_MS_MAX: Final = 250  # for which they wait without the commit of a starving event
 _TURN_RUNS: Final = 4  # of a stuck event; as many as a reservation lasts
-_IN_TURN: Final = (State.READY, State.RUNNING, State.FINISHED)
+_IN_TURN: Final = (ItemState.READY, ItemState.RUNNING, ItemState.FINISHED)
 
 
 def is_stuck(item: Item) -> bool:
@@ -60,7 +60,7 @@ class Reruns:
         """Return whether an attempt may start. If an event starves, the oldest loser goes first."""
         if self._starts.has_snoozed:
             self._take_turns(losers, now_ms)
-        is_alone = self._alone is not None and self._alone.state is State.RUNNING
+        is_alone = self._alone is not None and self._alone.state is ItemState.RUNNING
         starving = [each for each in losers if each.conflicts >= STARVING_FROM]
         if not is_alone and not any(map(_may_run_alone, starving)):
             return True
@@ -71,7 +71,7 @@ class Reruns:
             each.is_isolated = is_overdue
         if is_overdue:
             return True
-        isolated = sum(each.is_isolated and each.state is State.RUNNING for each in losers)
+        isolated = sum(each.is_isolated and each.state is ItemState.RUNNING for each in losers)
         if is_alone or running > isolated or has_uncommitted:
             return False
         ready = sorted(filter(_may_run_alone, losers), key=attrgetter("revision"))
@@ -94,7 +94,7 @@ class Reruns:
         waiting.sort(key=lambda each: (each.stuck_runs // _TURN_RUNS, each.revision))
         slots = self._starts.definition.concurrency // 2
         for item in waiting:
-            if item.state is State.READY:
+            if item.state is ItemState.READY:
                 self._starts.hold(item, HoldReason.STUCK)
             has_slot = len(self._in_turn) < max(slots, 1) and not self._has_rival(item)
             if has_slot or item.deadline_ms <= now_ms:  # an expired call ends without a run
@@ -116,9 +116,9 @@ class Reruns:
 
 
 def _may_run_alone(item: Item) -> bool:
-    return item.state is State.READY and not is_stuck(item)
+    return item.state is ItemState.READY and not is_stuck(item)
 
 
 def _wants_turn(item: Item) -> bool:
-    is_held = item.state is State.HELD and item.held is HoldReason.STUCK
-    return is_held or (item.state is State.READY and is_stuck(item))
+    is_held = item.state is ItemState.HELD and item.held is HoldReason.STUCK
+    return is_held or (item.state is ItemState.READY and is_stuck(item))

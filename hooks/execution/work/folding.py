@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from hooks.configuration.terms import OrderBy
 from hooks.execution.events.partition import PartitionWork
 from hooks.execution.work.handler_work import HandlerWork
-from pubsub.group_state.inheritance import Fold, Position, slot_of
+from pubsub.group_state.inheritance import Fold, GroupPosition, slot_of
 
 
 def must_fold(work: HandlerWork, partition: PartitionWork) -> bool:
@@ -33,7 +33,9 @@ def fold_of(work: HandlerWork, partition: PartitionWork) -> Fold:
     return Fold(partition.number, mark, {item.revision: slot_of(item.key) for item in unconfirmed})
 
 
-def on_folded(work: HandlerWork, folds: Mapping[PartitionWork, Fold], inherited: Position) -> None:
+def on_folded(
+    work: HandlerWork, folds: Mapping[PartitionWork, Fold], inherited: GroupPosition
+) -> None:
     """Switch to the position that the cluster has stored after a checkpoint with these folds."""
     work.inherited = inherited
     for partition, sent in folds.items():

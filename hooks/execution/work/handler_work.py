@@ -27,7 +27,7 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
 from hooks.execution.events import guards
 from hooks.execution.events.key_changes import KeyChanges
-from hooks.execution.events.partition import HoldReason, Item, PartitionWork, State
+from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
 from hooks.execution.scheduling import retry, series, suspects
 from hooks.execution.scheduling.start_queue import Blocked, StartQueue
@@ -320,8 +320,8 @@ class HandlerWork:
         ):
             return ()
         ready = self._starts.ready
-        while ready and (ready[0].state is not State.READY or ready[0].is_obsolete):
-            if (item := ready.popleft()).state is State.READY:
+        while ready and (ready[0].state is not ItemState.READY or ready[0].is_obsolete):
+            if (item := ready.popleft()).state is ItemState.READY:
                 self._finish([item], now_ms)
         items = self._starts.take(now_ms, blocked)
         if items:
@@ -380,7 +380,7 @@ class HandlerWork:
             hold_handler_ms = outcome.hold_handler_ms if isinstance(outcome, Failed) else None
             failed = isinstance(outcome, Failed)
             self.metrics.breaker_opened += shaped.end(newest, failed, now_ms, hold_handler_ms)
-        if newest.state is State.GONE:
+        if newest.state is ItemState.GONE:
             return
         if not isinstance(outcome, Failed):
             if outcome.key_flags != newest.key_flags:
@@ -445,7 +445,7 @@ class HandlerWork:
 
     def _put_back(self, items: Sequence[Item]) -> None:
         for item in reversed(items):
-            if item.state is State.GONE:
+            if item.state is ItemState.GONE:
                 continue
             if item.is_stale:
                 self.transactions.put_back_stale(item)
@@ -454,7 +454,7 @@ class HandlerWork:
             elif item.is_first:
                 self._starts.make_ready(item, first=True)
             else:
-                item.state = State.QUEUED
+                item.state = ItemState.QUEUED
 
     def snooze_key(self, item: Item) -> None:
         """See `StartQueue.snooze`."""
@@ -462,7 +462,7 @@ class HandlerWork:
 
     def forget_settled(self) -> None:
         """Drop the finished events that are checkpointed or were lost with their partition."""
-        unsettled = [item for item in self.finished if item.state is State.FINISHED]
+        unsettled = [item for item in self.finished if item.state is ItemState.FINISHED]
         self.finished.clear()
         self.finished.extend(unsettled)
         self.transactions.on_settled()
@@ -517,7 +517,7 @@ class HandlerWork:
         assert item.delivery is not None
         verdict = self.selection.apply_filter(self.definition, item.delivery, self.metrics)
         if verdict is None:
-            self._starts.delay(item, State.WAITING, now_ms + FILTER_POLL_MS)
+            self._starts.delay(item, ItemState.WAITING, now_ms + FILTER_POLL_MS)
             return
         is_wanted, item.failure = verdict
         if is_wanted:
@@ -571,7 +571,7 @@ class HandlerWork:
         items[0].was_snoozed = True
         if self._starts.shaping is not None:
             self._starts.shaping.cancel(items[-1])
-        if items[-1].state is not State.GONE:
+        if items[-1].state is not ItemState.GONE:
             for item in items:
                 item.alone |= self.definition.keys is not None  # or one key would hold its batch
                 self._starts.snooze(item)
@@ -592,5 +592,5 @@ class HandlerWork:
             self.finished_since_ms = now_ms
         for item in items:
             next_item = item.partition.finish(item)
-            if next_item is not None and next_item.state is State.QUEUED:
+            if next_item is not None and next_item.state is ItemState.QUEUED:
                 self._starts.make_ready(next_item)

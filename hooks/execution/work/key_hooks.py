@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgpack
 
 from hooks.configuration.terms import OrderBy
-from hooks.execution.events.partition import Item, PartitionWork, State
+from hooks.execution.events.partition import Item, ItemState, PartitionWork
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import KEY_OUTAGE_FAILURES, KEY_OUTAGE_RETRY_RATE
 from hooks.ports import ClusterPort
@@ -144,9 +144,11 @@ class KeyFeed:
     def _count_finished(self, now_ms: int) -> None:
         """Slow down while all retries fail, which means an outage."""
         for item in self._retries:
-            if item.state in (State.FINISHED, State.GONE):
+            if item.state in (ItemState.FINISHED, ItemState.GONE):
                 self._failures = self._failures + 1 if item.error else 0
-        self._retries = [i for i in self._retries if i.state in (State.READY, State.RUNNING)]
+        self._retries = [
+            i for i in self._retries if i.state in (ItemState.READY, ItemState.RUNNING)
+        ]
         if self._failures >= KEY_OUTAGE_FAILURES:
             self._paused_until_ms = now_ms + 1000 * self._failures // KEY_OUTAGE_RETRY_RATE
             self._failures = 0
@@ -217,7 +219,7 @@ class KeyFeed:
                 item = partition.queues[key][0]
                 if item in before:
                     self.work.snooze_key(item)
-                elif item.state is not State.READY:
+                elif item.state is not ItemState.READY:
                     self._first_events.add(item)
 
 

@@ -18,7 +18,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from hooks.execution.events.partition import Item, PartitionWork, State
+from hooks.execution.events.partition import Item, ItemState, PartitionWork
 from hooks.execution.work.folding import fold_of, must_fold
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
@@ -45,7 +45,7 @@ class Checkpoint:
     folds: dict[PartitionWork, Fold]
 
 
-class Progress:
+class HandlerProgress:
     """Turns the finished events of a `HandlerWork` into checkpoints."""
 
     def __init__(self, work: HandlerWork, limits: HookLimits, now_ms: int) -> None:
@@ -170,9 +170,9 @@ class Progress:
         for item in sent.items:
             skipped += item.skipped
             dead_letters += item.error is not None and not item.skipped
-            if item.state is State.FINISHED:
+            if item.state is ItemState.FINISHED:
                 revisions.setdefault(item.partition.number, []).append(item.revision)
-                item.state = State.GONE
+                item.state = ItemState.GONE
         for partition, floor in sent.floors:
             if work.partitions.get(partition.number) is partition:  # otherwise it was lost
                 partition.settle(floor, revisions.get(partition.number, ()))
@@ -318,7 +318,7 @@ class Progress:
     def _releasable(self) -> bool:
         return any(
             partition.releasing
-            and all(item.state is State.FINISHED for item in partition.open.values())
+            and all(item.state is ItemState.FINISHED for item in partition.open.values())
             for partition in self.work.partitions.values()
         )
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from hooks.execution.events.partition import PartitionWork, State
+from hooks.execution.events.partition import ItemState, PartitionWork
 from hooks.execution.work.folding import must_fold
 from hooks.execution.work.handler_work import HandlerWork
 
@@ -24,7 +24,7 @@ def is_stalled(work: HandlerWork, partition: PartitionWork) -> bool:
     elif work.buffer.can_resume(partition):
         return False
     heads = [queue[0] for each in full for queue in each.queues.values()]
-    is_idle = all(head.state is State.WAITING for head in heads)
+    is_idle = all(head.state is ItemState.WAITING for head in heads)
     return is_idle and any(head.was_snoozed for head in heads)
 
 

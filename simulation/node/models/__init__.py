@@ -25,7 +25,7 @@ from tremula.values.rejection import Rejection
 
 
 @dataclass(slots=True)
-class Step:
+class AppliedStep:
     """One applied operation. A retry that got its session's cached result is not a step."""
 
     name: str
@@ -38,7 +38,7 @@ class Step:
     causation_id: int | str | None
     result: Any = None
     revision: int = 0  # the last one before it
-    nested: list[Step] = field(default_factory=list)
+    nested: list[AppliedStep] = field(default_factory=list)
     events: Sequence[Event] = ()  # of an outermost step: its own and those of nested steps
     applied_s: float = 0.0  # of an outermost step: when a node first applied it
 
@@ -47,7 +47,7 @@ class Step:
         """The error code, if the operation was refused."""
         return self.result.code if isinstance(self.result, Rejection) else None
 
-    def units(self) -> Iterator[list[Step]]:
+    def units(self) -> Iterator[list[AppliedStep]]:
         """Group the nested steps into the effects of one event, job or slot each."""
         units = groupby(self.nested, lambda step: (step.correlation_id, step.causation_id))
         return (list(steps) for _, steps in units)
@@ -56,7 +56,7 @@ class Step:
 class Model(Protocol):
     """The expected behavior of one feature."""
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """Check an outermost step and the state after it; raise Violation if either is wrong."""
 
 
@@ -87,7 +87,7 @@ class Replica(Machine):
         super().__init__(connection)
         self._archive = archive
         self._models = models
-        self._running: list[Step] = []
+        self._running: list[AppliedStep] = []
 
     def _run(self, name: str, args: Any) -> Any:
         if not self._models or name == "veto.override":  # the operation inside it is the step
@@ -95,7 +95,7 @@ class Replica(Machine):
         apply, revision = self._apply, self._apply.revision
         clocks = (apply.steady_ms, apply.elapsed_ms, apply.wall_ms)
         modelled_name, modelled_args = as_settle(name, args)
-        step = Step(modelled_name, modelled_args, *clocks, *expand_meta(apply.meta)[:3])
+        step = AppliedStep(modelled_name, modelled_args, *clocks, *expand_meta(apply.meta)[:3])
         step.revision = revision
         self._running.append(step)
         step.result = super()._run(name, args)

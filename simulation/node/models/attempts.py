@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import apsw
 
-from simulation.node.models import Step, expect
+from simulation.node.models import AppliedStep, expect
 from simulation.violation import Violation
 
 SNOOZE_MS: Final = 300
@@ -25,7 +25,7 @@ If that happens this often, and the real outcome is never reported, it is a bug 
 
 
 @dataclass(slots=True, eq=False)
-class Run:
+class FunctionRun:
     """One call of a job's function."""
 
     queue: str
@@ -43,17 +43,17 @@ class AttemptsModel:
 
     def __init__(self, queues: Iterable[str]) -> None:
         self._groups = [f"job.{queue}" for queue in queues]
-        self._runs: dict[tuple[int, int], Run] = {}  # by job and token
+        self._runs: dict[tuple[int, int], FunctionRun] = {}  # by job and token
         self._fetched: dict[tuple[int, int], tuple[int, int]] = {}  # (attempt, steady_ms)
         self._cancelled: set[int] = set()
         self._as_expected: Counter[tuple[str, str, bool]] = Counter()  # (queue, outcome, matched)
 
-    def add(self, run: Run) -> None:
+    def add(self, run: FunctionRun) -> None:
         """Record that a function was called."""
         if self._runs.setdefault((run.job, run.token), run) is not run:
             raise Violation(f"job {run.job} ran twice for one delivery")
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.name == "job.cancel":
             self._cancelled.update(step.args[1])
@@ -75,7 +75,7 @@ class AttemptsModel:
                 raise Violation(f"queue {queue} never received the outcome {outcome!r}")
 
     def _check_settlement(
-        self, step: Step, job: int, token: int, verdict: str, argument: Any
+        self, step: AppliedStep, job: int, token: int, verdict: str, argument: Any
     ) -> None:
         run, (attempt, fetched_ms) = self._runs.get((job, token)), self._fetched[job, token]
         # A worker that freezes before the call may find that the job has already timed out.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import apsw
 
-from simulation.node.models import Step, expect, programs
+from simulation.node.models import AppliedStep, expect, programs
 from simulation.violation import Violation
 from tremula.errors import DefiniteError, TremulaError
 from tremula.events import calls
@@ -22,7 +22,7 @@ class CallsModel:
         self.outcomes: dict[int, object] = {}  # by number: its caller's result or exception
         self._declined_at: dict[int, int] = {}  # by call, the revision before its refusal
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`. A refusal leaves no event, so only the operations show its position."""
         if step.name == calls.FINISH_CALL and not step.code and step.args[1] == calls.DECLINED:
             self._declined_at[step.args[0]] = step.revision

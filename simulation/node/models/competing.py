@@ -11,8 +11,8 @@ import apsw
 from pubsub import groups
 from pubsub.consumer_groups import competing
 from simulation.node.competing import leased_events
-from simulation.node.models import Step, expect
-from simulation.node.models.job_leases import Leases, backoff_ms
+from simulation.node.models import AppliedStep, expect
+from simulation.node.models.job_leases import JobLeases, backoff_ms
 from simulation.violation import Violation
 
 
@@ -35,10 +35,10 @@ class CompetingModel:
         self._options = options
         self._pending: dict[int, Pending] = {}  # by revision, in the order of the log
         self._dead: list[int] = []
-        self._leases = Leases()
+        self._leases = JobLeases()
         self._is_paused = False
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         events = [event for event in step.events if event.topic == self._topic]
         self._pending |= {event.revision: Pending(event.key) for event in events}
@@ -77,7 +77,7 @@ class CompetingModel:
             and not (self._options["ordered"] and firsts[event.key] != revision)
         ]
 
-    def _fetch(self, step: Step, connection: apsw.Connection) -> None:
+    def _fetch(self, step: AppliedStep, connection: apsw.Connection) -> None:
         _, _, events_max, bytes_max = step.args
         free = 0 if self._is_paused else self._options["max_in_flight"] - len(self._leases)
         allowed = min(free, 1 if bytes_max == 1 else events_max)
@@ -97,7 +97,7 @@ class CompetingModel:
         if left and len(delivered) < allowed:
             raise Violation(f"{self._group} did not deliver {left}, which are due")
 
-    def _settle(self, step: Step) -> None:
+    def _settle(self, step: AppliedStep) -> None:
         group, member, answers, _ = step.args
         units = {unit[0].causation_id: unit for unit in step.units()}
         refused: list[tuple[int, str | None]] = []
@@ -116,7 +116,7 @@ class CompetingModel:
         expect(f"refused settlements of {member}", sorted(found), sorted(refused))
         expect("effects of events that were not completed", list(units), [])
 
-    def _skip(self, step: Step) -> None:
+    def _skip(self, step: AppliedStep) -> None:
         _, revision = step.args
         expect(f"the result of skipping {revision}", step.result, revision in self._pending)
         if step.result:
@@ -124,7 +124,7 @@ class CompetingModel:
             self._leases.pop(revision, None)
             self.skipped.add(revision)
 
-    def _apply_verdict(self, revision: int, verdict: str, argument: Any, step: Step) -> None:
+    def _apply_verdict(self, revision: int, verdict: str, argument: Any, step: AppliedStep) -> None:
         event = self._pending[revision]
         if verdict == "later":
             event.deliveries -= 1

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import apsw
 
-from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
 
 KEY_WINDOW_MS: Final = 600
@@ -29,7 +29,7 @@ class DeduplicationModel:
         self._keys: dict[str, int] = {}  # the end of each window, on the steady clock
         self._ids: dict[str, tuple[int, int]] = {}  # on the elapsed clock, and with the revision
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.code is not None:
             return
@@ -51,7 +51,7 @@ class DeduplicationModel:
                 if due_ms is not None and due_ms <= min(up_to_ms, step.elapsed_ms):
                     raise Violation("a message id is still stored after two windows")
 
-    def _publish_with_id(self, step: Step, message_id: str) -> None:
+    def _publish_with_id(self, step: AppliedStep, message_id: str) -> None:
         end_ms, revision = self._ids.get(message_id, (0, 0))
         is_new = end_ms <= step.elapsed_ms
         expect(f"new events with the message id {message_id}", len(step.events), int(is_new))

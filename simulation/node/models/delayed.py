@@ -8,7 +8,7 @@ import apsw
 
 from pubsub.publishing import delayed
 from pubsub.wall_clock import correction_at
-from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models import AppliedStep, expect, expect_timer
 
 
 class Pending(NamedTuple):
@@ -27,7 +27,7 @@ class DelayedModel:
         self._pending: dict[int, Pending] = {}  # by id
         self._last_id = 0
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.code or step.name not in ("publish_later", "delayed.cancel", "delayed.publish"):
             return
@@ -45,7 +45,7 @@ class DelayedModel:
         expect("the listed times of delayed events", listed, due_ms)
         expect_timer(connection, "delayed.publish", min(due_ms.values(), default=None))
 
-    def _add(self, step: Step) -> None:
+    def _add(self, step: AppliedStep) -> None:
         if not step.args[0].startswith(self._prefix) or step.result <= self._last_id:
             return  # a repeated message id gets the id of the first request
         payload, delay_ms, at_ms = step.args[2], *step.args[6:8]
@@ -53,7 +53,7 @@ class DelayedModel:
         self._pending[step.result] = Pending(payload, time_ms, at_ms is not None)
         self._last_id = step.result
 
-    def _publish(self, step: Step, offset_ms: int) -> None:
+    def _publish(self, step: AppliedStep, offset_ms: int) -> None:
         now_ms = min(step.args[0], step.steady_ms)
         in_order = sorted((ms, event_id) for event_id, ms in self._due_ms(offset_ms).items())
         due = [self._pending.pop(event_id).payload for ms, event_id in in_order if ms <= now_ms]

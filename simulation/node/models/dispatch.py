@@ -21,14 +21,14 @@ DEFAULT_BACKOFF_MS: Final = (1_000, 10_000, 60_000, 600_000)
 
 
 @dataclass(slots=True)
-class Job:
+class ModelJob:
     """The model's record of a job. A held job counts as ready."""
 
     id: int
     name: str
     payload: bytes
     options: dict[str, Any]
-    queue: Queue
+    queue: ModelQueue
     submitted_ms: int
     priority: str
     state: str = "scheduled"
@@ -65,18 +65,18 @@ class Job:
         key = self.options.get("rate_key", self.options.get("tenant", self.name))
         return key, self.options["rate_jobs"], self.options["rate_ms"]
 
-    def shares(self, other: Job, option: str) -> bool:
+    def shares(self, other: ModelJob, option: str) -> bool:
         """Return whether both jobs have this option, with the same value."""
         return option in self.options and self.options[option] == other.options.get(option)
 
 
-class Queue:
+class ModelQueue:
     """The jobs of one queue, its limits, and the rules for a fetch."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.options: dict[str, Any] = dict(DEFAULTS)
-        self.jobs: dict[int, Job] = {}
+        self.jobs: dict[int, ModelJob] = {}
         self.is_paused = False
         self.started = 0
         self.worker_limits: dict[str, dict[str, int | None]] = {}  # by member and job name
@@ -89,7 +89,7 @@ class Queue:
         self._next_rounds: dict[str, dict[str, int]] = {}  # by priority and tenant
         self._shared_limits: set[str] = set()  # concurrency keys of jobs that have a key too
 
-    def jobs_in_state(self, state: str) -> list[Job]:
+    def jobs_in_state(self, state: str) -> list[ModelJob]:
         """List the jobs in that state."""
         return [job for job in self.jobs.values() if job.state == state]
 
@@ -102,7 +102,7 @@ class Queue:
         if rate != (self.options["rate_jobs"], self.options["rate_ms"]):
             self._spent = Fraction(0)
 
-    def enqueue(self, job: Job) -> None:
+    def enqueue(self, job: ModelJob) -> None:
         """Make a job ready. A tenant gets one job into each round, from the current round on."""
         ready = self.jobs_in_state("ready")
         if (tenant := job.options.get("tenant")) is not None:
@@ -132,7 +132,7 @@ class Queue:
         return limits
 
     def fetch(
-        self, member: str, jobs: Sequence[Job], jobs_max: int, bytes_max: int, elapsed_ms: int
+        self, member: str, jobs: Sequence[ModelJob], jobs_max: int, bytes_max: int, elapsed_ms: int
     ) -> None:
         """Start the jobs that a fetch delivered, and check that it chose the right ones."""
         self._fetching = member
@@ -157,7 +157,7 @@ class Queue:
             raise Violation(f"job {startable.id} could start, and a fetch left it waiting")
         self._fetching = None
 
-    def first_startable(self, candidates: Sequence[Job] | None = None) -> Job | None:
+    def first_startable(self, candidates: Sequence[ModelJob] | None = None) -> ModelJob | None:
         """Return the first ready job, or the first of the candidates, that no key blocks.
 
         This omits jobs that compete with a job that has both kinds of key, because the
@@ -170,7 +170,7 @@ class Queue:
                 return job
         return None
 
-    def is_within_rate(self, job: Job) -> bool:
+    def is_within_rate(self, job: ModelJob) -> bool:
         """Check that with one more start, no period has more than a burst above the rate."""
         if job.bucket is None:
             return True
@@ -180,7 +180,7 @@ class Queue:
             for count, start_ms in enumerate(reversed(self._starts.get(job.bucket, [])), 1)
         )
 
-    def version_ahead(self, job: Job) -> Job | None:
+    def version_ahead(self, job: ModelJob) -> ModelJob | None:
         """Return a debounced job for which one without a key must wait."""
         if job.latest_ms is None or "key" in job.options:
             return None
@@ -191,14 +191,14 @@ class Queue:
                 return other
         return None
 
-    def _is_worker_busy(self, job: Job) -> bool:
+    def _is_worker_busy(self, job: ModelJob) -> bool:
         limit = self.worker_limits.get(self._fetching or "", {}).get(job.name)
         if limit is None:
             return False
         members = [self._members[j.id] for j in self.jobs_in_state("running") if j.name == job.name]
         return members.count(self._fetching or "") >= limit
 
-    def _blocker(self, job: Job) -> str | None:
+    def _blocker(self, job: ModelJob) -> str | None:
         """Return why a job may not start."""
         if job.state != "ready":
             return f"it is {job.state}"
@@ -230,11 +230,11 @@ class Queue:
                 return f"job {other.id} of its key is ahead of it"
         return None
 
-    def _check_order(self, job: Job, *, is_tenth: bool) -> None:
+    def _check_order(self, job: ModelJob, *, is_tenth: bool) -> None:
         """Check that no other job should have started before this one."""
         sign = -1 if is_tenth else 1
 
-        def rank(each: Job) -> tuple[int, int, int]:
+        def rank(each: ModelJob) -> tuple[int, int, int]:
             return sign * PRIORITIES.index(each.priority), each.round, each.id
 
         # A concurrency key releases its held jobs by priority, also for a tenth job.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import apsw
 
-from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
 
 
@@ -21,7 +21,7 @@ class JobLease:
     deadline_ms: int
     is_returned: bool = False  # its member left in good order, so the attempt does not count
 
-    def extend(self, step: Step, lease_ms: int) -> None:
+    def extend(self, step: AppliedStep, lease_ms: int) -> None:
         """Let it end so long from now, but never sooner than it did."""
         self.deadline_ms = max(self.deadline_ms, step.elapsed_ms + lease_ms)
 
@@ -31,7 +31,7 @@ def backoff_ms(pauses_ms: Sequence[int], attempt: int) -> int:
     return [0, *pauses_ms[:attempt]][-1]
 
 
-class Leases(dict[int, JobLease]):
+class JobLeases(dict[int, JobLease]):
     """The leases of one model, by job id or revision."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Leases(dict[int, JobLease]):
         self._ttls: dict[str, int] = {}
         self._tokens: dict[str, int] = {}  # the newest by group
 
-    def grant(self, step: Step, lease_ms: int) -> None:
+    def grant(self, step: AppliedStep, lease_ms: int) -> None:
         """Record what a `group.fetch` delivered."""
         (group, member, *_), (token, deadline_ms, delivered) = step.args, step.result
         if not delivered:
@@ -73,7 +73,7 @@ class Leases(dict[int, JobLease]):
         for key in [key for key, lease in self.items() if lease.group == group]:
             del self[key]
 
-    def follow_sessions(self, step: Step) -> None:
+    def follow_sessions(self, step: AppliedStep) -> None:
         """End the leases of a member that leaves, joins again, or lets its session expire."""
         if step.code is not None:
             return
@@ -97,7 +97,7 @@ class Leases(dict[int, JobLease]):
                 if deadline_ms <= min(step.args[0], now_ms):
                     self._end(member, None, now_ms)
 
-    def expired(self, step: Step, leased: Collection[int]) -> Iterator[tuple[int, JobLease]]:
+    def expired(self, step: AppliedStep, leased: Collection[int]) -> Iterator[tuple[int, JobLease]]:
         """Remove and yield the leases that the product no longer lists in `leased`. It may clear
         one at any time after its deadline, and `lease.expire` must."""
         for key, lease in list(self.items()):

@@ -13,8 +13,8 @@ from pubsub.consumer_groups import competing
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import listing, queues
 from pubsub.wall_clock import correction_at
-from simulation.node.models import Step, expect, expect_timer
-from simulation.node.models.dispatch import Job, Queue
+from simulation.node.models import AppliedStep, expect, expect_timer
+from simulation.node.models.dispatch import ModelJob, ModelQueue
 from simulation.violation import Violation
 from tremula.jobs.states import NAMES
 from tremula.values.rejection import Rejection
@@ -33,13 +33,13 @@ def read_states(connection: apsw.Connection, groups: Iterable[str]) -> dict[int,
     return {job_id: STATES[state] for job_id, state in rows}
 
 
-def check_states(step: Step, states: dict[int, str], expected: Iterable[Queue]) -> None:
+def check_states(step: AppliedStep, states: dict[int, str], expected: Iterable[ModelQueue]) -> None:
     """Check that no job is lost, left over, or in the wrong state."""
     jobs = (job for queue in expected for job in queue.jobs.values())
     expect(f"job states after {step.name}", states, {job.id: job.state for job in jobs})
 
 
-def check_reads(connection: apsw.Connection, step: Step, jobs: Collection[Job]) -> None:
+def check_reads(connection: apsw.Connection, step: AppliedStep, jobs: Collection[ModelJob]) -> None:
     """Check the reads of the jobs that a step changed, and of their queues."""
     offset_ms = correction_at(connection).offset_ms
     for job in jobs:
@@ -50,7 +50,7 @@ def check_reads(connection: apsw.Connection, step: Step, jobs: Collection[Job]) 
         _check_queue(connection, queue, step.elapsed_ms)
 
 
-def _check_admissions(connection: apsw.Connection, queue: Queue) -> None:
+def _check_admissions(connection: apsw.Connection, queue: ModelQueue) -> None:
     """Check that the timer is due if a rate that has a token holds all of its jobs."""
     rows = connection.execute("SELECT id FROM jobs WHERE held_by LIKE '~%'")
     held = {job_id for (job_id,) in rows}
@@ -61,7 +61,7 @@ def _check_admissions(connection: apsw.Connection, queue: Queue) -> None:
             expect_timer(connection, "job.due", queue.steady_ms)
 
 
-def _check_job(connection: apsw.Connection, job: Job, offset_ms: int) -> None:
+def _check_job(connection: apsw.Connection, job: ModelJob, offset_ms: int) -> None:
     queue_name = [*job.former_queues, job.queue.name][0]
     details, end = (
         listing.show(connection, queue_name, job.id),
@@ -92,7 +92,7 @@ def _check_job(connection: apsw.Connection, job: Job, offset_ms: int) -> None:
         expect(f"the worker of job {job.id} gets", found, submitted)
 
 
-def _check_search(connection: apsw.Connection, job: Job) -> None:
+def _check_search(connection: apsw.Connection, job: ModelJob) -> None:
     """Check the results of searches by this job's options."""
     jobs = sorted(job.queue.jobs.values(), key=lambda each: each.id)
     searches: dict[tuple[str, str], list[int]] = {
@@ -108,7 +108,7 @@ def _check_search(connection: apsw.Connection, job: Job) -> None:
         expect(f"jobs with {name} {value}", found, expected)
 
 
-def _check_queue(connection: apsw.Connection, queue: Queue, elapsed_ms: int) -> None:
+def _check_queue(connection: apsw.Connection, queue: ModelQueue, elapsed_ms: int) -> None:
     details = queues.show(connection, queue.name)
     assert not isinstance(details, Rejection), "it has a job"
     states = Counter(job.state for job in queue.jobs.values())

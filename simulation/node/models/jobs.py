@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import apsw
 
-from simulation.node.models import Step, expect, job_views
-from simulation.node.models.dispatch import DEFAULT_BACKOFF_MS, Job, Queue
-from simulation.node.models.job_leases import Leases, backoff_ms
+from simulation.node.models import AppliedStep, expect, job_views
+from simulation.node.models.dispatch import DEFAULT_BACKOFF_MS, ModelJob, ModelQueue
+from simulation.node.models.job_leases import JobLeases, backoff_ms
 from simulation.violation import Violation
 from tremula.jobs import backoff
 
@@ -27,22 +27,22 @@ class JobsModel:
     """Models the named queues, and ignores those of other workloads."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        self.queues = {name: Queue(name) for name in names}
+        self.queues = {name: ModelQueue(name) for name in names}
         self._groups = {f"job.{name}": queue for name, queue in self.queues.items()}
-        self.leases = Leases()
-        self._changed: dict[int, Job] = {}  # by the current step
+        self.leases = JobLeases()
+        self._changed: dict[int, ModelJob] = {}  # by the current step
         self._events: list[tuple[str, str, int]] = []  # (kind, queue, id) of the current step
-        self._by_queue: dict[str, Callable[[Queue, Step], None]] = {
+        self._by_queue: dict[str, Callable[[ModelQueue, AppliedStep], None]] = {
             "job.submit": self._submit, "job.cancel": self._cancel_all, "job.retry": self._retry,
             "job.change": self._change, "job.move": self._move, "job.note": self._report_progress,
             "queue.define": self._define, "job.define": self._register,
         }  # fmt: skip
-        self._by_group: dict[str, Callable[[Queue, Step], None]] = {
+        self._by_group: dict[str, Callable[[ModelQueue, AppliedStep], None]] = {
             "group.fetch": self._fetch, "group.settle": self._settle,
             "group.pause": self._pause, "group.resume": self._pause, "group.join": self._join,
         }  # fmt: skip
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if not (step.nested or step.name.startswith(("job.", "queue.", "group.", "lease."))):
             return
@@ -71,7 +71,7 @@ class JobsModel:
         job_views.check_reads(connection, step, self._changed.values())
         self.leases.check_timer(connection)
 
-    def _run(self, step: Step) -> None:
+    def _run(self, step: AppliedStep) -> None:
         target = step.args[0] if step.args else None
         if step.name in self._by_queue and target in self.queues:
             self._by_queue[step.name](self.queues[target], step)
@@ -84,7 +84,7 @@ class JobsModel:
             for unit in step.units():
                 self._run_unit(unit)
 
-    def _run_unit(self, unit: list[Step]) -> None:
+    def _run_unit(self, unit: list[AppliedStep]) -> None:
         """Apply effects atomically."""
         if len(unit) == 1 or not any(step.code for step in unit):
             for step in unit:
@@ -92,7 +92,7 @@ class JobsModel:
 
     # --- producers ---
 
-    def _submit(self, queue: Queue, step: Step) -> None:
+    def _submit(self, queue: ModelQueue, step: AppliedStep) -> None:
         _, name, payload = step.args[:3]
         given: dict[str, Any] = (step.args[5] if len(step.args) > 5 else None) or {}
         options = {key: value for key, value in given.items() if value is not None}
@@ -120,7 +120,7 @@ class JobsModel:
                 self._cancel(existing, GRACE_MS, step)
         expect(what, step.result, [step.result[0], True])
         priority = options.get("priority", "normal")
-        job = Job(step.result[0], name, payload, options, queue, step.wall_ms, priority)
+        job = ModelJob(step.result[0], name, payload, options, queue, step.wall_ms, priority)
         job.latest_ms = latest_ms
         job.expiry_ms = step.steady_ms + delay_ms + options.get("expires_ms", inf)
         job.deadline_ms = step.steady_ms + options.get("deadline_ms", inf)
@@ -130,17 +130,17 @@ class JobsModel:
 
     # --- workers ---
 
-    def _register(self, queue: Queue, step: Step) -> None:
+    def _register(self, queue: ModelQueue, step: AppliedStep) -> None:
         """The workloads' functions have limits, but no patterns or default options."""
         _, member, functions = step.args
         if step.code is None:
             limits = {each["name"]: each.get("concurrency") for each in functions}
             queue.worker_limits[member] = limits
 
-    def _join(self, queue: Queue, step: Step) -> None:
+    def _join(self, queue: ModelQueue, step: AppliedStep) -> None:
         queue.worker_limits.pop(step.args[1], None)
 
-    def _fetch(self, queue: Queue, step: Step) -> None:
+    def _fetch(self, queue: ModelQueue, step: AppliedStep) -> None:
         attempts = dict(step.result[2])
         if unknown := attempts.keys() - queue.jobs.keys():
             raise Violation(f"queue {queue.name} delivered jobs that are not in it: {unknown}")
@@ -150,7 +150,7 @@ class JobsModel:
         self.leases.grant(step, queue.options["lease_ms"])
         self._changed |= {job.id: job for job in jobs}
 
-    def _settle(self, queue: Queue, step: Step) -> None:
+    def _settle(self, queue: ModelQueue, step: AppliedStep) -> None:
         group, member, settlements, _ = step.args
         effects = dict(step.args[3])
         units = {unit[0].causation_id: unit for unit in step.units()}
@@ -177,7 +177,12 @@ class JobsModel:
         expect("effects of jobs that were not completed", list(units), [])
 
     def _apply_verdict(
-        self, job: Job, verdict: str, argument: Any, effects: list[Step], step: Step
+        self,
+        job: ModelJob,
+        verdict: str,
+        argument: Any,
+        effects: list[AppliedStep],
+        step: AppliedStep,
     ) -> str | None:
         """Apply a worker's final outcome. Return the error code if its effects were rejected."""
         self._run_unit(effects)
@@ -194,7 +199,7 @@ class JobsModel:
             self._snooze(job, argument, step)
         return code
 
-    def _report_progress(self, queue: Queue, step: Step) -> None:
+    def _report_progress(self, queue: ModelQueue, step: AppliedStep) -> None:
         _, member, job_id, token, progress, text = step.args
         if not self.leases.is_valid(job_id, f"job.{queue.name}", member, token, step.elapsed_ms):
             expect(f"a note on job {job_id} without a lease is refused", bool(step.code), True)
@@ -204,7 +209,7 @@ class JobsModel:
         job.log += text
         job.progress = job.progress if progress is None else progress
 
-    def _fail(self, job: Job, error: str, delay_ms: int | None, step: Step) -> None:
+    def _fail(self, job: ModelJob, error: str, delay_ms: int | None, step: AppliedStep) -> None:
         if delay_ms is None:
             delay_ms = _retry_delay_ms(job)
         is_last = job.attempt >= job.option("max_attempts")
@@ -214,14 +219,14 @@ class JobsModel:
             job.error, job.log, job.progress = error, "", None
             self._wait(job, delay_ms, step)
 
-    def _lose(self, job: Job, step: Step) -> None:
+    def _lose(self, job: ModelJob, step: AppliedStep) -> None:
         job.losses += 1
         if job.losses >= job.option("losses_max"):
             self._dead_letter(job, LOST, step)
         else:
             self._fail(job, LOST, None, step)
 
-    def _snooze(self, job: Job, delay_ms: int, step: Step) -> None:
+    def _snooze(self, job: ModelJob, delay_ms: int, step: AppliedStep) -> None:
         if job.is_cancelling:
             self._end(job, "cancelled", step)
         elif delay_ms and _is_too_old(job, step.wall_ms + delay_ms):
@@ -230,35 +235,35 @@ class JobsModel:
             job.attempt -= 1
             self._wait(job, delay_ms, step)
 
-    def _dead_letter(self, job: Job, error: str, step: Step) -> None:
+    def _dead_letter(self, job: ModelJob, error: str, step: AppliedStep) -> None:
         job.error, job.log, job.progress = error, "", None
         self._end(job, "cancelled" if job.is_cancelling else "dead", step)
 
     # --- operators ---
 
-    def _define(self, queue: Queue, step: Step) -> None:
+    def _define(self, queue: ModelQueue, step: AppliedStep) -> None:
         if step.code is None and len(step.args) > 1:
             queue.define(step.args[1] or {})
 
-    def _remove(self, step: Step, connection: apsw.Connection) -> None:
+    def _remove(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """Check that a small queue is removed in one step, with all of its jobs."""
         name = step.args[0]
         expect(f"the jobs left in queue {name}", step.result, 0)
         for job_id in self.queues[name].jobs:
             if connection.execute("SELECT 1 FROM jobs WHERE id = ?", (job_id,)).get:
                 raise Violation(f"job {job_id} outlived its queue")
-        self.queues[name] = self._groups[f"job.{name}"] = Queue(name)
+        self.queues[name] = self._groups[f"job.{name}"] = ModelQueue(name)
         self.leases.forget_group(f"job.{name}")
 
-    def _pause(self, queue: Queue, step: Step) -> None:
+    def _pause(self, queue: ModelQueue, step: AppliedStep) -> None:
         queue.is_paused = step.name == "group.pause"
 
-    def _cancel_all(self, queue: Queue, step: Step) -> None:
+    def _cancel_all(self, queue: ModelQueue, step: AppliedStep) -> None:
         grace_ms = GRACE_MS if step.args[2:] in ([], [None]) else step.args[2]
         jobs = self._find_jobs(queue, step)
         _expect_count(step, sum(self._cancel(job, grace_ms, step) for job in jobs))
 
-    def _cancel(self, job: Job, grace_ms: int, step: Step) -> bool:
+    def _cancel(self, job: ModelJob, grace_ms: int, step: AppliedStep) -> bool:
         if job.is_finished or job.is_cancelling:
             return False
         if job.state == "running":
@@ -270,7 +275,7 @@ class JobsModel:
             self._end(job, "cancelled", step)
         return True
 
-    def _retry(self, queue: Queue, step: Step) -> None:
+    def _retry(self, queue: ModelQueue, step: AppliedStep) -> None:
         jobs = [job for job in self._find_jobs(queue, step) if job.state in ("dead", "scheduled")]
         for job in jobs:
             if job.state == "dead":
@@ -279,7 +284,7 @@ class JobsModel:
             self._wait(job, 0, step)
         _expect_count(step, len(jobs))
 
-    def _change(self, queue: Queue, step: Step) -> None:
+    def _change(self, queue: ModelQueue, step: AppliedStep) -> None:
         jobs = [job for job in self._find_jobs(queue, step) if job.state in WAITING]
         for job in jobs:
             self._changed[job.id] = job
@@ -288,7 +293,7 @@ class JobsModel:
                 self._reschedule(job, step.args[2]["delay_ms"], step)
         _expect_count(step, len(jobs))
 
-    def _move(self, queue: Queue, step: Step) -> None:
+    def _move(self, queue: ModelQueue, step: AppliedStep) -> None:
         if step.code == "unknown_queue":
             return
         target = self.queues[step.args[2]]
@@ -318,7 +323,7 @@ class JobsModel:
                 self._wait(job, 0, step)
         _expect_count(step, len(jobs))
 
-    def _find_jobs(self, queue: Queue, step: Step) -> list[Job]:
+    def _find_jobs(self, queue: ModelQueue, step: AppliedStep) -> list[ModelJob]:
         """Find the jobs of a command, including those that were moved out of its queue."""
         return [
             job
@@ -329,7 +334,7 @@ class JobsModel:
 
     # --- transitions ---
 
-    def _process_due(self, step: Step) -> None:
+    def _process_due(self, step: AppliedStep) -> None:
         now_ms = min(step.args[0], step.steady_ms)
         for queue in self.queues.values():
             for job in queue.jobs.values():
@@ -341,7 +346,7 @@ class JobsModel:
                     del queue.jobs[job.id]
                     self._changed.pop(job.id, None)
 
-    def _cancel_if_overdue(self, job: Job, now_ms: int, step: Step) -> None:
+    def _cancel_if_overdue(self, job: ModelJob, now_ms: int, step: AppliedStep) -> None:
         has_expired = job.expiry_ms <= now_ms and job.state in WAITING
         if has_expired or (job.deadline_ms <= now_ms and not job.is_finished):
             is_expiry_first = has_expired and job.expiry_ms < job.deadline_ms
@@ -351,30 +356,30 @@ class JobsModel:
         if job.deadline_ms <= now_ms:
             job.deadline_ms = inf
 
-    def _reschedule(self, job: Job, delay_ms: int, step: Step) -> None:
+    def _reschedule(self, job: ModelJob, delay_ms: int, step: AppliedStep) -> None:
         job.owns_key = job.owns_key and job.attempt > 0  # a failed job keeps its position
         if job.expiry_ms != inf:
             job.expiry_ms = step.steady_ms + delay_ms + job.options["expires_ms"]
         self._wait(job, delay_ms, step)
 
-    def _wait(self, job: Job, delay_ms: int, step: Step) -> None:
+    def _wait(self, job: ModelJob, delay_ms: int, step: AppliedStep) -> None:
         self._changed[job.id] = job
         job.state, job.due_ms = "scheduled", step.steady_ms + delay_ms
         if not delay_ms:
             job.queue.enqueue(job)
 
-    def _end(self, job: Job, state: str, step: Step) -> None:
+    def _end(self, job: ModelJob, state: str, step: AppliedStep) -> None:
         job.state, job.owns_key = state, False
         window_ms = job.submitted_ms + job.options.get("unique_ms", 0) - step.wall_ms
         job.due_ms = step.steady_ms + max(job.option("keep_ms"), window_ms)
         self._emit(state, job)
 
-    def _emit(self, kind: str, job: Job) -> None:
+    def _emit(self, kind: str, job: ModelJob) -> None:
         self._changed[job.id] = job
         self._events.append((kind, job.queue.name, job.id))
 
 
-def _unique_key_holder(queue: Queue, options: dict[str, Any], wall_ms: int) -> Job | None:
+def _unique_key_holder(queue: ModelQueue, options: dict[str, Any], wall_ms: int) -> ModelJob | None:
     """Find the job that has the unique key of a submission."""
     if "unique_key" not in options:
         return None
@@ -384,7 +389,7 @@ def _unique_key_holder(queue: Queue, options: dict[str, Any], wall_ms: int) -> J
     return max(unfinished or recent, key=lambda job: job.id, default=None)
 
 
-def _debounce(existing: Job | None, options: dict[str, Any], now_ms: int) -> tuple[str, int]:
+def _debounce(existing: ModelJob | None, options: dict[str, Any], now_ms: int) -> tuple[str, int]:
     """Return what happens to the existing job, and the latest start of the submission."""
     if_exists = options.get("if_exists", "replace")
     if existing and existing.latest_ms and not existing.has_started:
@@ -395,7 +400,7 @@ def _debounce(existing: Job | None, options: dict[str, Any], now_ms: int) -> tup
     return "keep", now_ms + options.get("debounce_max_ms", 10 * options["debounce_ms"])
 
 
-def _retry_delay_ms(job: Job) -> int:
+def _retry_delay_ms(job: ModelJob) -> int:
     """Only the amount of jitter comes from the product, because the docs give just its range."""
     has_own = job.options.keys() & {"backoff_ms", "backoff_max_ms"}
     options = job.options if has_own else job.queue.options
@@ -412,10 +417,10 @@ def _retry_delay_ms(job: Job) -> int:
     return delay_ms
 
 
-def _is_too_old(job: Job, wall_ms: int) -> bool:
+def _is_too_old(job: ModelJob, wall_ms: int) -> bool:
     return "max_age_ms" in job.options and wall_ms > job.submitted_ms + job.options["max_age_ms"]
 
 
-def _expect_count(step: Step, count: int) -> None:
+def _expect_count(step: AppliedStep, count: int) -> None:
     if step.code != "unknown_queue" or count:
         expect(f"the number of jobs that {step.name} changed", step.result, count)

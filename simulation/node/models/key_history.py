@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from cluster.core.machine.key_history import history
-from simulation.node.models import Step
+from simulation.node.models import AppliedStep
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE
 from simulation.violation import Violation
 
@@ -18,7 +18,7 @@ Row = list[Any]
 """A key, its value, its create and mod revisions, and its version."""
 
 
-class Change(NamedTuple):
+class ModelChange(NamedTuple):
     """One change of a key. `kv` is None if the key was deleted."""
 
     revision: int
@@ -32,12 +32,12 @@ class HistoryModel:
     """Follows the keys with one prefix, and checks the revisions of etcd transactions."""
 
     def __init__(self, prefix: str) -> None:
-        self.changes: list[Change] = []
+        self.changes: list[ModelChange] = []
         self.floor = 0  # the highest revision that was compacted
         self._prefix = prefix
         self._rows: dict[bytes, Row] = {}
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.name == "etcd.compact" and step.code is None:
             self.floor = step.args[0]
@@ -61,7 +61,7 @@ class HistoryModel:
             if event.topic == WRITE:
                 created, version = (revision, 1) if prev is None else (prev[2], prev[4] + 1)
                 kv = self._rows[key] = [key, event.data[0], created, revision, version]
-            self.changes.append(Change(revision, key, kv, prev, operation))
+            self.changes.append(ModelChange(revision, key, kv, prev, operation))
 
     def rows_at(self, revision: int) -> list[Row]:
         """Return the keys at a revision, in order."""

@@ -14,7 +14,7 @@ import apsw
 
 from cluster.core.machine import kv
 from cluster.features.leases import table
-from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
 from tremula.events.event import Event
 from tremula.protocol import prefix_range
@@ -54,7 +54,7 @@ class LeaseModel:
     def is_alive(self, lease_id: int) -> bool:
         return lease_id in self._leases and self._leases[lease_id].deadline_ms > self._now_ms
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         self._now_ms = step.elapsed_ms
         for lease_id in self._leases:
@@ -73,7 +73,7 @@ class LeaseModel:
         deadline_ms = min((lease.deadline_ms for lease in self._leases.values()), default=inf)
         expect_timer(connection, EXPIRE, None if deadline_ms == inf else int(deadline_ms))
 
-    def _apply_to_leases(self, step: Step) -> list[int]:
+    def _apply_to_leases(self, step: AppliedStep) -> list[int]:
         """Check the result of an operation on leases, and return the leases that it deletes."""
         match step.name, step.code:
             case "lease.grant", None:
@@ -108,7 +108,7 @@ class LeaseModel:
             raise Violation(f"the lease id {lease_id:x} was granted twice")
         self._leases[lease_id] = ModelLease(ttl_ms, self._now_ms + ttl_ms)
 
-    def _end(self, step: Step, ended: list[int], events: list[Event]) -> None:
+    def _end(self, step: AppliedStep, ended: list[int], events: list[Event]) -> None:
         """Check that one operation deletes exactly the keys of the leases, and says why."""
         topic, position = (EXPIRED, 3) if step.name == EXPIRE else (DELETE, 2)
         expected = []
@@ -121,7 +121,7 @@ class LeaseModel:
         found = [(e.topic, e.key, list(e.data[position : position + 1])) for e in events]
         expect("the keys that were deleted with their lease", found, expected)
 
-    def _apply_to_keys(self, step: Step, events: list[Event]) -> None:
+    def _apply_to_keys(self, step: AppliedStep, events: list[Event]) -> None:
         for event in events:
             key = event.key or ""
             if event.topic == EXPIRED:

@@ -12,7 +12,7 @@ from math import inf
 
 import apsw
 
-from simulation.node.models import Step, expect
+from simulation.node.models import AppliedStep, expect
 from simulation.node.models.key_leases import DELETE, EXPIRED, WRITE, LeaseModel, lease_in_key
 from simulation.violation import Violation
 from tremula.events.event import Event
@@ -21,7 +21,7 @@ ACQUIRED, RELEASED, LOST = (f"hooks.lock.{name}" for name in ("acquired", "relea
 
 
 @dataclass(slots=True)
-class Contender:
+class ModelContender:
     """A key of a lock. Its times are those at which a node first applied the change."""
 
     key: str
@@ -39,13 +39,13 @@ class LockModel:
     """Models the locks with the given names. It must follow `leases` in the list of models."""
 
     def __init__(self, limits: Mapping[str, int], leases: LeaseModel) -> None:
-        self.contenders: dict[int, Contender] = {}  # all so far, by token
+        self.contenders: dict[int, ModelContender] = {}  # all so far, by token
         self._limits = limits
         self._leases = leases
-        self._queues: dict[str, dict[str, Contender]] = {name: {} for name in limits}
-        self._holders: dict[str, list[Contender]] = {name: [] for name in limits}
+        self._queues: dict[str, dict[str, ModelContender]] = {name: {} for name in limits}
+        self._holders: dict[str, list[ModelContender]] = {name: [] for name in limits}
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         self._check_result(step)
         for event in step.events:
@@ -60,7 +60,7 @@ class LockModel:
             if waiter and len(holders) < self._limits[name] and self._leases.is_alive(waiter.lease):
                 raise Violation(f"{name} is free, and was not handed to {waiter}")
 
-    def _check_result(self, step: Step) -> None:
+    def _check_result(self, step: AppliedStep) -> None:
         """Check the results that depend on the state before the step."""
         if step.name == "txn" and step.code is None:
             for name, field_name, _, token in step.args[0]:
@@ -80,16 +80,18 @@ class LockModel:
                 "whether a try was refused", bool(step.code), not (is_free or step.args[3]["wait"])
             )
 
-    def _change_queue(self, step: Step, queue: dict[str, Contender], event: Event) -> None:
+    def _change_queue(
+        self, step: AppliedStep, queue: dict[str, ModelContender], event: Event
+    ) -> None:
         key = event.key or ""
         if event.topic == WRITE:
-            contender = queue.setdefault(key, Contender(key, event.revision))
+            contender = queue.setdefault(key, ModelContender(key, event.revision))
             contender.values.append(event.data[0])
             self.contenders[contender.token] = contender
         elif event.topic in (DELETE, EXPIRED):
             queue.pop(key).is_broken = step.name in ("delete", "lease.revoke")
 
-    def _change_holders(self, step: Step, name: str, event: Event) -> None:
+    def _change_holders(self, step: AppliedStep, name: str, event: Event) -> None:
         holders, contender = self._holders[name], self.contenders.get(event.data[2])
         if contender is None or contender.key != event.data[3]:
             raise Violation(f"the token of {event} is not the create revision of its key")
@@ -110,5 +112,5 @@ class LockModel:
         contender.acquired_s = step.applied_s
         holders.append(contender)
 
-    def _first_waiter(self, name: str) -> Contender | None:
+    def _first_waiter(self, name: str) -> ModelContender | None:
         return next((each for each in self._queues[name].values() if each.acquired_s == inf), None)

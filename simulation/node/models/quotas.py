@@ -6,7 +6,7 @@ from typing import Final
 
 import apsw
 
-from simulation.node.models import Step
+from simulation.node.models import AppliedStep
 from simulation.violation import Violation
 
 NAME: Final = "metered"
@@ -25,7 +25,7 @@ class QuotaModel:
         self.published = 0  # the events that were charged
         self._message_ids: set[str] = set()
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.wall_ms // DAY_MS != self._day:
             self._day, self._least, self._most = step.wall_ms // DAY_MS, 0, 0
@@ -40,7 +40,7 @@ class QuotaModel:
         if not self._least <= used <= self._most:
             raise Violation(f"{used} bytes are charged, expected {self._least} to {self._most}")
 
-    def _check_write(self, step: Step) -> None:
+    def _check_write(self, step: AppliedStep) -> None:
         sizes = self._payload_sizes(step)
         least = sum(sizes) + OVERHEAD_BYTES * len(sizes)
         most = least + NAMES_BYTES_MAX * len(sizes)
@@ -52,7 +52,7 @@ class QuotaModel:
             if self._least > self._quota:
                 raise Violation(f"{step.name} was accepted beyond the quota")
 
-    def _payload_sizes(self, step: Step) -> list[int]:
+    def _payload_sizes(self, step: AppliedStep) -> list[int]:
         """Return the size of each new payload. A repeated message id adds none."""
         if step.name == "put":
             return [len(step.args[1])]

@@ -14,7 +14,7 @@ import apsw
 
 from hooks.schedules import state as schedule_state
 from pubsub.wall_clock import correction_at
-from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models import AppliedStep, expect, expect_timer
 from simulation.violation import Violation
 
 LATE_MS: Final = 60_000  # with missed = "none", a slot later than this is skipped
@@ -55,7 +55,7 @@ def _day(instant_ms: int, zone: ZoneInfo) -> date:
 
 
 @dataclass(slots=True)
-class Schedule:
+class ModelSchedule:
     """The model's record of a schedule."""
 
     name: str
@@ -100,10 +100,10 @@ class SchedulesModel:
     def __init__(self, prefix: str) -> None:
         self.runs: dict[str, list[list[int]]] = defaultdict(list)  # the slots of each manual run
         self._prefix = prefix
-        self._schedules: dict[str, Schedule] = {}
+        self._schedules: dict[str, ModelSchedule] = {}
         self._owners: dict[int, str] = {}  # the schedule that submitted each job
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         ended = [e for e in step.events if e.topic in ("hooks.job.completed", "hooks.job.dead")]
         for event in ended:
@@ -129,12 +129,12 @@ class SchedulesModel:
         offset_ms = correction_at(connection).offset_ms
         expect_timer(connection, "schedule.fire", min(due) - offset_ms if due else None)
 
-    def _command(self, step: Step) -> None:
+    def _command(self, step: AppliedStep) -> None:
         name, verb = step.args[0], step.name.removeprefix("schedule.")
         schedule = self._schedules.get(name)
         if verb == "define":
             expect(f"whether schedule {name} is new", step.result, schedule is None)
-            schedule = self._schedules.setdefault(name, Schedule(name))
+            schedule = self._schedules.setdefault(name, ModelSchedule(name))
             if _is_repeated(schedule.definition, step.args):
                 schedule.actor = step.actor
                 return
@@ -158,7 +158,7 @@ class SchedulesModel:
                 self._check_effects(schedule, slot_ms, unit, step)
             self.runs[name].append(list(units))
 
-    def _resume(self, schedule: Schedule, step: Step) -> None:
+    def _resume(self, schedule: ModelSchedule, step: AppliedStep) -> None:
         name, slot_ms, due_ms = step.args[:3]
         expect(f"whether schedule {name} was paused", step.result, schedule.paused_ms is not None)
         if schedule.paused_ms is not None:
@@ -167,9 +167,9 @@ class SchedulesModel:
             schedule.paused_ms, schedule.failures = None, 0
             _set_next(schedule, slot_ms, due_ms, step.wall_ms)
 
-    def _firings(self, step: Step) -> dict[str, dict[int, list[Step]]]:
+    def _firings(self, step: AppliedStep) -> dict[str, dict[int, list[AppliedStep]]]:
         """Group the effects of a step by schedule and slot."""
-        firings: dict[str, dict[int, list[Step]]] = defaultdict(dict)
+        firings: dict[str, dict[int, list[AppliedStep]]] = defaultdict(dict)
         for unit in step.units():
             name, _, slot = str(unit[0].correlation_id).rpartition("@")
             if not slot.isdigit() or (
@@ -181,7 +181,7 @@ class SchedulesModel:
             firings[name][int(slot)] = unit
         return firings
 
-    def _fire_all(self, step: Step, rows: dict[str, schedule_state.Schedule]) -> None:
+    def _fire_all(self, step: AppliedStep, rows: dict[str, schedule_state.ScheduleRow]) -> None:
         firings = self._firings(step)
         for name, row in rows.items():
             schedule, units = self._schedules[name], firings[name]
@@ -202,7 +202,9 @@ class SchedulesModel:
             else:
                 _set_next(schedule, row.slot_ms, row.due_ms, step.wall_ms)
 
-    def _fire(self, schedule: Schedule, slot_ms: int, unit: list[Step], step: Step) -> None:
+    def _fire(
+        self, schedule: ModelSchedule, slot_ms: int, unit: list[AppliedStep], step: AppliedStep
+    ) -> None:
         if slot_ms <= schedule.last_ms:
             raise Violation(f"slot {slot_ms} of schedule {schedule.name} fired again")
         if schedule.is_used_up or schedule.paused_ms is not None:
@@ -214,7 +216,7 @@ class SchedulesModel:
             schedule.count_outcome(has_failed=has_failed, wall_ms=step.wall_ms)
 
     def _check_effects(
-        self, schedule: Schedule, slot_ms: int, unit: list[Step], step: Step
+        self, schedule: ModelSchedule, slot_ms: int, unit: list[AppliedStep], step: AppliedStep
     ) -> None:
         """Check that a firing applied all of its effects or none, and marked its events."""
         firing, effects = f"{schedule.name}@{slot_ms}", schedule.definition["effects"]
@@ -245,7 +247,7 @@ def _is_repeated(definition: dict[str, Any], args: Sequence[Any]) -> bool:
 
 
 def _check_policy(
-    schedule: Schedule, fired: list[int], next_ms: int | None, wall_ms: int
+    schedule: ModelSchedule, fired: list[int], next_ms: int | None, wall_ms: int
 ) -> list[int]:
     """Check which of the slots before `next_ms` fired, and return all of those slots.
 
@@ -280,7 +282,7 @@ def _check_policy(
     return passed
 
 
-def _last_slot(schedule: Schedule, end_ms: int) -> int:
+def _last_slot(schedule: ModelSchedule, end_ms: int) -> int:
     """Return the last slot before `end_ms`, of which there is at least one."""
     span_ms = 1_000
     while next(schedule.slots(end_ms - span_ms), end_ms) >= end_ms:
@@ -289,7 +291,7 @@ def _last_slot(schedule: Schedule, end_ms: int) -> int:
 
 
 def _check_skipped(
-    schedule: Schedule, passed: list[int], fired: int, row: schedule_state.Schedule
+    schedule: ModelSchedule, passed: list[int], fired: int, row: schedule_state.ScheduleRow
 ) -> None:
     """Check that `skipped` rose by the number of slots that a firing passed without firing.
 
@@ -303,7 +305,9 @@ def _check_skipped(
         )
 
 
-def _set_next(schedule: Schedule, slot_ms: int | None, due_ms: int | None, wall_ms: int) -> None:
+def _set_next(
+    schedule: ModelSchedule, slot_ms: int | None, due_ms: int | None, wall_ms: int
+) -> None:
     """Check the next slot that a node computed, and its jitter."""
     if slot_ms != schedule.next_ms:
         schedule.next_since_ms = wall_ms
@@ -319,7 +323,7 @@ def _set_next(schedule: Schedule, slot_ms: int | None, due_ms: int | None, wall_
         raise Violation(f"schedule {schedule.name} has {jitter_ms=} and is late by {amounts}")
 
 
-def _check_row(schedule: Schedule, row: schedule_state.Schedule) -> None:
+def _check_row(schedule: ModelSchedule, row: schedule_state.ScheduleRow) -> None:
     expected = {
         "slot_ms": schedule.next_ms, "is_paused": schedule.paused_ms is not None,
         "due_ms": None if schedule.next_ms is None else schedule.due_ms,

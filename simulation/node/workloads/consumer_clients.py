@@ -13,7 +13,13 @@ from simulation.node.environment import Environment
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import consumers
 from simulation.node.workloads.clients import LoopingClient
-from simulation.node.workloads.consumers import LEASE_MS, TTL_MS, Consumers, Member, Plan
+from simulation.node.workloads.consumers import (
+    LEASE_MS,
+    TTL_MS,
+    ConsumerProcess,
+    Consumers,
+    GroupPlan,
+)
 from simulation.node.workloads.health import Health
 from simulation.violation import Violation
 from tremula.client import Client
@@ -30,7 +36,7 @@ AUTO_ACKED_SHARE: Final = 0.3
 class CheckedConsumers(Consumers):
     """A group whose members are `CheckedMember`s."""
 
-    def __init__(self, world: Environment, random: Random, plan: Plan) -> None:
+    def __init__(self, world: Environment, random: Random, plan: GroupPlan) -> None:
         super().__init__(world, random, plan, members=0)
         self.health = Health(world)
         self.in_progress: list[Delivery] = []
@@ -96,12 +102,12 @@ class Skipper(LoopingClient[Competing]):
         await trio.sleep(random.random() * 0.5)
 
 
-class CheckedMember(Member[CheckedConsumers]):
+class CheckedMember(ConsumerProcess[CheckedConsumers]):
     """Checks automatic acks, repeated deliveries, nack delays, `is_valid` and lease extension."""
 
     @property
     def auto_ack(self) -> bool:
-        """See `Member`."""
+        """See `ConsumerProcess`."""
         return (self.number + self.runs) % 2 == 0
 
     async def _iterate(self, consumer: Consumer) -> None:

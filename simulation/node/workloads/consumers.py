@@ -42,7 +42,7 @@ MAX_DELIVERIES = 40
 RETRY_S = 0.2
 
 
-class Plan(NamedTuple):
+class GroupPlan(NamedTuple):
     """The definition of a group. `number` is the first of its client numbers."""
 
     mode: str
@@ -51,12 +51,12 @@ class Plan(NamedTuple):
     options: dict[str, Any]
 
 
-def partitioned(random: Random, name: str, number: int) -> Plan:
+def partitioned(random: Random, name: str, number: int) -> GroupPlan:
     """Plan a group whose members own partitions."""
-    return Plan(PARTITIONED, name, number, {"cooldown_ms": random.choice([0, 0, 500])})
+    return GroupPlan(PARTITIONED, name, number, {"cooldown_ms": random.choice([0, 0, 500])})
 
 
-def competing(random: Random, name: str, number: int) -> Plan:
+def competing(random: Random, name: str, number: int) -> GroupPlan:
     """Plan a group whose members lease events."""
     options = {
         "lease_ms": LEASE_MS,
@@ -65,7 +65,7 @@ def competing(random: Random, name: str, number: int) -> Plan:
         "max_in_flight": random.choice([4, 100]),
         "ordered": random.random() < 0.5,
     }
-    return Plan(COMPETING, name, number, options)
+    return GroupPlan(COMPETING, name, number, options)
 
 
 class Consumers(Workload):
@@ -77,7 +77,7 @@ class Consumers(Workload):
         self,
         world: Environment,
         random: Random,
-        plan: Plan,
+        plan: GroupPlan,
         topic: str | None = None,
         *,
         members: int = MEMBERS,
@@ -94,11 +94,11 @@ class Consumers(Workload):
         self.tokens: dict[int, int] = {}  # the highest, by revision
         self.dead_lettered: set[int] = set()
         self._number = NUMBER_FROM + plan.number
-        self.producer = Producer(world, self._number, self.fork_random(), self)
+        self.producer = EventProducer(world, self._number, self.fork_random(), self)
         self.tasks += [self._define, self.producer.run]
-        self.add_members(Member, members)
+        self.add_members(ConsumerProcess, members)
 
-    def add_members(self, kind: type[Member[Any]], count: int) -> None:
+    def add_members(self, kind: type[ConsumerProcess[Any]], count: int) -> None:
         members = self.create(kind, range(self._number + 1, self._number + 1 + count))
         self.tasks += [partial(member.run, lambda: self.is_defined) for member in members]
 
@@ -183,7 +183,7 @@ class Consumers(Workload):
                     await trio.sleep(RETRY_S)
 
 
-class Producer(LoopingClient[Consumers]):
+class EventProducer(LoopingClient[Consumers]):
     """Publishes events. It ignores the responses, because the checks use the log."""
 
     async def operate(self, client: Client) -> None:
@@ -194,7 +194,7 @@ class Producer(LoopingClient[Consumers]):
         await self.call(f"publish {len(items)} to {topic}", request)
 
 
-class Member(RestartingClient[C]):
+class ConsumerProcess(RestartingClient[C]):
     """A consumer process that is restarted again and again."""
 
     LIFETIME_S = 5.0

@@ -16,7 +16,7 @@ import trio
 from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.models import Step, expect
+from simulation.node.models import AppliedStep, expect
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import floor_of, work
 from simulation.node.workloads.publishers import IMPOSSIBLE_REVISION
@@ -59,7 +59,7 @@ class Controls(ClientsWorkload):
 
         registry.add(handler)
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.name == "group.skip" and step.args[0] == GROUP and step.result is True:
             self._skipped.append(step.args[1])

@@ -17,7 +17,7 @@ from cluster.core.machine.operations import pack
 from cluster.features.etcd.operations import declaration_of
 from simulation.node.environment import Environment
 from simulation.node.models import expect
-from simulation.node.models.key_history import Change, HistoryModel
+from simulation.node.models.key_history import HistoryModel, ModelChange
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.violation import Violation
 from tremula.client import Client
@@ -55,7 +55,7 @@ class Observed:
         revision, changes = self.responses[-1]
         return int(changes[-1][0] if changes else revision) + 1
 
-    def expected(self, model: HistoryModel, first: int, last: int) -> list[Change]:
+    def expected(self, model: HistoryModel, first: int, last: int) -> list[ModelChange]:
         return [
             each if "prev_kv" in self.options else each._replace(prev=None)
             for each in model.changes
@@ -69,7 +69,7 @@ class Etcd(ClientsWorkload):
     """Two writers that also read and compact, and two streams of watches."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Writer, [NUMBER_FROM, NUMBER_FROM + 1])
+        super().__init__(world, random, EtcdWriter, [NUMBER_FROM, NUMBER_FROM + 1])
         self.clients += self.create(Watcher, [NUMBER_FROM + 2, NUMBER_FROM + 3])
         self.model = HistoryModel(PREFIX)
         self.models = [self.model]
@@ -115,7 +115,7 @@ class Etcd(ClientsWorkload):
             raise Violation(f"{name} was compacted to {watch.compacted} at {watch.position}")
 
 
-class Writer(LoopingClient[Etcd]):
+class EtcdWriter(LoopingClient[Etcd]):
     """Writes through both APIs, reads at old and new revisions, and compacts."""
 
     async def operate(self, client: Client) -> None:
@@ -196,7 +196,7 @@ class Watcher(LoopingClient[Etcd]):
             if self.stopping or random.random() < 0.2:
                 stream.request_progress()
             if self.stopping:
-                writers = (each for each in self.workload.clients if isinstance(each, Writer))
+                writers = (each for each in self.workload.clients if isinstance(each, EtcdWriter))
                 is_last = self._progress >= self.workload.revisions[-1]
                 self.stopped = is_last and all(each.stopped for each in writers)
             elif len(self._open) < WATCHES_MAX and random.random() < 0.3:

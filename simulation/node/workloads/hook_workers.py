@@ -29,7 +29,7 @@ from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 NUMBERS: Final = range(2_710, 2_713)
 """Chosen so that no other client has the same host."""
@@ -67,7 +67,7 @@ class HookWorkers(Workload):
         if not self.stopping:
             random.choice([worker.drain, worker.fall_silent, worker.disconnect])()
 
-    async def _handle(self, request: Request, delivery: Delivery) -> Outcome:
+    async def _handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
         if delivery.triggered:  # by another workload, not by a write
             return DONE
         key = delivery.order_key

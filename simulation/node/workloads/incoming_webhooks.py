@@ -60,7 +60,7 @@ logging.getLogger("tremula.http").addHandler(logging.NullHandler())  # the trace
 
 
 @dataclass
-class Delivery:
+class SentDelivery:
     """One event of a sender, and how the gateways responded to it."""
 
     number: int  # may be reused on the sender's other path
@@ -82,7 +82,7 @@ class IncomingWebhooks(ClientsWorkload):
         super().__init__(world, random, Gateway, [NUMBER] * GATEWAYS)
         self.health = Health(world)
         self.wants_large_body = True
-        self.deliveries: list[Delivery] = []
+        self.deliveries: list[SentDelivery] = []
         # the first one is retired
         self.secrets = [webhook_senders.draw_secret(random) for _ in range(3)]
         self._turn, self._sent = 0, 0
@@ -117,7 +117,7 @@ class IncomingWebhooks(ClientsWorkload):
             lines = (f"{webhook_senders.line_of(kind, secret)}\n" for secret in self.secrets[1:])
             (self.world.site.folder / f"{kind}.secret").write_text("".join(lines))
 
-    def delivery_for_turn(self, turn: int) -> Delivery:
+    def delivery_for_turn(self, turn: int) -> SentDelivery:
         """Return the new or repeated delivery that all gateways receive in this turn."""
         random, deliveries = self.random, self.deliveries
         if turn != self._turn:
@@ -130,14 +130,14 @@ class IncomingWebhooks(ClientsWorkload):
             elif deliveries and deliveries[-1].number == self._sent - 1 and random.random() < 0.3:
                 previous = deliveries[-1]
                 deliveries.append(
-                    Delivery(previous.number, previous.kind, not previous.wants_reply)
+                    SentDelivery(previous.number, previous.kind, not previous.wants_reply)
                 )
             else:
                 kind = random.choice(webhook_senders.KINDS)
-                deliveries.append(Delivery(len(deliveries), kind, random.random() < 0.5))
+                deliveries.append(SentDelivery(len(deliveries), kind, random.random() < 0.5))
         return deliveries[self._sent]
 
-    def published(self, delivery: Delivery) -> list[Event]:
+    def published(self, delivery: SentDelivery) -> list[Event]:
         """Return the events of a delivery that are committed by now."""
         topic = f"{delivery.topic}.{webhook_senders.event_name(delivery.kind)}"
         return [
@@ -210,7 +210,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             return
         self.disconnect()  # the gateway crashes
 
-    def _check_response(self, delivery: Delivery, response: Response, is_healthy: bool) -> None:
+    def _check_response(self, delivery: SentDelivery, response: Response, is_healthy: bool) -> None:
         name, status = f"delivery {delivery.number} of {delivery.kind}", response.status_code
         self.record(f"{name}: {status}")
         if status == 503:
@@ -226,7 +226,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
                 raise Violation(f"repetitions of {name} got different replies")
         delivery.replies.add(reply)
 
-    async def _check_late_gateway(self, client: Client, delivery: Delivery) -> None:
+    async def _check_late_gateway(self, client: Client, delivery: SentDelivery) -> None:
         """Check that a gateway still gets the reply if it found none stored a moment earlier."""
         if delivery.healthy_replies - {None}:
             revision = self.workload.published(delivery)[0].revision
@@ -235,7 +235,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             if response.is_ok and response.result is None and age_s < 10:
                 raise Violation(f"a repetition of delivery {delivery.number} would get no reply")
 
-    async def _forge(self, client: Client, delivery: Delivery) -> None:
+    async def _forge(self, client: Client, delivery: SentDelivery) -> None:
         """Check that a request with a retired secret, another body or a wrong time gets 401."""
         kind, secrets = delivery.kind, self.workload.secrets
         flaws = ["secret", "proof", *["body"] * (kind != "gitlab")]  # GitLab signs nothing
@@ -252,7 +252,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
         if response.status_code != 401:
             raise Violation(f"a forged request of {kind} ({flaw}) got {response.status_code}")
 
-    async def _send_large_body(self, client: Client, delivery: Delivery) -> None:
+    async def _send_large_body(self, client: Client, delivery: SentDelivery) -> None:
         """Check that a genuine request with one byte too many gets 413, which ends its retries."""
         body = webhook_senders.body_of(delivery.kind, -1, 0).ljust(BODY_BYTES_MAX + 1)
         secret = self.workload.secrets[1]
@@ -262,7 +262,7 @@ class Gateway(LoopingClient[IncomingWebhooks]):
             raise Violation(f"a body of {len(body)} bytes got {status}, expected 413")
 
     async def _receive(
-        self, client: Client, delivery: Delivery, headers: dict[str, str], body: bytes
+        self, client: Client, delivery: SentDelivery, headers: dict[str, str], body: bytes
     ) -> Response:
         incoming = Incoming(
             path=f"/hooks/{delivery.topic}",
@@ -292,7 +292,7 @@ def _now_s() -> int:
     return EPOCH_MS // 1000 + int(trio.current_time())
 
 
-def _reply_in(delivery: Delivery, response: Response) -> str | None:
+def _reply_in(delivery: SentDelivery, response: Response) -> str | None:
     """Extract the reply text from a response in its sender's format, or return None."""
     body = bytes(response.body)
     status = 200 if body else {"slack": 200, "discord": 202}.get(delivery.kind, 204)

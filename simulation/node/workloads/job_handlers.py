@@ -17,7 +17,7 @@ import trio
 from pubsub.group_state import job_tables as tables
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
-from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
+from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, FunctionRun
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels
@@ -52,9 +52,9 @@ class JobHandlers(ClientsWorkload):
     """One producer, two handlers on every node, and two client workers."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Producer, [PRODUCER])
+        super().__init__(world, random, PlannedJobProducer, [PRODUCER])
         self.is_defined = False
-        self.running: list[Run] = []
+        self.running: list[FunctionRun] = []
         self._attempts = AttemptsModel([ON_NODES, ON_CLIENTS])
         self._started: set[int] = set()
         self._jobs = JobsModel([ON_NODES, ON_CLIENTS])
@@ -94,7 +94,7 @@ class JobHandlers(ClientsWorkload):
                 )
             node, plan = machine.node, context.payload()
             assert node is not None, "it runs this handler"
-            run = Run(
+            run = FunctionRun(
                 ON_NODES, context.revision, context.fencing_token, context.attempt,
                 f"{machine.name}.{machine.start_count}/{name}",
                 plan["timeout_ms"] or HANDLER_TIMEOUT_MS,
@@ -115,7 +115,7 @@ class JobHandlers(ClientsWorkload):
         async def function(job: Job) -> object:
             plan = job.payload()
             token, worker = job.delivery.token, str(number)
-            run = Run(ON_CLIENTS, job.id, token, job.attempt, worker, plan["timeout_ms"])
+            run = FunctionRun(ON_CLIENTS, job.id, token, job.attempt, worker, plan["timeout_ms"])
             return await self._run(run, plan, 2, job.cancelling.is_set)
 
         options: Any = {"concurrency": 2, "grace": f"{CANCEL_TICKS * TICK_MS}ms"}
@@ -130,7 +130,11 @@ class JobHandlers(ClientsWorkload):
                     await job_worker.work(client, ON_CLIENTS, function, stop, options)
 
     async def _run(
-        self, run: Run, plan: dict[str, Any], concurrency: int, is_cancelled: Callable[[], bool]
+        self,
+        run: FunctionRun,
+        plan: dict[str, Any],
+        concurrency: int,
+        is_cancelled: Callable[[], bool],
     ) -> object:
         """Work for the planned number of ticks, and end as planned."""
         if sum(other.worker == run.worker for other in self.running) >= concurrency:
@@ -153,7 +157,7 @@ class JobHandlers(ClientsWorkload):
         errors = {"fail": ValueError("failed"), "give up": GiveUp("gave up")}
         raise errors.get(run.outcome) or Snooze(delay_ms=SNOOZE_MS)
 
-    async def _tick(self, run: Run, ticks: int, is_cancelled: Callable[[], bool]) -> None:
+    async def _tick(self, run: FunctionRun, ticks: int, is_cancelled: Callable[[], bool]) -> None:
         lost = cancelled = 0
         for tick in range(ticks):
             await trio.sleep(TICK_MS / 1000)
@@ -173,7 +177,7 @@ class JobHandlers(ClientsWorkload):
         return violation
 
 
-class Producer(RoundsClient[JobHandlers]):
+class PlannedJobProducer(RoundsClient[JobHandlers]):
     """Submits jobs with a plan for their function, and cancels some running jobs."""
 
     ROUNDS = 25

@@ -44,7 +44,7 @@ class Jobs(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         numbers = range(NUMBER_FROM, NUMBER_FROM + PRODUCERS)
-        super().__init__(world, random, Producer, numbers)
+        super().__init__(world, random, JobProducer, numbers)
         self._model = JobsModel([QUEUE])
         self.models = [self._model]
         self.is_defined = False
@@ -100,7 +100,7 @@ class Jobs(ClientsWorkload):
             raise Violation(f"unique keys do not follow the name and the payload: {sorted(keys)}")
 
 
-class Producer(LoopingClient[Jobs]):
+class JobProducer(LoopingClient[Jobs]):
     """Submits jobs of all kinds, and cancels some."""
 
     async def operate(self, client: Client) -> None:

@@ -35,7 +35,7 @@ SAMPLE_S = 0.05
 ROUNDING_S = 0.002
 
 
-class Leases(ClientsWorkload):
+class LeasesWorkload(ClientsWorkload):
     """Clients that attach shared keys to their leases, and a probe of the healthy cluster."""
 
     def __init__(self, world: Environment, random: Random) -> None:
@@ -101,7 +101,7 @@ async def _probe_leases(client: Client) -> None:
         raise Violation(f"{lease} was not revoked at the end of its block")
 
 
-class LeaseClient(FaultyClient[Leases]):
+class LeaseClient(FaultyClient[LeasesWorkload]):
     """Holds two leases at a time, so that their renewals are batched."""
 
     async def operate(self, client: Client) -> None:

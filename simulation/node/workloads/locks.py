@@ -58,7 +58,7 @@ class Locks(ClientsWorkload):
     """Contenders, an observer of the election, and a probe of the healthy cluster."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Contender, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
+        super().__init__(world, random, LockClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
         self.blocks: list[Block] = []
         self.unsent: list[HeldLock] = []  # holders with a write that is still on its way
         self.names = random.sample([MUTEX, SEMAPHORE, ELECTION], 3)
@@ -157,7 +157,7 @@ async def _release_to_expired_waiter(client: Client) -> None:
         await trio.sleep(TTLS_MS[0] / 1000)
 
 
-class Contender(FaultyClient[Locks]):
+class LockClient(FaultyClient[Locks]):
     """Takes a lock, writes under its fencing token, and sometimes breaks another client's lock."""
 
     async def operate(self, client: Client) -> None:

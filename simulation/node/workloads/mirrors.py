@@ -30,7 +30,7 @@ from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 WRITER: Final = 2_810
 WORKERS: Final = (2_811, 2_812)
@@ -50,7 +50,7 @@ class Mirrors(ClientsWorkload):
     """One writer, and workers that start once there are keys."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Writer, [WRITER])
+        super().__init__(world, random, MirroredKeyWriter, [WRITER])
         self.has_keys = trio.Event()
         self.tasks = [partial(self._work, number, self.fork_random()) for number in WORKERS]
 
@@ -73,7 +73,7 @@ class Mirrors(ClientsWorkload):
         if not self.stopping:
             random.choice([worker.drain, worker.disconnect])()
 
-    async def _handle(self, request: Request, delivery: Delivery) -> Outcome:
+    async def _handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
         change = KeyChange.of(delivery.event.data)
         await trio.sleep(self.random.random() * 0.02)
         is_unlucky = not change.failures and self.random.random() < FAILURE_PROBABILITY
@@ -116,7 +116,7 @@ class Mirrors(ClientsWorkload):
             raise Violation(f"{NAME}: the copy differs from the store in {differing}")
 
 
-class Writer(RoundsClient[Mirrors]):
+class MirroredKeyWriter(RoundsClient[Mirrors]):
     """Writes all keys once, and then changes some of them in bursts."""
 
     ROUNDS = 20

@@ -20,7 +20,13 @@ from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.node.workloads.health import Health, wait_until
-from simulation.node.workloads.policy_checks import DONE, PARTITIONS, TOPIC, Call, HandlerCheck
+from simulation.node.workloads.policy_checks import (
+    DONE,
+    PARTITIONS,
+    TOPIC,
+    HandlerCheck,
+    ObservedAttempt,
+)
 from simulation.node.workloads.policy_timing import ProbeCheck
 from tremula import effects
 from tremula.client import Client
@@ -59,7 +65,7 @@ class Policies(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, BurstPublisher, [NUMBER])
-        self._calls: dict[str, list[Call]] = {name: [] for name in POLICIES}
+        self._calls: dict[str, list[ObservedAttempt]] = {name: [] for name in POLICIES}
         self.health = Health(world)
         self.probe: list[int] = []  # its revisions, if the cluster stayed healthy
         self.tasks += [self.health.run]
@@ -79,7 +85,9 @@ class Policies(ClientsWorkload):
             decided_s = now_s - self.world.site.scheduler.stalled_s(machine.name)
             revision = machine.node.machine.revision
             number = sum(map(len, self._calls.values()))
-            call = Call(number, context, machine.labels, revision, running, decided_s, now_s)
+            call = ObservedAttempt(
+                number, context, machine.labels, revision, running, decided_s, now_s
+            )
             calls.append(call)
             try:
                 call.outcome = await self._work(context, POLICIES[name])

@@ -28,7 +28,7 @@ FIRST_BACKOFF_S: Final = 0.05  # half of the documented 0.1 s; the other half is
 
 
 @dataclass
-class Call:
+class ObservedAttempt:
     """One attempt of a handler."""
 
     number: int  # increases with each call of any handler
@@ -58,7 +58,11 @@ class HandlerCheck:
     """The checks for one handler."""
 
     def __init__(
-        self, name: str, policy: dict[str, Any], calls: Mapping[str, list[Call]], archive: Archive
+        self,
+        name: str,
+        policy: dict[str, Any],
+        calls: Mapping[str, list[ObservedAttempt]],
+        archive: Archive,
     ) -> None:
         self._name, self._policy, self._all_calls, self._archive = name, policy, calls, archive
         self._events = {e.revision: e for e in archive.events if e.topic == TOPIC}
@@ -69,7 +73,7 @@ class HandlerCheck:
 
     def run(self) -> None:
         """Raise Violation if a guarantee is broken."""
-        by_key: defaultdict[tuple[object, ...], list[Call]] = defaultdict(list)
+        by_key: defaultdict[tuple[object, ...], list[ObservedAttempt]] = defaultdict(list)
         for call in self._all_calls[self._name]:
             self._check_call(call)
             self._check_wait(call)
@@ -100,11 +104,11 @@ class HandlerCheck:
         failures = (event for event in self._archive.events if event.topic == "hooks.hook.failed")
         return [event for event in failures if event.data[0] == self._name]
 
-    def _require(self, condition: object, call: Call, problem: str) -> None:
+    def _require(self, condition: object, call: ObservedAttempt, problem: str) -> None:
         if not condition:
             raise Violation(f"{self._name}: {call} {problem}")
 
-    def _check_call(self, call: Call) -> None:
+    def _check_call(self, call: ObservedAttempt) -> None:
         policy, revisions = self._policy, call.revisions
         self._require(self._events.keys() >= set(revisions), call, "ignores the filter")
         self._require(call.outcome != "outlasted its timeout", call, call.outcome)
@@ -116,7 +120,7 @@ class HandlerCheck:
         is_batch = len(revisions) <= size_max and len(partitions) == 1
         self._require(is_batch and revisions == sorted(revisions), call, "is not a valid batch")
 
-    def _check_wait(self, call: Call) -> None:
+    def _check_wait(self, call: ObservedAttempt) -> None:
         """Check that a debounced event, or a batch that is not full, waited long enough."""
         policy, seen_s, revision = self._policy, self._archive.seen_s, call.revisions[0]
         due_s = seen_s[revision - 1]
@@ -132,7 +136,7 @@ class HandlerCheck:
                 due_s += policy["batch_wait_ms"] / 1000
         self._require(call.began_s >= due_s - ROUNDING_S, call, "did not wait")
 
-    def _check_after(self, call: Call) -> None:
+    def _check_after(self, call: ObservedAttempt) -> None:
         """Check that the predecessor's effect is applied on this node, or that it gave up."""
         if (other := self._policy.get("after")) is None:
             return
@@ -144,11 +148,11 @@ class HandlerCheck:
         has_failed = any(0 < each.ended_s <= call.began_s for each in failed)
         self._require(has_failed, call, f"did not wait for {other}")
 
-    def _is_last(self, call: Call) -> bool:
+    def _is_last(self, call: ObservedAttempt) -> bool:
         is_last = call.outcome == "gave up" or call.context.attempt > self._policy["retry_count"]
         return is_last and self._policy.get("on_failure") != "block"
 
-    def _check_retries(self, calls: list[Call]) -> None:
+    def _check_retries(self, calls: list[ObservedAttempt]) -> None:
         """Check the number and the backoff of retries under one fencing token."""
         for before, call in pairwise(calls):
             if call.revisions == before.revisions and call.context.attempt > before.context.attempt:
@@ -157,7 +161,7 @@ class HandlerCheck:
                 is_due = call.began_s >= before.ended_s + backoff_s - ROUNDING_S
                 self._require(is_due, call, "ignores the backoff")
 
-    def _check_key_rates(self, calls: list[Call]) -> None:
+    def _check_key_rates(self, calls: list[ObservedAttempt]) -> None:
         """Check `throttle` and `rate_limit_per_key` under one fencing token."""
         first_calls = {call.context.revision: call for call in reversed(calls)}
         for call, before in pairwise(first_calls.values() if "throttle_ms" in self._policy else ()):

@@ -13,7 +13,7 @@ from typing import Any, Final
 from simulation.node.workloads.policy_checks import (
     FIRST_BACKOFF_S,
     PARTITIONS,
-    Call,
+    ObservedAttempt,
     starts_per_s,
 )
 from simulation.violation import Violation
@@ -29,7 +29,7 @@ class ProbeCheck:
     """The checks for the calls that follow the probe's first event."""
 
     def __init__(
-        self, calls: Mapping[str, list[Call]], revisions: list[int], seen_s: list[float]
+        self, calls: Mapping[str, list[ObservedAttempt]], revisions: list[int], seen_s: list[float]
     ) -> None:
         self._revisions = revisions
         self._seen_s = seen_s
@@ -47,7 +47,9 @@ class ProbeCheck:
             if call.decided_s > due_s:
                 raise Violation(f"{name}: {call} is {call.decided_s - due_s:.3f} s late")
 
-    def _first_attempt_s(self, before: Call, call: Call, policy: Mapping[str, Any]) -> float:
+    def _first_attempt_s(
+        self, before: ObservedAttempt, call: ObservedAttempt, policy: Mapping[str, Any]
+    ) -> float:
         """Return when a first attempt is due, on a node that reads events immediately."""
         seen_s = self._seen_s[call.revisions[0] - 1]
         if "debounce_ms" in policy:
@@ -68,7 +70,7 @@ class ProbeCheck:
             if other.context.clients is call.context.clients and other.number < call.number:
                 raise Violation(f"{second} started before {first} for event {revision}")
 
-    def _idle_starts(self, name: str) -> dict[int, Call]:
+    def _idle_starts(self, name: str) -> dict[int, ObservedAttempt]:
         return {
             call.context.revision: call
             for before, call in pairwise(self._calls[name])
@@ -76,7 +78,7 @@ class ProbeCheck:
         }
 
 
-def _under_one_owner(calls: list[Call], revisions: list[int]) -> list[Call]:
+def _under_one_owner(calls: list[ObservedAttempt], revisions: list[int]) -> list[ObservedAttempt]:
     """Return the calls for the probe's events until their partition gets another owner."""
     calls = [call for call in calls if call.context.revision in revisions]
     if not calls or calls[0].context.revision != revisions[0]:
@@ -85,7 +87,7 @@ def _under_one_owner(calls: list[Call], revisions: list[int]) -> list[Call]:
     return [call for call in calls if call.context.fencing_token == token]
 
 
-def _next_start_s(before: Call, policy: Mapping[str, Any]) -> float:
+def _next_start_s(before: ObservedAttempt, policy: Mapping[str, Any]) -> float:
     """Return when the key, the throttle and the rates allow the next call at the latest."""
     intervals_s = [policy.get("throttle_ms", 0) / 1000]
     if rate := starts_per_s(policy, "rate_limit"):

@@ -68,7 +68,7 @@ class Programs(ClientsWorkload):
     """One client, and the handlers on every node."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Writer, [NUMBER])
+        super().__init__(world, random, ProgramWriter, [NUMBER])
         self.runs: Counter[str | None] = Counter()  # by event key
         self.is_stuck = random.random() < STUCK_PROBABILITY  # until that probe has passed
         self.calls = CallsModel()
@@ -155,7 +155,7 @@ def _check_sources(
             raise Violation(f"{handler}: event {revision} has the source {sources.in_meta(meta)}")
 
 
-class Writer(RoundsClient[Programs]):
+class ProgramWriter(RoundsClient[Programs]):
     """Publishes and calls bursts of programs, and writes their keys."""
 
     ROUNDS = 5

@@ -117,7 +117,7 @@ class ReplayedGroup(Consumers):
 
 
 @dataclass(slots=True, eq=False)
-class Replay:
+class RequestedReplay:
     """A requested replay."""
 
     group: str
@@ -147,7 +147,7 @@ class Replays(Workload):
             ReplayedGroup(world, self.fork_random(), number) for number in NUMBERS
         ]
         self.replayed_groups[1].producer.stopping = True  # one producer is enough
-        self.replays: list[Replay] = []
+        self.replays: list[RequestedReplay] = []
         self.operators = self.create(
             ReplayOperator, range(OPERATORS_FROM, OPERATORS_FROM + OPERATORS)
         )
@@ -251,7 +251,7 @@ class ReplayOperator(LoopingClient[Replays]):
             "key": random.choice([None, None, random.choice(consumers.KEYS)]),
             "rate_per_s": random.choice(RATES),
         }
-        replay = Replay(taker.group, first, random.choice([None, last, last]), options)
+        replay = RequestedReplay(taker.group, first, random.choice([None, last, last]), options)
         self.workload.replays.append(replay)
         args = [replay.group, replay.from_revision, replay.to_revision, options]
         request = client.request("replay.start", args, timeout_ms=self.timeout_ms())
@@ -260,7 +260,7 @@ class ReplayOperator(LoopingClient[Replays]):
         if response.is_ok:
             replay.id = response.result
 
-    async def _cancel(self, client: Client, replay: Replay) -> None:
+    async def _cancel(self, client: Client, replay: RequestedReplay) -> None:
         request = client.request("replay.cancel", [replay.id], timeout_ms=self.timeout_ms())
         response = await self.call(f"cancel replay {replay.id}", request)
         if response.is_ok and response.result:

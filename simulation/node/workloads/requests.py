@@ -91,7 +91,7 @@ class RequestRecord:
     accepted_s: float = math.inf  # when a responder learned that its reply was accepted
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """The position of an operation in the Raft log."""
 
     log_index: int
@@ -158,10 +158,10 @@ class Requests(ClientsWorkload):
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
         entries = without_outdated_verdicts(self.world, committed_entries(self.world))
-        positions: defaultdict[bytes, list[Position]] = defaultdict(list)
+        positions: defaultdict[bytes, list[LogPosition]] = defaultdict(list)
         for index, entry in entries.items():
             for ordinal, reply in enumerate(_REPLY.findall(entry.operations)):
-                positions[reply].append(Position(index, ordinal, entry.steady_ms))
+                positions[reply].append(LogPosition(index, ordinal, entry.steady_ms))
         handled = {event.payload: event.log_index for event in events if event.topic == HANDLED}
         requests = [event for event in events if _is_request(event)]
         if len({request.payload for request in requests}) != len(requests):
@@ -205,7 +205,7 @@ class Requests(ClientsWorkload):
 
 
 def _check_replies(
-    request: int, question: RequestRecord, positions: dict[bytes, list[Position]], due_ms: int
+    request: int, question: RequestRecord, positions: dict[bytes, list[LogPosition]], due_ms: int
 ) -> bytes | None:
     """Check that exactly the first reply in time was accepted, and return it."""
     in_time = [

@@ -45,7 +45,7 @@ CHECK_EVERY_S = 0.5
 RETRY_S = 0.2
 
 
-class Rule(NamedTuple):
+class ModelRetentionRule(NamedTuple):
     """A retention rule."""
 
     pattern: str
@@ -89,11 +89,13 @@ class Retention(Workload):
         self.tasks += [*self.group.tasks, self._set_rules, self._poll]
         self.tasks += [each.run for each in self.followers] + [each.run for each in self.readers]
 
-    def _draw_rule(self, pattern: str, topics: Sequence[str]) -> Rule:
+    def _draw_rule(self, pattern: str, topics: Sequence[str]) -> ModelRetentionRule:
         random = self.random
         by_age, by_count = random.choice([(True, False), (False, True), (True, True)])
         max_age_ms = random.choice(AGES_MS) if by_age else None
-        return Rule(pattern, topics, max_age_ms, random.choice(COUNTS) if by_count else None)
+        return ModelRetentionRule(
+            pattern, topics, max_age_ms, random.choice(COUNTS) if by_count else None
+        )
 
     def stop(self) -> None:
         self.group.stop()

@@ -37,7 +37,7 @@ SLOW_S: Final = 0.2
 PLANS: Final = (b"fail once", b"slow", *[b"succeed"] * 38)
 
 
-class Series(ClientsWorkload):
+class SeriesWorkload(ClientsWorkload):
     """One publisher, and the handler on every node."""
 
     def __init__(self, world: Environment, random: Random) -> None:
@@ -90,7 +90,7 @@ class Series(ClientsWorkload):
         check_key_order(NAME, done)
 
 
-class Publisher(RoundsClient[Series]):
+class Publisher(RoundsClient[SeriesWorkload]):
     """Publishes bursts for one key or several."""
 
     ROUNDS = 5

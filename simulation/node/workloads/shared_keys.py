@@ -13,7 +13,7 @@ import apsw
 import trio
 
 from simulation.node.environment import Environment
-from simulation.node.models import Step, expect
+from simulation.node.models import AppliedStep, expect
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, LoopingClient
 from simulation.node.workloads.submissions import WRITE
 from tremula.client import Client
@@ -35,7 +35,7 @@ class SharedKeys(ClientsWorkload):
         self.models = [self]
         self._revisions: dict[str, int] = {}
 
-    def apply(self, step: Step, connection: apsw.Connection) -> None:
+    def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """Check that each write's event names its predecessor, and that the newest is stored."""
         for event in step.events:
             if event.key not in KEYS or not event.topic.startswith("hooks.kv."):

@@ -77,7 +77,7 @@ class Write(NamedTuple):
         return effects.publish(self.subject, self.value)
 
 
-class Rule(NamedTuple):
+class ModelVetoRule(NamedTuple):
     """A rule, and its model: a function of a write, its key's version, and the rule's changes."""
 
     table: dict[str, Any]
@@ -105,51 +105,57 @@ def forbidding(*flaws: str) -> dict[str, Any]:
 CHANGING: Final = "changing"
 """This rule alternates between two conditions, so its events show which one is active."""
 SET_RULES: Final = {  # in priority order, which differs from alphabetical order
-    "strict": Rule({**VALUES, "require": "json.extra == json.extra"}, _flawed("absent")),
-    "schema": Rule(
+    "strict": ModelVetoRule({**VALUES, "require": "json.extra == json.extra"}, _flawed("absent")),
+    "schema": ModelVetoRule(
         {**VALUES, "schema": {"properties": {"flaw": {"not": {"enum": ["schema", "many"]}}}}},
         _flawed("schema", "many"),
     ),
-    "once": Rule(
+    "once": ModelVetoRule(
         {"keys": "veto/k", "require": "data.is_create && data.version == 1 && event.revision == 0"},
         lambda write, version, _: version > 0,
     ),
-    "lenient": Rule({**VALUES, "require": "json.extra", "on_failure": "allow"}, _flawed("lenient")),
-    "keep": Rule(
+    "lenient": ModelVetoRule(
+        {**VALUES, "require": "json.extra", "on_failure": "allow"}, _flawed("lenient")
+    ),
+    "keep": ModelVetoRule(
         {"keys": "veto/k0", "operations": ["delete"], "require": "data.version == 0"},
         lambda write, version, _: version > 0,
     ),
-    "costly": Rule(  # too slow to compile for the event loop, so its requests are delayed
+    "costly": ModelVetoRule(  # too slow to compile for the event loop, so its requests are delayed
         {"keys": "veto/a", "require": r"!json.flaw.matches(r'(?i)^(costly|man\S)$')"},
         _flawed("costly", "many"),
     ),
-    CHANGING: Rule(
+    CHANGING: ModelVetoRule(
         VALUES, lambda write, _, changes: write.flaw in ("many", ("even", "odd")[changes % 2])
     ),
-    "all-keys": Rule(
+    "all-keys": ModelVetoRule(
         {"operations": ["put"], "require": '!data.key.endsWith("/banned")'},
         lambda write, version, _: write.subject.endswith("/banned"),
     ),
 }
 FILE_RULES: Final = {
-    "members": Rule(
+    "members": ModelVetoRule(
         {"operations": ["member"], "require": '!data.node.startsWith("veto")'}, lambda *_: True
     ),
-    "warn": Rule({**forbidding("warn"), "mode": "warn"}, _flawed("warn")),
-    "audit": Rule({**forbidding("audit"), "mode": "audit"}, _flawed("audit")),
-    "rewrite": Rule({"keys": CODE_KEY, "handler_id": "veto_rewrite", "transform": True}, _flawed()),
-    "tolerant": Rule(
+    "warn": ModelVetoRule({**forbidding("warn"), "mode": "warn"}, _flawed("warn")),
+    "audit": ModelVetoRule({**forbidding("audit"), "mode": "audit"}, _flawed("audit")),
+    "rewrite": ModelVetoRule(
+        {"keys": CODE_KEY, "handler_id": "veto_rewrite", "transform": True}, _flawed()
+    ),
+    "tolerant": ModelVetoRule(
         {"keys": CODE_KEY, "handler_id": "veto_tolerant", "on_failure": "allow"}, _flawed()
     ),
-    "code": Rule({"keys": CODE_KEY, "handler_id": "veto_code"}, _flawed("code", "crash", "slow")),
-    "job-event": Rule(
+    "code": ModelVetoRule(
+        {"keys": CODE_KEY, "handler_id": "veto_code"}, _flawed("code", "crash", "slow")
+    ),
+    "job-event": ModelVetoRule(
         {
             **{"operations": ["job"], "queues": QUEUE},
             "require": f'event.key == "{QUEUE}" && event.topic == json.id',
         },
         _flawed(),
     ),
-    "ask": Rule({"keys": ASK_KEY, "ask": ASK_TOPIC, "timeout_ms": 600}, _flawed("asked")),
+    "ask": ModelVetoRule({"keys": ASK_KEY, "ask": ASK_TOPIC, "timeout_ms": 600}, _flawed("asked")),
 }
 VERSIONED: Final = "versioned"
 """A rule that covers no write. Its `version` differs between the nodes' files."""
@@ -215,14 +221,14 @@ async def veto_job(context: HookContext) -> Effect:
 HANDLERS: Final = (veto_rewrite, veto_tolerant, veto_code, veto_responder, veto_handler, veto_job)
 
 
-class State(NamedTuple):
+class VetoInputs(NamedTuple):
     """The state that verdicts depend on, after one revision."""
 
     enabled: dict[str, bool]
     versions: dict[str, int]  # of keys
     changes: int  # changes to the rule CHANGING since its creation
 
-    def after(self, event: Event) -> State:
+    def after(self, event: Event) -> VetoInputs:
         """Apply an event."""
         key = event.key or ""
         if event.topic in (WRITTEN, DELETED) and key in KEYS:
@@ -236,7 +242,7 @@ class State(NamedTuple):
             del enabled[name]
         else:
             enabled[name] = enabled.get(name, True) if change == "set" else change == "enabled"
-        return State(enabled, self.versions, changes)
+        return VetoInputs(enabled, self.versions, changes)
 
     def objections(self, lines: Sequence[Sequence[Write]]) -> Iterator[str]:
         """Yield for each forbidden write the first rule that forbids it."""

@@ -48,7 +48,7 @@ from simulation.node.workloads.veto_model import (
     VERSIONED,
     WORK,
     WRITTEN,
-    State,
+    VetoInputs,
     Write,
     forbidding,
     table_of,
@@ -71,7 +71,7 @@ PAUSE_S: Final = 0.08  # added to the writers' think time: each step is several 
 
 
 @dataclass(slots=True)
-class Request:
+class WriteRequest:
     """Writes that are accepted or refused together, and the response to them."""
 
     method: str
@@ -92,7 +92,7 @@ class Vetoes(ClientsWorkload):
     """One client that changes the rules, and several that write."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        self.requests: list[Request] = []
+        self.requests: list[WriteRequest] = []
         self.ids = 0
         self._versions: dict[str, int] = {}  # of the rule VERSIONED, by node
         super().__init__(world, random, VetoClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
@@ -116,7 +116,7 @@ class Vetoes(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """See the module's docstring."""
-        states = [State(dict.fromkeys(FILE_RULES, True), {}, 0)]
+        states = [VetoInputs(dict.fromkeys(FILE_RULES, True), {}, 0)]
         logged: dict[str, Event] = {}
         for event in events:
             _check_event(event, states[-1])
@@ -191,7 +191,7 @@ def _id_of(event: Event) -> str:
     return json.loads(event.data[0])["id"] if is_ours else ""
 
 
-def _check_event(event: Event, state: State) -> None:
+def _check_event(event: Event, state: VetoInputs) -> None:
     """Check deletes, which have no id, the jobs of nodes, and the reports of refusals."""
     if event.topic == DELETED and event.key in KEYS:
         for name in state.objections([[Write("delete", event.key)]]):
@@ -208,7 +208,9 @@ def _check_event(event: Event, state: State) -> None:
             raise Violation(f"the veto rule {name} is reported wrongly: {event}")
 
 
-def _check_writes(request: Request, logged: dict[str, Event], states: list[State]) -> None:
+def _check_writes(
+    request: WriteRequest, logged: dict[str, Event], states: list[VetoInputs]
+) -> None:
     """Compare a request with its events in the log."""
     found = [(write, logged[write.id]) for write in request.writes if write.id in logged]
     if found and request.outcome is Outcome.FAIL:
@@ -228,7 +230,7 @@ def _check_writes(request: Request, logged: dict[str, Event], states: list[State
             raise Violation(f"the veto rule {name} forbids {request}")
 
 
-def _check_response(request: Request, states: list[State]) -> None:
+def _check_response(request: WriteRequest, states: list[VetoInputs]) -> None:
     """Check that a response is correct for one of the states while the request was in flight."""
     refusal = request.refusal
     if request.method == "override":
@@ -321,16 +323,16 @@ class VetoClient(LoopingClient[Vetoes]):
         flaw = random.choice(flaws) if random.random() < (0.35 if flaws is FLAWS else 0.65) else ""
         return Write(operation, about, f"w{self.workload.ids}", flaw)
 
-    def _begin(self, way: str, *lines: list[Write]) -> Request:
-        request = Request(way, list(lines), len(self.world.archive.events))
+    def _begin(self, way: str, *lines: list[Write]) -> WriteRequest:
+        request = WriteRequest(way, list(lines), len(self.world.archive.events))
         self.workload.requests.append(request)
         return request
 
-    def _end(self, request: Request, outcome: Outcome, refusal: Vetoed | None = None) -> None:
+    def _end(self, request: WriteRequest, outcome: Outcome, refusal: Vetoed | None = None) -> None:
         request.last = len(self.world.archive.events)
         request.outcome, request.refusal = Outcome.FAIL if refusal else outcome, refusal
 
-    async def _send(self, request: Request, call: Awaitable[Any]) -> Any:
+    async def _send(self, request: WriteRequest, call: Awaitable[Any]) -> Any:
         """Send a request, record its response, and return the result if there is one."""
 
         async def refusal_as_result() -> Any:

@@ -16,7 +16,7 @@ from simulation.node.workloads.webhook_model import (
     own_headers,
     signature,
 )
-from simulation.node.workloads.webhook_receiver import Receiver, Request
+from simulation.node.workloads.webhook_receiver import ReceivedRequest, Receiver
 from simulation.violation import Violation
 from tremula.events.event import Event
 
@@ -44,7 +44,7 @@ def check_requests(receiver: Receiver, cluster_id: str) -> None:
     _check_holds(webhook, attempts)
 
 
-def _check_content(receiver: Receiver, request: Request, cluster_id: str) -> None:
+def _check_content(receiver: Receiver, request: ReceivedRequest, cluster_id: str) -> None:
     webhook = receiver.webhook
     states = webhook.states_between(*request.revision_range)
     versions = [webhook.versions[each.version] for each in states if each.version is not None]
@@ -76,13 +76,13 @@ def _check_content(receiver: Receiver, request: Request, cluster_id: str) -> Non
         raise _violation(webhook, request, f"has a wrong body: {body!r}")
 
 
-def _has_settings(request: Request, settings: Mapping[str, Any]) -> bool:
+def _has_settings(request: ReceivedRequest, settings: Mapping[str, Any]) -> bool:
     wanted = own_headers(settings)
     found = {name: request.headers.get(name) for name in wanted}
     return request.url == settings["url"] and found == wanted
 
 
-def is_signed(webhook: Webhook, request: Request, version: Version) -> bool:
+def is_signed(webhook: Webhook, request: ReceivedRequest, version: Version) -> bool:
     """Return whether a request has the time, and one signature for each active secret."""
     if request.headers["webhook-timestamp"] != str(request.wall_ms // 1000):
         return False
@@ -101,7 +101,7 @@ def is_signed(webhook: Webhook, request: Request, version: Version) -> bool:
     return len(signatures) <= unknown
 
 
-def _check_ids(webhook: Webhook, attempts: list[Request]) -> None:
+def _check_ids(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check that two requests have the same `webhook-id` exactly if they have the same events."""
     ids: dict[tuple[int, ...], str] = {}
     contents: dict[str, tuple[int, ...]] = {}
@@ -114,7 +114,7 @@ def _check_ids(webhook: Webhook, attempts: list[Request]) -> None:
             raise _violation(webhook, request, f"reuses the webhook-id of {contents[webhook_id]}")
 
 
-def _check_order(webhook: Webhook, attempts: list[Request]) -> None:
+def _check_order(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check that no event is sent before earlier ones of its key are accepted or abandoned."""
     settled: dict[int, float] = {}
     for request in attempts:
@@ -138,25 +138,25 @@ def _order_key(webhook: Webhook, event: Event) -> str | None:
     return None if webhook.settings.get("order_by") == "handler" else event.key
 
 
-def _is_final(webhook: Webhook, request: Request) -> bool:
+def _is_final(webhook: Webhook, request: ReceivedRequest) -> bool:
     response = request.response
     return response is not None and (
         request.directive == "abort-message" or webhook.is_final(response.status)
     )
 
 
-def _ends_attempts(webhook: Webhook, request: Request) -> bool:
+def _ends_attempts(webhook: Webhook, request: ReceivedRequest) -> bool:
     """Return whether a failure of this request ends the attempts at its event."""
     is_last = request.context.attempt > len(webhook.settings["retry_pauses"])
     is_alone = len(request.positions) == 1
     return webhook.on_failure != "block" and is_alone and (is_last or _is_final(webhook, request))
 
 
-def _check_retries(webhook: Webhook, attempts: list[Request]) -> None:
+def _check_retries(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check which responses are retried, and how soon, while a partition keeps its owner."""
     backoffs_s = [int(text.removesuffix("ms")) / 1000 for text in webhook.settings["retry_pauses"]]
     wanted = webhook.expected_events()
-    previous: dict[tuple[int, int], Request] = {}  # by fencing token and position
+    previous: dict[tuple[int, int], ReceivedRequest] = {}  # by fencing token and position
     for request in attempts:
         number = request.context.attempt
         for position in request.positions:
@@ -181,9 +181,9 @@ def _check_retries(webhook: Webhook, attempts: list[Request]) -> None:
                     raise _violation(webhook, request, f"comes too soon after {before}")
 
 
-def _check_holds(webhook: Webhook, attempts: list[Request]) -> None:
+def _check_holds(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check that a node sends nothing for a while after the receiver reports overload."""
-    by_service: defaultdict[int, list[Request]] = defaultdict(list)
+    by_service: defaultdict[int, list[ReceivedRequest]] = defaultdict(list)
     for request in attempts:
         by_service[id(request.context.clients)].append(request)  # a reload creates a new service
     for requests in by_service.values():
@@ -208,7 +208,7 @@ def _breaker_open_s(webhook: Webhook) -> float:
     return int(webhook.settings["breaker_open_ms"]) / 1000
 
 
-def _check_final_failures(webhook: Webhook, attempts: list[Request]) -> None:
+def _check_final_failures(webhook: Webhook, attempts: list[ReceivedRequest]) -> None:
     """Check that an event is abandoned only after a final response or its last attempt."""
     wanted = webhook.expected_events()
     verdict = "skipped" if webhook.on_failure == "skip" else "dead_letter"
@@ -311,7 +311,7 @@ def check_history(receiver: Receiver, rows: Sequence[Mapping[str, Any]], now_ms:
     is_whole = all(each.wall_ms > now_ms - HISTORY_MS for each in receiver.attempts)  # clocks jump
     if numbers != (list(range(len(rows), 0, -1)) if is_whole else sorted(set(numbers))[::-1]):
         raise Violation(f"the history of {webhook.name} has a gap, a repetition or a wrong order")
-    requests: defaultdict[tuple[object, ...], list[Request]] = defaultdict(list)
+    requests: defaultdict[tuple[object, ...], list[ReceivedRequest]] = defaultdict(list)
     for request in receiver.attempts:
         webhook_id, context = request.headers["webhook-id"], request.context
         status = request.response and request.response.status
@@ -338,5 +338,5 @@ def check_history(receiver: Receiver, rows: Sequence[Mapping[str, Any]], now_ms:
     ]
 
 
-def _violation(webhook: Webhook, request: Request, what: str) -> Violation:
+def _violation(webhook: Webhook, request: ReceivedRequest, what: str) -> Violation:
     return Violation(f"{webhook.name}: {request} {what}")

@@ -56,7 +56,7 @@ class Version:
         return not self.settings.get("filter") or json.loads(event.payload)["total"] > 30
 
 
-class State(NamedTuple):
+class WebhookState(NamedTuple):
     """The state of a webhook from a revision on."""
 
     revision: int
@@ -72,7 +72,7 @@ class Webhook:
     host: str  # its receiver's host, unique to this webhook
     versions: list[Version]  # the last one may be requested and not committed
     read_up_to: int  # the last revision that `follow` has read
-    states: list[State] = field(default_factory=lambda: [State(0, None, True)])
+    states: list[WebhookState] = field(default_factory=lambda: [WebhookState(0, None, True)])
     status_events: list[Event] = field(default_factory=list)  # the cluster's own events about it
     events: dict[int, Event] = field(default_factory=dict)  # by position: events that it may send
     resends: list[int] = field(default_factory=list)  # events that the owner asked to resend
@@ -85,7 +85,7 @@ class Webhook:
         return self.versions[0].settings
 
     @property
-    def state(self) -> State:
+    def state(self) -> WebhookState:
         return self.states[-1]
 
     @property
@@ -116,19 +116,19 @@ class Webhook:
             version = 0 if version is None else version + 1
         elif request == "webhook.delete" and version is not None:
             version, self.is_deleted = None, True
-        self.states.append(State(revision, version, self.state.is_enabled))
+        self.states.append(WebhookState(revision, version, self.state.is_enabled))
 
     def _apply_status_event(self, event: Event) -> None:
         self.status_events.append(event)
         if event.topic in ("hooks.hook.enabled", "hooks.hook.disabled"):
             is_enabled = event.topic == "hooks.hook.enabled"
-            self.states.append(State(event.revision, self.state.version, is_enabled))
+            self.states.append(WebhookState(event.revision, self.state.version, is_enabled))
 
     def status_events_of(self, *topics: str) -> list[Event]:
         """Return the cluster's events of these topics about this webhook."""
         return [event for event in self.status_events if event.topic in topics]
 
-    def states_between(self, first: int, last: float) -> list[State]:
+    def states_between(self, first: int, last: float) -> list[WebhookState]:
         """Return every state that holds at some revision from `first` to `last`."""
         before = [state for state in self.states if state.revision <= first]
         return [before[-1], *(state for state in self.states if first < state.revision <= last)]

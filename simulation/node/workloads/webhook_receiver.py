@@ -16,7 +16,7 @@ from typing import Any, Final
 import trio
 
 from hooks.outgoing.http_client import NotSent, Response, Sender
-from hooks.webhooks.sending import Webhooks as Runner
+from hooks.webhooks.sending import WebhookSender
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, challenge_response
@@ -39,7 +39,7 @@ CONTROL_HEADER: Final = "webhook-delivery"
 
 
 @dataclass
-class Request:
+class ReceivedRequest:
     """One request and its result. `began` and `ended` order the requests of a run."""
 
     url: str
@@ -90,7 +90,7 @@ class Receiver:
     webhook: Webhook
     random: Random
     failures: Iterator[tuple[int, str]]
-    requests: list[Request] = field(default_factory=list)
+    requests: list[ReceivedRequest] = field(default_factory=list)
     verifications: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
     """By URL: the requests whose challenge it answered correctly."""
     is_down: bool = False  # it fails every request
@@ -99,11 +99,11 @@ class Receiver:
     is_flaky: bool = True
 
     @property
-    def attempts(self) -> list[Request]:
+    def attempts(self) -> list[ReceivedRequest]:
         """Return the requests without tests and challenges."""
         return [request for request in self.requests if not request.context.dry_run]
 
-    async def respond(self, request: Request) -> Response:
+    async def respond(self, request: ReceivedRequest) -> Response:
         """Respond to a request, fail, or hang."""
         random = self.random
         await trio.sleep(random.random() * LATENCY_S)
@@ -133,7 +133,7 @@ class Receiver:
             headers[CONTROL_HEADER] = detail
         return Response(status, headers, body)
 
-    def _poison(self, request: Request) -> int | None:
+    def _poison(self, request: ReceivedRequest) -> int | None:
         """Return the status with which an event of the request always fails, if there is one."""
         first = (each.event for each in request.context.deliveries if not each.replayed)
         statuses = (json.loads(event.payload).get("status") for event in first)
@@ -144,7 +144,7 @@ class Receiver:
         has_recovered = status != 400 and not self.is_flaky and self._repeats_probe(request)
         return None if has_recovered else status
 
-    def _repeats_probe(self, request: Request) -> bool:
+    def _repeats_probe(self, request: ReceivedRequest) -> bool:
         """Return whether an earlier request for the same events has used up no attempt."""
         return any(
             each is not request
@@ -154,7 +154,7 @@ class Receiver:
             for each in self.attempts
         )
 
-    async def _respond_to_challenge(self, request: Request) -> Response:
+    async def _respond_to_challenge(self, request: ReceivedRequest) -> Response:
         await trio.sleep(0.2)
         webhook, challenge = self.webhook, request.headers["webhook-challenge"]
         # Not the newest version: a rotation with an unknown outcome may never take effect.
@@ -215,7 +215,7 @@ class MachineSender:
         """Make one attempt; implements `BuiltIn`."""
         connection = _Connection(self, context, self._wall_ms())
         try:
-            await Runner(connection, connection.wall_s).run(context, settings)
+            await WebhookSender(connection, connection.wall_s).run(context, settings)
         except (Refused, TryAgain):
             connection.complete()
             raise
@@ -245,7 +245,7 @@ class _Connection(Sender):
         self._context = context
         self._wall_ms = wall_ms
         self._began_s = trio.current_time()
-        self._request: Request | None = None
+        self._request: ReceivedRequest | None = None
 
     def wall_s(self) -> float:
         return self._wall_ms / 1000 + (trio.current_time() - self._began_s)
@@ -257,7 +257,7 @@ class _Connection(Sender):
         if not sender.machine.is_connected:
             raise NotSent("the node is dead")
         receiver = sender.network.receivers[url.split("/")[2]]
-        request = self._request = Request(
+        request = self._request = ReceivedRequest(
             url, headers, body, self._context, sender.machine.name, sender.revision_range,
             self._wall_ms,
             next(sender.network.steps), trio.current_time(), sender.ticks, in_file=receiver.in_file,
@@ -275,7 +275,7 @@ class _Connection(Sender):
             self._request.is_complete = self._machine_sender.machine.is_connected
             self._end(self._request)
 
-    def _end(self, request: Request) -> None:
+    def _end(self, request: ReceivedRequest) -> None:
         request.ended, request.ended_s = (
             next(self._machine_sender.network.steps),
             trio.current_time(),

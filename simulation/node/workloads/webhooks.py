@@ -21,9 +21,13 @@ from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.committed import committed_entries
 from simulation.node.workloads.health import Health
-from simulation.node.workloads.webhook_model import TOPICS, Secret, State, Version, Webhook
+from simulation.node.workloads.webhook_model import TOPICS, Secret, Version, Webhook, WebhookState
 from simulation.node.workloads.webhook_owner import Owner
-from simulation.node.workloads.webhook_receiver import MachineSender, ReceiverNetwork, Request
+from simulation.node.workloads.webhook_receiver import (
+    MachineSender,
+    ReceivedRequest,
+    ReceiverNetwork,
+)
 from simulation.violation import Violation
 from tremula.client import Client
 from tremula.effects import publish
@@ -64,7 +68,7 @@ secret_file = "receiver.secret"
 """ + "".join(f"{key} = {json.dumps(value)}\n" for key, value in IN_FILE.items())
 
 
-class Webhooks(ClientsWorkload):
+class WebhooksWorkload(ClientsWorkload):
     """Runs the clients and the receivers, and checks what they recorded."""
 
     def __init__(self, world: Environment, random: Random) -> None:
@@ -125,7 +129,7 @@ class Webhooks(ClientsWorkload):
             raise Violation("a secret or a token is in an event, a log line or a listing")
 
 
-class ShopPublisher(LoopingClient[Webhooks]):
+class ShopPublisher(LoopingClient[WebhooksWorkload]):
     """Publishes events until the owners have run all their steps."""
 
     async def operate(self, client: Client) -> None:
@@ -143,17 +147,21 @@ class ShopPublisher(LoopingClient[Webhooks]):
         await trio.sleep(0.1)
 
 
-class Outage(LoopingClient[Webhooks]):
+class Outage(LoopingClient[WebhooksWorkload]):
     """Makes the receiver of the file-defined webhook fail until the webhook is disabled.
 
     The receiver accepts one event in the middle of each outage, which must restart the count. The
     last outage happens in a healthy cluster.
     """
 
-    def __init__(self, world: Environment, number: int, random: Random, workload: Webhooks) -> None:
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: WebhooksWorkload
+    ) -> None:
         super().__init__(world, number, random, workload)
         self._version = Version(IN_FILE, [Secret(FILE_SECRETS[0])])
-        webhook = Webhook("alerts", "alerts.example", [self._version], 0, [State(0, 0, True)])
+        webhook = Webhook(
+            "alerts", "alerts.example", [self._version], 0, [WebhookState(0, 0, True)]
+        )
         self.receiver = workload.network.add(webhook)
         self.receiver.is_flaky, self.receiver.in_file = False, self._version
 
@@ -198,7 +206,7 @@ class Outage(LoopingClient[Webhooks]):
             await trio.sleep(0.1)
         self.stopping = is_healthy
 
-    def _time_s(self, request: Request) -> float:
+    def _time_s(self, request: ReceivedRequest) -> float:
         return request.ended_s + self.world.observer.true_time.slept_ms / 1000
 
     async def _wait_while_failing(self, first: int, seconds: float) -> None:

@@ -31,7 +31,7 @@ class Workflows(ClientsWorkload):
     """The nodes are the workers, so their faults cause replays."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        super().__init__(world, random, Driver, [NUMBER])
+        super().__init__(world, random, RunStarter, [NUMBER])
         seeds = random.sample(range(1_000_000), RUNS)
         self.cases = [Case(seed, random.choice(RUNTIMES)) for seed in seeds]
 
@@ -68,7 +68,7 @@ class Workflows(ClientsWorkload):
                 raise Violation(f"program {case.id}: {'; '.join(problems)}")
 
 
-class Driver(LoopingClient[Workflows]):
+class RunStarter(LoopingClient[Workflows]):
     """Starts the runs one after another, and sends each request until it has succeeded."""
 
     _has_queue = False

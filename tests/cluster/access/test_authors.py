@@ -24,7 +24,7 @@ def define(driver: Driver, actor: str, *effect: Any, name: str = "s") -> None:
     driver.do("schedule.define", name, definition, LATER_MS, LATER_MS, actor=actor)
 
 
-def stored(driver: Driver) -> schedule_state.Schedule:
+def stored(driver: Driver) -> schedule_state.ScheduleRow:
     found = schedule_state.find(driver.connection, "s")
     assert found is not None
     return found

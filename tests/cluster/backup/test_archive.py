@@ -29,7 +29,7 @@ def _derive_each_key_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def packed(state: bytes, passphrase: bytes | None = None, size: int | None = None) -> bytes:
     stream, compressor = io.BytesIO(), archive.new_compressor()
     manifest = replace(MANIFEST, state_bytes=len(state) if size is None else size)
-    writer = archive.Writer(stream.write, manifest, passphrase)
+    writer = archive.ArchiveWriter(stream.write, manifest, passphrase)
     writer.write(compressor.compress(state) + compressor.flush())
     writer.finish()
     return stream.getvalue()

@@ -28,7 +28,7 @@ from cluster.bench.workload import (
     SEND,
     SUITE,
     WORKLOADS,
-    Plan,
+    BenchPlan,
     Requests,
 )
 from cluster.cli.maintenance.bench import choose_endpoints
@@ -87,7 +87,7 @@ REQUEST_WORKLOADS = [one for one in WORKLOADS if one not in (*CONSUME, HANDLE, R
 @pytest.mark.parametrize("batch", [1, 3])
 def test_requests_have_the_shape_of_the_protocol(workload: str, batch: int) -> None:
     """Each workload sends its own request type on its own keys, reproducibly for a seed."""
-    plan = Plan(workload=workload, batch=batch, keys=10, value_bytes=20)
+    plan = BenchPlan(workload=workload, batch=batch, keys=10, value_bytes=20)
     make = Requests(plan, Random(1)).request_factory()
     name, args = make()
     assert (name, args) == Requests(plan, Random(1)).request_factory()()
@@ -104,7 +104,7 @@ def test_requests_have_the_shape_of_the_protocol(workload: str, batch: int) -> N
 def test_a_value_identifies_its_write(workload: str, at: int) -> None:
     """The value starts with the marker of its write and has the requested size."""
     marked = Requests(
-        Plan(workload=workload, keys=3, value_bytes=20), Random(1)
+        BenchPlan(workload=workload, keys=3, value_bytes=20), Random(1)
     ).marked_write_factory()
     values = [marked(number.to_bytes(MARK_BYTES, "big"), number)[1][at] for number in range(5)]
     assert [int.from_bytes(value[:MARK_BYTES], "big") for value in values] == list(range(5))
@@ -113,15 +113,15 @@ def test_a_value_identifies_its_write(workload: str, at: int) -> None:
 
 def test_reads_use_existing_keys() -> None:
     """Before a get workload runs, all of its keys are written."""
-    requests = Requests(Plan(workload="get", keys=1200), Random(1))
+    requests = Requests(BenchPlan(workload="get", keys=1200), Random(1))
     written = [put[1] for _, (puts,) in requests.preload() for put in puts]
     assert written == requests.keys
-    assert Requests(Plan(workload="put"), Random(1)).preload() == []
+    assert Requests(BenchPlan(workload="put"), Random(1)).preload() == []
 
 
 def test_events_are_published_before_they_are_consumed() -> None:
     """The requested number is published in batches, over more keys than a group has members."""
-    requests = Requests(Plan(workload="competing", events=1_201, value_bytes=20), Random(1))
+    requests = Requests(BenchPlan(workload="competing", events=1_201, value_bytes=20), Random(1))
     batches = requests.preload()
     assert [name for name, _ in batches] == ["publish_batch"] * 3
     events = [event for _, (items,) in batches for event in items]
@@ -158,7 +158,9 @@ async def test_each_request_of_a_closed_loop_is_timed_on_its_own(
     """The order of responses does not matter, and an error does not reduce the depth."""
     monkeypatch.setattr(driving, "perf_counter", trio.current_time)
     client = AlternatingLatencyClient(nursery)
-    result = await driving.run(Plan(depth=4, warm_up_s=0.5, seconds=60.0), [cast(Client, client)])
+    result = await driving.run(
+        BenchPlan(depth=4, warm_up_s=0.5, seconds=60.0), [cast(Client, client)]
+    )
     assert client.in_flight == client.in_flight_max == 4
     assert set(result.latency_ms.values()) - {result.latency_ms["mean"]} == {1000.0, 3000.0}
     assert result.errors["timeout"] > 10
@@ -173,7 +175,7 @@ def test_plan_names_are_unique() -> None:
 
 def test_the_handle_workload_sends_unmarked_events_to_the_handler() -> None:
     """The benchmark handler matches the topic, and returns no effects for these events."""
-    batches = Requests(Plan(workload=HANDLE, events=700), Random(1)).preload()
+    batches = Requests(BenchPlan(workload=HANDLE, events=700), Random(1)).preload()
     events = [event for _, (items,) in batches for event in items]
     assert len(events) == 700
     assert {event[0] for event in events} == {HANDLED, hook.TOPIC}

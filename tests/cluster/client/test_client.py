@@ -14,7 +14,7 @@ from tests.cluster.client_cluster import (
 )
 from tests.waiting import until
 from tremula.client import ClientOptions, Entry, open_client
-from tremula.client.connection.call import Call
+from tremula.client.connection.call import ClientCall
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
     Closed,
@@ -168,7 +168,7 @@ def test_the_window_counts_from_the_oldest() -> None:
     """Later responses free no slots, because the window starts at the oldest pending sequence
     number."""
     window = SequenceWindow(4)
-    calls = [Call("put", [], lambda result: None, 1_000, 1.0, None) for _ in range(6)]
+    calls = [ClientCall("put", [], lambda result: None, 1_000, 1.0, None) for _ in range(6)]
     assert not window.assign_seq(calls[0])  # there is no session
     window.client_id = 7
     assert [window.assign_seq(call) for call in calls[:5]] == [True] * 4 + [False]

@@ -32,7 +32,7 @@ from tremula.client.connection import dispatcher
 from tremula.client.connection.call import (
     REQUEST_TOO_OLD,
     RESULT_FORGOTTEN,
-    Call,
+    ClientCall,
     NextStep,
     after_error,
 )
@@ -538,7 +538,7 @@ def test_the_next_step_after_each_error(
     name: str, maybe_happened: bool, error: TremulaError, expected: NextStep, finished_with: type
 ) -> None:
     """The next step depends on the error, the kind of request, and whether it may have applied."""
-    call = Call(name, [], lambda result: None, 1_000, 1.0, None)
+    call = ClientCall(name, [], lambda result: None, 1_000, 1.0, None)
     call.maybe_happened = maybe_happened
     then, final = after_error(call, error)
     assert then is expected

@@ -21,7 +21,7 @@ MORE = 50
 
 
 class Cluster:
-    """Responds to an intake when the test allows it. Implements `Host` and `Requesting`."""
+    """Responds to an intake when the test allows it. Implements `IntakeOwner` and `Requesting`."""
 
     group = "orders"
     member = "m"

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.core.server.series import Series
-from tremula.client.connection.call import Call
+from cluster.core.server.series import RequestSeries
+from tremula.client.connection.call import ClientCall
 from tremula.client.connection.link import Link, Sink
 from tremula.errors import LimitExceeded, Malformed
 from tremula.limits.keys import SERIES_BYTES_MAX, SERIES_CALLS_MAX
@@ -30,10 +30,10 @@ class RecordingSession:
     def send_nowait(self, data: bytes) -> None:
         self.sent += data
 
-    def on_result(self, call: Call, value: Any) -> None:
+    def on_result(self, call: ClientCall, value: Any) -> None:
         self.results.append((call.seq, value))
 
-    def on_error(self, call: Call, error: list[Any]) -> None:
+    def on_error(self, call: ClientCall, error: list[Any]) -> None:
         raise AssertionError(error)
 
     def take_end(self, error: list[Any] | None) -> None:
@@ -46,7 +46,7 @@ class RecordingSession:
         found: list[list[Any]] = []
         for request_id, name, args, meta in unpacker:
             if name == SERIES:
-                found += Series.of(request_id, args, meta).requests()
+                found += RequestSeries.of(request_id, args, meta).requests()
             else:
                 found.append([request_id, name, args, meta])
         return found
@@ -57,8 +57,10 @@ def link_to(wire: Any, names: tuple[str, ...] = SERIES_NAMES) -> Link:
     return Link(wire, details, wire, 0.0)
 
 
-def call_of(name: str, args: list[Any], seq: int, client_id: int = 3, trace: Any = None) -> Call:
-    call = Call(name, args, lambda result: None, 1_000, 1.0, trace)
+def call_of(
+    name: str, args: list[Any], seq: int, client_id: int = 3, trace: Any = None
+) -> ClientCall:
+    call = ClientCall(name, args, lambda result: None, 1_000, 1.0, trace)
     call.client_id, call.seq = client_id, seq
     return call
 
@@ -171,7 +173,7 @@ CALLS = msgpack.packb([["k", b"v"], ["l", b"w"]])
 def test_a_series_is_read() -> None:
     """A series has a name, a session, the first id and sequence number, and each call's
     arguments."""
-    series = Series.of(8, ["put", CALLS], META)
+    series = RequestSeries.of(8, ["put", CALLS], META)
     assert list(series.ids) == [8, 9]
     assert series.requests() == [
         [8, "put", ["k", b"v"], [3, 20, 500]],
@@ -210,7 +212,7 @@ def test_a_series_is_read() -> None:
 def test_a_malformed_series_is_refused(args: list[Any], meta: Any) -> None:
     """A malformed series is rejected before any of its requests starts."""
     with pytest.raises(Malformed):
-        Series.of(8, args, meta)
+        RequestSeries.of(8, args, meta)
 
 
 async def test_a_sequential_caller_does_not_wait_beside_a_long_poll() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.core.config.server_limits import ServerLimits
 from cluster.core.machine.key_history import history
-from cluster.core.server.context import Postponed, ReadContext
+from cluster.core.server.context import PostponedRead, ReadContext
 from cluster.features.etcd import queries
 from tests.cluster.entries import Driver
 from tests.cluster.etcd.model import FIELDS, Model, put, read, with_history
@@ -103,8 +103,8 @@ def read_pages(driver: Driver, key: bytes, end: bytes, options: Any) -> list[Any
     context, pages = ReadContext(node, ServerLimits(page_rows_max=2)), []
     while not pages or options:
         page: Any = queries.range_(context, key, end, options)
-        page = page.run() if isinstance(page, Postponed) else page
-        pages.append(page.run(driver.connection) if isinstance(page, Postponed) else page)
+        page = page.run() if isinstance(page, PostponedRead) else page
+        pages.append(page.run(driver.connection) if isinstance(page, PostponedRead) else page)
         options = pages[-1][5]
     return [[list(row) for page in pages for row in page[2]], pages[-1][3], pages[0][4]]
 

@@ -31,7 +31,7 @@ def bounds_of(driver: Driver) -> history.Bounds:
     return bounds
 
 
-def changes(driver: Driver) -> list[history.Change]:
+def changes(driver: Driver) -> list[history.HistoryChange]:
     """Return all changes from the floor on."""
     return history.read(driver.connection, bounds_of(driver).floor, bytes_max=1 << 30)[0]
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cluster.features.forwarding import plan
-from cluster.features.forwarding.plan import ORIGIN, PATH, Closed, ForwardPosition, Item
+from cluster.features.forwarding.plan import ORIGIN, PATH, Closed, ForwardedEvent, ForwardPosition
 from tests.hooks.workbench import write_event
 from tremula.client.api.results import Entry
 from tremula.effects import Effect
@@ -73,7 +73,7 @@ def forward(source: Site, target: Site, random: Random) -> None:
             continue
         read = {str(each.event.key): source.keys.get(str(each.event.key))}
         effect = plan.mirror_effect(each, read, NOW_MS)
-        items.append(Item(each.revision, effect, " ".join([*path, source.name])))
+        items.append(ForwardedEvent(each.revision, effect, " ".join([*path, source.name])))
     for step in plan.plan_steps(items):
         if random.random() < 0.2:
             return
@@ -189,7 +189,7 @@ def user_event(headers: dict[str, str], cause: str | None = None) -> Delivery:
     return Delivery(event, "orders.created", False)
 
 
-def sent(delivery: Delivery) -> tuple[dict[str, str], dict[str, str | None], Item]:
+def sent(delivery: Delivery) -> tuple[dict[str, str], dict[str, str | None], ForwardedEvent]:
     """Return the headers, options and item with which the event is sent to cluster `west`."""
     item = plan.publish_item(delivery, "east", "west", None)
     assert item.effect is not None
@@ -272,7 +272,10 @@ def test_a_step_ends_between_log_entries() -> None:
     """Only an entry that exceeds a whole step is divided."""
     effect = Effect("put", ("k", b""))
     indexes = [1, 1, 2, 2, 3, 3, 3, 3]
-    items = [Item(revision, effect, log_index=index) for revision, index in enumerate(indexes, 1)]
+    items = [
+        ForwardedEvent(revision, effect, log_index=index)
+        for revision, index in enumerate(indexes, 1)
+    ]
     steps = plan.plan_steps(items, items_max=3)
     assert [step.done for step in steps] == [2, 4, 7, 8]
     assert [step.done for step in steps if step.is_partial] == [7]

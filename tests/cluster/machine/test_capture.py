@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cluster.core.machine import operations
 from cluster.core.machine.operations import REGULAR
 from hooks import capture
-from hooks.capture import Rule, Rules, cut
+from hooks.capture import PrefixRule, Rules, cut
 from tests.cluster.entries import Driver, put
 from tremula.events.publisher import payload
 from tremula.limits.events import CAPTURE_BYTES_DEFAULT, CAPTURE_BYTES_MAX, CAPTURE_RULES_MAX
@@ -169,8 +169,8 @@ def test_only_the_first_file_seeds_rules() -> None:
     assert not capture.is_configured(driver.connection)
     assert driver.do("capture.seed", [["s/", "none", None], ["t/", "truncated", None]]) == []
     assert capture.listing(driver.connection) == [
-        Rule("s/", "none"),
-        Rule("t/", "truncated", CAPTURE_BYTES_DEFAULT),
+        PrefixRule("s/", "none"),
+        PrefixRule("t/", "truncated", CAPTURE_BYTES_DEFAULT),
     ]
     assert driver.do("capture.seed", [["s/", "hash", None], ["u/", "none", None]]) == [
         "s/",
@@ -233,5 +233,5 @@ def test_rule_lookup_matches_brute_force(rules: dict[str, str], key: str) -> Non
     """Rule lookup agrees with a brute-force search for the longest matching prefix."""
     matching = [prefix for prefix in rules if key.startswith(prefix)]
     expected = max(matching, key=len) if matching else None
-    found = Rules(Rule(*item) for item in rules.items()).of(key)
+    found = Rules(PrefixRule(*item) for item in rules.items()).of(key)
     assert expected == (None if found is None else found.prefix)

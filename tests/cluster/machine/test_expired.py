@@ -53,7 +53,7 @@ def test_put_recreates_an_expired_key_after_its_expiry_event() -> None:
     driver = expired()
     assert driver.do("put", "a", b"", None, 1).code == "revision_mismatch"
     assert driver.do("put", "a", b"3", None, 0, actor="ann") == 5
-    assert driver.machine.get("a") == kv.Row("a", b"3", 5, 5, 1, None)
+    assert driver.machine.get("a") == kv.KeyRow("a", b"3", 5, 5, 1, None)
     assert [(event.topic, event.actor) for event in driver.events(4)] == [
         ("hooks.kv.ttl_expired", "system"),
         ("hooks.kv.write_committed", "ann"),

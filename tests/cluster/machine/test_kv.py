@@ -42,7 +42,7 @@ def test_a_put_creates_and_updates() -> None:
     assert driver.do("put", "a", b"1") == 1
     assert driver.do("put", "b", b"x") == 2
     assert driver.do("put", "a", b"2") == 3
-    assert kv.get(driver.connection, "a") == kv.Row("a", b"2", 1, 3, 2, None)
+    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 1, 3, 2, None)
     assert kv.get(driver.connection, "missing") is None
 
 
@@ -70,7 +70,7 @@ def test_recreated_key_starts_at_version_1() -> None:
     assert driver.do("delete", "a") == 2
     assert kv.get(driver.connection, "a") is None
     driver.do("put", "a", b"2")
-    assert kv.get(driver.connection, "a") == kv.Row("a", b"2", 3, 3, 1, None)
+    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 3, 3, 1, None)
 
 
 def test_deleting_a_missing_key_does_nothing() -> None:
@@ -214,7 +214,7 @@ def test_a_batch_is_one_operation_with_an_event_for_each_change() -> None:
         "batch", [["put", "a", b"1"], ["delete", "gone"], ["delete", "never"], ["put", "a", b"2"]]
     )
     assert result == [2, 3]
-    assert kv.get(driver.connection, "a") == kv.Row("a", b"2", 2, 4, 2, None)
+    assert kv.get(driver.connection, "a") == kv.KeyRow("a", b"2", 2, 4, 2, None)
     assert [event.revision for event in driver.events()] == [1, 2, 3, 4]
 
 

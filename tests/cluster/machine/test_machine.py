@@ -23,7 +23,7 @@ from cluster.core.machine.operations import (
     VERSION_MIN,
     UnsupportedEntry,
 )
-from cluster.core.machine.registry import OPERATIONS, Operation, by_version
+from cluster.core.machine.registry import OPERATIONS, RegisteredOperation, by_version
 from cluster.core.machine.results import Applied
 from pubsub import groups
 from tests.cluster.entries import Driver, dump, put
@@ -391,8 +391,8 @@ def test_an_entry_of_a_newer_release_stops_the_machine() -> None:
 
 def test_an_older_entry_allows_only_the_operations_of_its_version() -> None:
     """A later release must return the same results as the release that wrote the entry."""
-    older = Operation(lambda apply: 0, 0, 0)
-    newer = Operation(lambda apply: 0, 0, 0, since=VERSION)
+    older = RegisteredOperation(lambda apply: 0, 0, 0)
+    newer = RegisteredOperation(lambda apply: 0, 0, 0, since=VERSION)
     registries = by_version(OPERATIONS | {"older": older, "newer": newer})
     assert registries[VERSION_MIN]["older"] is registries[VERSION]["older"] is older
     assert "newer" not in registries[VERSION_MIN]

@@ -28,7 +28,7 @@ class Model:
     """A direct implementation of the documented behaviour."""
 
     def __init__(self) -> None:
-        self.keys: dict[str, kv.Row] = {}
+        self.keys: dict[str, kv.KeyRow] = {}
         self.events: list[tuple[str, str | None, tuple[Any, ...]]] = []
         self.wall_ms = 0
 
@@ -49,7 +49,7 @@ class Model:
             return "refused"
         self._remove_if_expired(key)
         revision = len(self.events) + 1
-        row = kv.Row(
+        row = kv.KeyRow(
             key,
             value,
             old.create_revision if old else revision,
@@ -122,7 +122,7 @@ class Model:
             self._remove_if_expired(row.key)
         return min(len(due), limit)
 
-    def _live_row(self, key: str) -> kv.Row | None:
+    def _live_row(self, key: str) -> kv.KeyRow | None:
         """Return the key's row, or None if it is missing or expired."""
         row = self.keys.get(key)
         is_expired = (
@@ -136,7 +136,7 @@ class Model:
             data = row.mod_revision, row.version, row.expires_ms
             self._emit("hooks.kv.ttl_expired", key, *data)
 
-    def _age(self, row: kv.Row) -> int:
+    def _age(self, row: kv.KeyRow) -> int:
         return row.create_revision
 
     def _compare(self, key: str, field: str, operator: str, operand: Any) -> bool:

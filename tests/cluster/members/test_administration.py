@@ -10,7 +10,7 @@ import pytest
 from cluster.core.members.administration import Administration
 from cluster.core.members.health import check_stop
 from cluster.core.raft import messages
-from cluster.core.raft.consensus import Timing
+from cluster.core.raft.consensus import RaftTiming
 from cluster.core.raft.messages import Message
 from cluster.core.raft.peers import GROUP, Hello
 from tests.raft.ensemble import Ensemble
@@ -23,7 +23,7 @@ class AdminCluster:
     def __init__(self, voters: str = "abc", outsiders: str = "d") -> None:
         self.nodes = Ensemble(voters, "", outsiders)
         self.nodes.elect("a")
-        self.nodes.advance(Timing().heartbeat)
+        self.nodes.advance(RaftTiming().heartbeat)
         self.known: dict[str, Hello] = {}
         self.at_home: set[str] = set()
         self.woken: list[str] = []
@@ -94,7 +94,7 @@ def test_isolated_leader_does_not_reject_from_stale_membership() -> None:
     assert isinstance(responses[0], Rejected)
     admins.nodes.isolate("a")
     responses = admins.request("a", "remove", "x")
-    admins.nodes.pass_time(3 * Timing().election_max)
+    admins.nodes.pass_time(3 * RaftTiming().election_max)
     assert len(responses) == 1
     assert isinstance(responses[0], NotLeader)
 

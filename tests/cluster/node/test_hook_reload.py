@@ -13,7 +13,7 @@ from cluster.core.config import ConfigError, load
 from cluster.core.node.hooks.reload import HookReload
 from cluster.core.system.blocking import in_thread
 from cluster.features.vetoes.node_plugin import _schema_problems
-from hooks.capture import Rule
+from hooks.capture import PrefixRule
 from hooks.conditions import schema
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
@@ -55,7 +55,7 @@ async def test_a_reload_seeds_capture_rules_unless_it_is_refused(tmp_path: Path)
     reload = _reloader(config, runtime)
     file.write_text(NODE + RULE)
     await reload._reload([], reporting)
-    assert seeded == [(Rule("s/", "none"),)]
+    assert seeded == [(PrefixRule("s/", "none"),)]
     file.write_text(NODE + RULE + "[hoks]\n")
     await reload._reload([], reporting)
     assert len(seeded) == 1

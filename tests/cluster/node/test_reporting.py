@@ -21,7 +21,7 @@ from cluster.core.node.reporting import (
 )
 from cluster.core.system.logs import NodeLog
 from hooks import capture
-from hooks.capture import Rule
+from hooks.capture import PrefixRule
 from tests.cluster.entries import Driver
 from tremula.errors import LeaderChanged, NoLeader
 from tremula.events.publisher import payload
@@ -90,7 +90,7 @@ class Node:
         """Fail without applying the operation."""
         done(NoLeader())
 
-    async def run(self, seconds: float, *rules: Rule) -> None:
+    async def run(self, seconds: float, *rules: PrefixRule) -> None:
         with trio.move_on_after(seconds):
             self.reporting.seed_capture(rules)
             await self.reporting.run()
@@ -247,12 +247,12 @@ async def test_configured_capture_rules_seed_the_cluster(
     """Rules are seeded once. A node with different rules logs that and changes nothing."""
     node = Node()
     node.answers = [node.without_leader, node.lost]
-    await node.run(5.0, Rule("s/", "none"))
-    assert capture.listing(node.driver.connection) == [Rule("s/", "none")]
+    await node.run(5.0, PrefixRule("s/", "none"))
+    assert capture.listing(node.driver.connection) == [PrefixRule("s/", "none")]
     assert node.text.getvalue() == ""
     proposed = node.proposed
-    await node.run(5.0, Rule("s/", "hash"))
-    assert capture.listing(node.driver.connection) == [Rule("s/", "none")]
+    await node.run(5.0, PrefixRule("s/", "hash"))
+    assert capture.listing(node.driver.connection) == [PrefixRule("s/", "none")]
     assert node.proposed == proposed
     assert "capture rules differ" in node.text.getvalue()
 
@@ -265,7 +265,7 @@ async def test_capture_rules_added_by_a_reload_are_seeded(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.reporting.run)
         await trio.sleep(5.0)
-        node.reporting.seed_capture([Rule("s/", "none")])
+        node.reporting.seed_capture([PrefixRule("s/", "none")])
         await trio.sleep(5.0)
-        assert capture.listing(node.driver.connection) == [Rule("s/", "none")]
+        assert capture.listing(node.driver.connection) == [PrefixRule("s/", "none")]
         nursery.cancel_scope.cancel()

@@ -11,7 +11,7 @@ from cluster.core.security import certs
 from cluster.core.security.self_check import certificate_problems
 from tests.cluster.certificates import CertificateAuthority
 from tremula.net import tls
-from tremula.net.identity import CertificateError, Kind
+from tremula.net.identity import CertificateError, HolderKind
 
 NOW = datetime.datetime.now(datetime.UTC)
 
@@ -19,9 +19,9 @@ NOW = datetime.datetime.now(datetime.UTC)
 def _authority(directory: Path, *nodes: str, clients: tuple[str, ...] = ()) -> Path:
     certs.create_ca(directory, "test", NOW)
     for name in nodes:
-        certs.issue(directory, name, kind=Kind.NODE, hosts=("127.0.0.1",), days=1, now=NOW)
+        certs.issue(directory, name, kind=HolderKind.NODE, hosts=("127.0.0.1",), days=1, now=NOW)
     for name in clients:
-        certs.issue(directory, name, kind=Kind.CLIENT, hosts=(), days=1, now=NOW)
+        certs.issue(directory, name, kind=HolderKind.CLIENT, hosts=(), days=1, now=NOW)
     return directory
 
 
@@ -106,7 +106,7 @@ def test_expired_certificate_is_refused(tmp_path: Path) -> None:
     """A server rejects a client certificate that has expired."""
     _authority(tmp_path, "a")
     past = NOW - datetime.timedelta(days=3)
-    certs.issue(tmp_path, "old", kind=Kind.CLIENT, hosts=(), days=1, now=past)
+    certs.issue(tmp_path, "old", kind=HolderKind.CLIENT, hosts=(), days=1, now=past)
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, "old"), "a")
 
@@ -154,11 +154,11 @@ def test_errors_name_the_unusable_file(tmp_path: Path) -> None:
 def test_invalid_host_and_missing_ca_are_explained(tmp_path: Path) -> None:
     """`certs issue` explains why a host is invalid and never suggests a second CA."""
     with pytest.raises(CertificateError, match="existing CA with --dir"):
-        certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=(), days=1, now=NOW)
+        certs.issue(tmp_path, "a", kind=HolderKind.NODE, hosts=(), days=1, now=NOW)
     _authority(tmp_path)
     for host, reason in (("a b", "has ' ' in it"), ("", "expected a host"), ("1.2.3.4.5", "IPv4")):
         with pytest.raises(CertificateError, match=reason):
-            certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=(host,), days=1, now=NOW)
+            certs.issue(tmp_path, "a", kind=HolderKind.NODE, hosts=(host,), days=1, now=NOW)
 
 
 def test_hosts_are_normalized_for_tls(tmp_path: Path) -> None:
@@ -166,7 +166,7 @@ def test_hosts_are_normalized_for_tls(tmp_path: Path) -> None:
     them."""
     _authority(tmp_path)
     requested = ("a.example.", "fe80::1%eth0", "bücher.example", "*.b.example")
-    certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=requested, days=1, now=NOW)
+    certs.issue(tmp_path, "a", kind=HolderKind.NODE, hosts=requested, days=1, now=NOW)
     hosts = certs.read_info(tmp_path / "a.crt").hosts
     assert hosts == ("a", "a.example", "fe80::1", "xn--bcher-kva.example", "*.b.example")
     for host in ("a.example", "fe80::1", "bücher.example", "c.b.example"):

@@ -9,7 +9,7 @@ from cluster.core.config import load
 from cluster.core.security import certs
 from cluster.core.security.credentials import Credentials
 from cluster.core.system.findings import Finding
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 NOW = datetime.now(UTC)
 FILE = """
@@ -24,7 +24,7 @@ key = "a.key"
 
 
 def _issue(folder: Path, days: int) -> None:
-    certs.issue(folder, "a", kind=Kind.NODE, hosts=("127.0.0.1",), days=days, now=NOW)
+    certs.issue(folder, "a", kind=HolderKind.NODE, hosts=("127.0.0.1",), days=days, now=NOW)
 
 
 class Node:

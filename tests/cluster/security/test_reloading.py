@@ -11,7 +11,7 @@ import pytest
 from cluster.core.security import certs
 from cluster.core.security.ca_directory import CaDirectory
 from cluster.core.security.node_files import NodeFiles, watch_node_files
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 from tremula.net.reloading import Reloader, ReloadingContext
 from tremula.net.tls import client_context
 
@@ -23,7 +23,7 @@ def make_files(folder: Path) -> Path:
     """Create a CA and the nodes a and b."""
     certs.create_ca(folder, "test", NOW)
     for name in "ab":
-        certs.issue(folder, name, kind=Kind.NODE, hosts=(), days=9, now=NOW)
+        certs.issue(folder, name, kind=HolderKind.NODE, hosts=(), days=9, now=NOW)
     return folder
 
 

@@ -99,7 +99,7 @@ async def test_the_original_keeps_its_history(tmp_path: Path) -> None:
     assert await machine.start() == "first"
     (machine.data / STAMP).write_text("of another inode")
     directory = DataDir.open_copy(machine.data, "a")
-    done = recovery.recover(directory, recovery.Plan("a:1", "new", 0, margin=5))
+    done = recovery.recover(directory, recovery.RecoveryPlan("a:1", "new", 0, margin=5))
     directory.close()
     assert await machine.start() == done.cluster_id
     assert machine.output.getvalue() == ""
@@ -148,6 +148,6 @@ async def test_an_interrupted_recovery_is_repeated(
     with monkeypatch.context() as patch:
         patch.setattr(SqliteLog, "reset", interrupt)
         with pytest.raises(KeyboardInterrupt):
-            recovery.recover(directory, recovery.Plan("a:1", "new", 0))
+            recovery.recover(directory, recovery.RecoveryPlan("a:1", "new", 0))
     directory.close()
     assert await machine.start() not in ("first", None)

@@ -12,7 +12,7 @@ from cluster.core.machine.machine import Machine
 from cluster.core.raft.log import LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
-from cluster.core.storage.recovery import Plan, preview, recover
+from cluster.core.storage.recovery import RecoveryPlan, preview, recover
 from cluster.core.storage.storage import Storage
 from pubsub import log as event_log
 from tests.cluster.entries import put
@@ -22,7 +22,7 @@ from tests.pubsub.floors import floor_min
 FOUNDERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 KEYS = 9
 APPLIED = 5
-PLAN = Plan("a:1", "new", 0)
+PLAN = RecoveryPlan("a:1", "new", 0)
 
 
 def entry(index: int) -> LogEntry:
@@ -75,7 +75,7 @@ def test_recovery_applies_the_whole_log(copy: Path) -> None:
     members with the usual events."""
     directory = DataDir.open_copy(copy, "a")
     assert preview(directory).others == ["b", "c"]
-    recover(directory, Plan("10.0.0.9:7471", "new-0", 0))
+    recover(directory, RecoveryPlan("10.0.0.9:7471", "new-0", 0))
     directory.close()
 
     reopened = DataDir.open(copy, "a", lambda: "uid")

@@ -14,8 +14,8 @@ from cluster.cli.app import app
 from cluster.core.machine import operations, state
 from cluster.core.storage import recovery
 from cluster.core.storage.datadir import RESTORING, DataDir, DataDirError
-from cluster.core.storage.recovery import EPOCH_MS, Plan
-from cluster.features.backup.archive import Manifest, Writer, new_compressor
+from cluster.core.storage.recovery import EPOCH_MS, RecoveryPlan
+from cluster.features.backup.archive import ArchiveWriter, Manifest, new_compressor
 from hooks.vetoes import state as veto_state
 from pubsub import groups, history
 from pubsub.group_state.group_settings import protected_floors
@@ -70,7 +70,7 @@ def restored(file: Path, path: Path, now_ms: int = NOW_MS, **options: Any) -> Dr
     """Restore a snapshot as node z, and return its state."""
     with DataDir.restoring(path, "z") as directory:
         shutil.copy(file, directory.state_path)
-        recovery.restore(directory, Plan("z:1", path.name, now_ms, **options))
+        recovery.restore(directory, RecoveryPlan("z:1", path.name, now_ms, **options))
     return Driver(directory.state_path)
 
 
@@ -177,7 +177,7 @@ class Command:
         )
         data, compressor = snapshot(source, folder / "snapshot.db").read_bytes(), new_compressor()
         with (folder / "backup").open("wb") as file:
-            writer = Writer(file.write, replace(MANIFEST, state_bytes=len(data)), None)
+            writer = ArchiveWriter(file.write, replace(MANIFEST, state_bytes=len(data)), None)
             writer.write(compressor.compress(data) + compressor.flush())
             writer.finish()
         self.backup = (folder / "backup").read_bytes()

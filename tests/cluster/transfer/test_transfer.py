@@ -77,7 +77,7 @@ def _bad_after(count: int) -> Iterator[Record]:
 
 async def test_records_before_an_invalid_line_are_written(autojump_clock: object) -> None:
     """An import writes everything before an invalid line and resumes there once it is fixed."""
-    store, saved = Store(), list[state.Progress]()
+    store, saved = Store(), list[state.ImportProgress]()
     with pytest.raises(BadRecord, match="line 11"):
         await _importer(store, FRESH, saved).run(_bad_after(10))
     assert (saved[-1].written, saved[-1].complete) == (10, False)
@@ -87,7 +87,7 @@ async def test_records_before_an_invalid_line_are_written(autojump_clock: object
 
 async def test_file_whose_beginning_changed_is_refused(autojump_clock: object) -> None:
     """Resuming fails if the records already written are no longer at the start of the file."""
-    saved = list[state.Progress]()
+    saved = list[state.ImportProgress]()
     await _importer(Store(), FRESH, saved).run(_records(10))
     progress = replace(saved[-1], complete=False)
     for changed in ([*_records(9), Record(10, "other", b"")], _records(9), _records(12)[1:]):
@@ -96,7 +96,10 @@ async def test_file_whose_beginning_changed_is_refused(autojump_clock: object) -
 
 
 def _importer(
-    store: Store, progress: state.Progress, saved: list[state.Progress], changed_only: bool = False
+    store: Store,
+    progress: state.ImportProgress,
+    saved: list[state.ImportProgress],
+    changed_only: bool = False,
 ) -> Importer:
     return Importer(
         store,
@@ -109,12 +112,12 @@ def _importer(
     )
 
 
-FRESH = state.Progress(cluster_id="c", size_bytes=1, modified_ns=1)
+FRESH = state.ImportProgress(cluster_id="c", size_bytes=1, modified_ns=1)
 
 
 async def test_concurrent_batches_write_each_record_once(autojump_clock: object) -> None:
     """Each record is written once, batches run concurrently, and the final progress is complete."""
-    store, saved = Store(), list[state.Progress]()
+    store, saved = Store(), list[state.ImportProgress]()
     result = await _importer(store, FRESH, saved).run(_records(50))
     assert (result.records, result.written, result.unchanged) == (50, 50, 0)
     assert Counter(store.writes) == Counter(record.key for record in _records(50))
@@ -135,7 +138,7 @@ def test_resuming_writes_nothing_twice(dies_after: int) -> None:
     """Wherever an import is killed, the next run writes exactly the missing records."""
     store, saved = Store(dies_after), [FRESH]
 
-    async def run(progress: state.Progress) -> None:
+    async def run(progress: state.ImportProgress) -> None:
         await _importer(store, progress, saved).run(_records(60))
 
     async def killed() -> None:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 import trio
 
-from cluster.features.vetoes.evaluation import Rules, Verdict
+from cluster.features.vetoes.evaluation import Rules, VetoVerdict
 from cluster.features.vetoes.gate import OwnRules
 from hooks.limits import VETO_SLOTS
 from tests.cluster.client_cluster import client_of, cluster_of
@@ -24,7 +24,9 @@ class HeldRules(OwnRules):
         self.may_continue = trio.Event()
         self.calls = 0
 
-    async def call_rules(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+    async def call_rules(
+        self, rules: Rules, verdict: VetoVerdict, *, transforms: bool = False
+    ) -> None:
         for _, items in rules.code_for(verdict, transforms=transforms):
             self.calls += len(items)
             await self.may_continue.wait()

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from cluster.core.machine.operations import pack
-from cluster.features.vetoes.evaluation import Rules, Verdict
+from cluster.features.vetoes.evaluation import Rules, VetoVerdict
 from cluster.features.vetoes.gate import OwnRules
-from cluster.features.vetoes.proposed_changes import Item, effects_of
+from cluster.features.vetoes.proposed_changes import ProposedItem, effects_of
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply
@@ -96,7 +96,7 @@ async def test_schedules_and_members_are_not_refused_by_an_outdated_rule(change:
     async with cluster_of(1) as cluster:
         effects = list(effects_of([["put", ["k", b""]]], cluster.node.machine))
         gate = cluster.servers[0].gate
-        for items in (effects, [Item("member", "d", ["d", "d:1"], [])]):
+        for items in (effects, [ProposedItem("member", "d", ["d", "d:1"], [])]):
             await apply(cluster, "veto.remove", "r")
             await rule(cluster, **NEVER, require="false")
             with pytest.raises(Vetoed):
@@ -130,7 +130,7 @@ async def test_all_rules_see_the_same_revision(monkeypatch: pytest.MonkeyPatch) 
         await rule(cluster, name="code", keys="k", ask="checks")
 
         async def ask(
-            own: OwnRules, rules: Rules, verdict: Verdict, transforms: bool = False
+            own: OwnRules, rules: Rules, verdict: VetoVerdict, transforms: bool = False
         ) -> None:
             if not transforms:
                 await apply(cluster, "veto.override", "race", "put", ["k", b"first"])

@@ -21,7 +21,7 @@ from tests.real.processes import RealCluster, make_certificate
 from tests.waiting import until_sync
 from tremula.client import ClientOptions, open_client
 from tremula.errors import Unauthorized
-from tremula.net.identity import Kind, key_id_of
+from tremula.net.identity import HolderKind, key_id_of
 from tremula.net.tls import client_context
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ WATCH = framed(pb.WatchRequest(create_request={"key": b"app/k"}))
 
 
 def certificate(folder: Path, name: str) -> tuple[Path, Path]:
-    issue(folder, name, kind=Kind.CLIENT, hosts=(), days=1, now=datetime.now(UTC))
+    issue(folder, name, kind=HolderKind.CLIENT, hosts=(), days=1, now=datetime.now(UTC))
     return folder / f"{name}.crt", folder / f"{name}.key"
 
 

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from hooks.conditions import evaluator as evaluator_module
 from hooks.conditions import patterns
 from hooks.conditions.condition import Condition, ConditionFailed
-from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
 from hooks.conditions.evaluator import WorkerEvaluator
 from hooks.conditions.variables import TooCostly
 from hooks.control import backtest, explain
@@ -33,8 +33,8 @@ def evaluation(rule: str | dict[str, Any], value: object) -> Evaluation:
     if not isinstance(value, bytes):
         value = json.dumps(value, separators=(",", ":")).encode()
     if isinstance(rule, str):
-        return Evaluation(Kind.CONDITION, rule, written(value))
-    return Evaluation(Kind.SCHEMA, json.dumps(rule), written(value))
+        return Evaluation(EvaluationKind.CONDITION, rule, written(value))
+    return Evaluation(EvaluationKind.SCHEMA, json.dumps(rule), written(value))
 
 
 COSTLY: list[tuple[Any, object]] = [

@@ -15,8 +15,8 @@ from pydantic_core import SchemaError
 
 from hooks.conditions.clauses import clauses_of
 from hooks.conditions.condition import Condition, ConditionFailed, problem
-from hooks.conditions.evaluation import Evaluation, Kind
-from hooks.conditions.library import EvaluationError, Program
+from hooks.conditions.evaluation import Evaluation, EvaluationKind
+from hooks.conditions.library import CelProgram, EvaluationError
 from hooks.conditions.patterns import _matcher, regex_problem
 from hooks.conditions.schema import schema_problem
 from hooks.conditions.variables import TooCostly
@@ -121,7 +121,7 @@ def subschema(random: Random, depth: int = 3) -> Any:
     return {key: argument(key) for key in random.sample(KEYWORDS, random.randrange(3))}
 
 
-def both_ways(kind: Kind, text: str, document: object) -> Any:
+def both_ways(kind: EvaluationKind, text: str, document: object) -> Any:
     """Evaluate as the worker does, and check that the event loop would agree."""
     delivery = written(document)
     (in_worker := Evaluation(kind, text, delivery)).run()
@@ -143,7 +143,9 @@ def test_corrupted_conditions_are_rejected_or_evaluated(seed: int) -> None:
             at = random.randrange(len(text) + 1)
             text = text[:at] + random.choice(NOISE) * random.choice((1, 1, 40)) + text[at + 1 :]
         if problem(text) is None:
-            found = both_ways(Kind.CONDITION, text, {"a": value(random), "b": value(random)})
+            found = both_ways(
+                EvaluationKind.CONDITION, text, {"a": value(random), "b": value(random)}
+            )
             assert isinstance(found, bool) or len(found.text.encode()) <= CONDITION_ERROR_BYTES_MAX
 
 
@@ -155,7 +157,7 @@ def test_shortcuts_agree_with_the_library(seed: int) -> None:
         text = clause(random, 1)
         if problem(text) is not None or len(clauses_of(text, str)) > 1 or ".matches" in text:
             continue
-        condition, program = Condition(text), Program(text)
+        condition, program = Condition(text), CelProgram(text)
         for _ in range(4):
             document = {"a": value(random, 1), "b": random.choice(SCALARS[14:])}
             if str(10**400) in str(document):
@@ -199,7 +201,7 @@ def test_random_schemas_are_rejected_or_evaluated(seed: int) -> None:
             assert len(error.encode()) <= CONDITION_ERROR_BYTES_MAX
             continue
         for _ in range(3):
-            assert both_ways(Kind.SCHEMA, text, value(random)) is not False
+            assert both_ways(EvaluationKind.SCHEMA, text, value(random)) is not False
 
 
 @pytest.mark.parametrize("seed", SEEDS)

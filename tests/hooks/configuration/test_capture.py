@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from hooks.capture import Rule
+from hooks.capture import PrefixRule
 from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.config import parse_hooks
 from tremula.limits.events import CAPTURE_BYTES_DEFAULT, CAPTURE_RULES_MAX
@@ -23,9 +23,9 @@ def test_rules_are_read() -> None:
     assert problems == []
     assert config is not None
     assert config.capture == (
-        Rule("secrets/", "hash"),
-        Rule("", "truncated", CAPTURE_BYTES_DEFAULT),
-        Rule("b/", "truncated", 7),
+        PrefixRule("secrets/", "hash"),
+        PrefixRule("", "truncated", CAPTURE_BYTES_DEFAULT),
+        PrefixRule("b/", "truncated", 7),
     )
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from trio.testing import MockClock
 
 from hooks.execution.events.partition import Item
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from tests.hooks.execution.test_shaping import FAILURE, one_partition, read, take_all
 from tests.hooks.fleet import Fleet, returns_immediately, running_fleet, takes_10_ms
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
@@ -27,7 +27,7 @@ def executions(fleet: Fleet) -> list[dict[str, Any]]:
     return [payload(event) for event in events if event.topic == EXECUTED]
 
 
-def written(progress: Progress) -> list[list[Any]]:
+def written(progress: HandlerProgress) -> list[list[Any]]:
     """Return the items after the first seven in each row of a checkpoint."""
     checkpoint = progress.build(0, flush=True)
     assert checkpoint is not None
@@ -43,7 +43,7 @@ def test_executions_are_recorded_in_the_checkpoint() -> None:
     work.end([second], FAILURE, 0, 0.0, 20)
     ((again,),) = take_all(work, 1_000)
     work.end([again], Succeeded(), 1_000, 0.0, 30)
-    assert written(Progress(work, TIGHT_LIMITS, 0)) == [[[], [[2, 2, 30, 1]]]]
+    assert written(HandlerProgress(work, TIGHT_LIMITS, 0)) == [[[], [[2, 2, 30, 1]]]]
 
 
 def test_nothing_is_reported_unless_enabled() -> None:
@@ -55,7 +55,7 @@ def test_nothing_is_reported_unless_enabled() -> None:
         (items,) = take_all(work)
         work.update(definition(partitions=1, **later))
         work.end(items, Succeeded(), 0, 0.0, 10)
-        assert written(Progress(work, TIGHT_LIMITS, 0)) == [[]]
+        assert written(HandlerProgress(work, TIGHT_LIMITS, 0)) == [[]]
 
 
 def test_a_batch_is_reported_once_under_its_newest_event() -> None:
@@ -64,12 +64,12 @@ def test_a_batch_is_reported_once_under_its_newest_event() -> None:
     read(work, (1, "a"), (2, "a"), (3, "b"))
     (batch,) = take_all(work)
     work.end(batch, Succeeded(), 0, 0.0, 7)
-    assert written(Progress(work, TIGHT_LIMITS, 0)) == [[[], [[3, 1, 7, 3]]]]
+    assert written(HandlerProgress(work, TIGHT_LIMITS, 0)) == [[[], [[3, 1, 7, 3]]]]
     work = one_partition(report_executions=True, debounce_ms=100)
     read(work, (1, "a"), (2, "a"))
     (items,) = take_all(work, 100)
     work.end(items, Succeeded(), 100, 0.0, 7)
-    assert written(Progress(work, TIGHT_LIMITS, 0)) == [[[], [[2, 1, 7, 1]]]]
+    assert written(HandlerProgress(work, TIGHT_LIMITS, 0)) == [[[], [[2, 1, 7, 1]]]]
 
 
 def test_executions_per_checkpoint_are_bounded() -> None:
@@ -83,7 +83,7 @@ def test_executions_per_checkpoint_are_bounded() -> None:
         item.took_ms = 1
         work.finished.append(item)
     work.advance(EXECUTED_MAX + 2)
-    progress = Progress(work, TIGHT_LIMITS, 0)
+    progress = HandlerProgress(work, TIGHT_LIMITS, 0)
     for count in (EXECUTED_MAX, 2):
         checkpoint = progress.build(0, flush=True)
         assert checkpoint is not None

@@ -8,7 +8,7 @@ import pytest
 from hooks.execution.events.partition import HoldReason, Item
 from hooks.execution.running.predecessors import is_done
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put
@@ -57,7 +57,7 @@ def take_all(work: HandlerWork, now_ms: int = 0) -> list[Sequence[Item]]:
     return taken
 
 
-def rows(progress: Progress) -> list[list[object]]:
+def rows(progress: HandlerProgress) -> list[list[object]]:
     """Build and confirm a checkpoint of all progress, and return its rows."""
     checkpoint = progress.build(0, flush=True)
     assert checkpoint is not None
@@ -73,7 +73,7 @@ def test_filtered_event_is_skipped() -> None:
     work = one_partition(filter='event.key == "a"')
     read(work, (1, "b"), (2, "a"), (3, "b"))
     assert take(work) == [2]
-    assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 3, [], False, 1, []]]
+    assert rows(HandlerProgress(work, LIMITS, 0)) == [[0, 1, 3, [], False, 1, []]]
     assert work.metrics.filtered == 2
 
 
@@ -85,7 +85,7 @@ def test_condition_error_dead_letters_the_event() -> None:
     assert item.failure is not None
     assert (item.failure.kind, item.failure.final) == (FailureKind.FILTER, True)
     work.end([item], item.failure, 0, 0.0)
-    ((*_, dead_letters),) = rows(Progress(work, LIMITS, 0))
+    ((*_, dead_letters),) = rows(HandlerProgress(work, LIMITS, 0))
     assert [letter[:2] for letter in dead_letters] == [[1, 1]]  # type: ignore[attr-defined]
     assert work.metrics.filter_failures == 1
 
@@ -101,7 +101,7 @@ def test_new_condition_unblocks_a_blocked_key() -> None:
     assert take(work, 60_000) == [1], "the other key is no longer wanted"
     assert take(work, 60_000) == [2], "evaluated by the old condition"
     assert take(work, 120_000) == [2]
-    assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 3, [], False, 3, []]]
+    assert rows(HandlerProgress(work, LIMITS, 0)) == [[0, 1, 3, [], False, 3, []]]
 
 
 def test_final_failure_is_not_retried() -> None:
@@ -111,7 +111,7 @@ def test_final_failure_is_not_retried() -> None:
     (items,) = take_all(work)
     work.end(items, Failed("no use", final=True), 0, 0.0)
     assert work.due_ms(0) is None
-    assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 1, [], False, 0, [[1, 1, "no use"]]]]
+    assert rows(HandlerProgress(work, LIMITS, 0)) == [[0, 1, 1, [], False, 0, [[1, 1, "no use"]]]]
 
 
 def test_skipped_events_are_reported_in_the_checkpoint() -> None:
@@ -120,7 +120,9 @@ def test_skipped_events_are_reported_in_the_checkpoint() -> None:
     read(work, (1, "a"))
     (items,) = take_all(work)
     work.end(items, FAILURE, 0, 0.0)
-    assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 1, [], False, 1, [], [[1, 1, "planned"]]]]
+    assert rows(HandlerProgress(work, LIMITS, 0)) == [
+        [0, 1, 1, [], False, 1, [], [[1, 1, "planned"]]]
+    ]
     assert work.metrics.skipped == 1
 
 
@@ -153,7 +155,7 @@ def test_debounce_has_a_maximum_delay() -> None:
 def test_a_floor_stays_below_a_held_event() -> None:
     """Checkpoints complete coalesced events but not the held one, which the next owner gets."""
     work = one_partition(debounce_ms=100)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     read(work, (1, "a"), (2, "b"), (3, "a"))
     assert take(work) == []
     assert rows(progress) == [[0, 1, 1, [], False, 1, []]]
@@ -206,7 +208,7 @@ def test_event_whose_attempt_was_cancelled_is_not_coalesced() -> None:
 def test_partition_full_of_held_events_makes_progress() -> None:
     """A partition that is full of held events resumes reading once they become due and run."""
     work = one_partition(debounce_ms=100)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     keys = [f"k{number % 7}" for number in range(40)]
     seen: list[int] = []
     for now_ms in range(0, 10_000, 50):
@@ -229,7 +231,7 @@ def test_new_owner_reads_the_oldest_event_despite_the_completion_limit() -> None
     work.assign([MINE], lambda _: range(2, 2 + LIMITS.completed_ahead_max))
     read(work, *((revision, f"k{revision}") for revision in range(1, 10)))
     assert take(work) == [1]
-    assert rows(Progress(work, LIMITS, 0))[0][2] == 1 + LIMITS.completed_ahead_max
+    assert rows(HandlerProgress(work, LIMITS, 0))[0][2] == 1 + LIMITS.completed_ahead_max
 
 
 def test_throttle_starts_at_once_and_then_holds_the_newest() -> None:
@@ -407,7 +409,7 @@ def test_failed_batch_is_retried_one_by_one() -> None:
             work.end(items, FAILURE if item.revision == 1 else Succeeded(), 0, 0.0)
     assert sorted(seen) == [1, 2, 3]
     assert seen.index(1) < seen.index(2)
-    ((*_, completed, dead_letters),) = rows(Progress(work, LIMITS, 0))
+    ((*_, completed, dead_letters),) = rows(HandlerProgress(work, LIMITS, 0))
     assert (completed, dead_letters) == (2, [[1, 1, "planned"]])
 
 
@@ -415,7 +417,7 @@ def test_batch_and_its_effects_share_one_checkpoint() -> None:
     """A batch is never split across checkpoints, and its effects are recorded under its newest
     event together with the other revisions."""
     work = one_partition(batch_max=2)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     large = Succeeded((put("x", bytes(700 * 1024)),))
     read(work, (1, "a"), (2, "b"), (3, "c"), (4, "d"))
     for batch in take_all(work):
@@ -435,7 +437,7 @@ def test_cancelled_batch_is_released_as_a_whole() -> None:
     (batch,) = take_all(work)
     work.assign([MINE._replace(releasing=True)], lambda _: ())
     work.cancel(batch)
-    assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 0, [], True, 0, []]]
+    assert rows(HandlerProgress(work, LIMITS, 0)) == [[0, 1, 0, [], True, 0, []]]
 
 
 # `after`, ordering and policy changes

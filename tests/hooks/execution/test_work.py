@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from hooks.execution.events.partition import Item, State
+from hooks.execution.events.partition import Item, ItemState
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from pubsub import groups, log
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership
@@ -39,7 +39,7 @@ class Member:
         self.machine = machine
         self.name = name
         self.work = HandlerWork(handler, LIMITS, 1 << 20)
-        self.progress = Progress(self.work, LIMITS, now_ms)
+        self.progress = HandlerProgress(self.work, LIMITS, now_ms)
         self.running: list[tuple[Sequence[Item], int]] = []  # with the token of their partition
 
     def assign(self) -> None:
@@ -286,7 +286,7 @@ class Schedule:
         keys = [
             {each.key for each in items}
             for items, _ in member.running
-            if items[0].state is State.RUNNING
+            if items[0].state is ItemState.RUNNING
         ]
         assert sum(item.key in each for each in keys) == 1, "one key twice at once"
         self.begun[item.key, token] = item.revision
@@ -324,7 +324,7 @@ class Schedule:
         member.running = [pair for pair in member.running if pair[0] is not items]
         for item in items:
             is_over = len(items) == 1 and item.attempt > self.retry_count
-            if item.state is State.RUNNING and (not fails or is_over):
+            if item.state is ItemState.RUNNING and (not fails or is_over):
                 self.handled.add(item.revision)
         member.work.end(items, FAILURE if fails else Succeeded(), self.now_ms, 0.5)
 

@@ -1,10 +1,10 @@
-"""Individual rules of the hook service's pure logic: `HandlerWork` and `Progress`."""
+"""Individual rules of the hook service's pure logic: `HandlerWork` and `HandlerProgress`."""
 
 import pytest
 
 from hooks.execution.events.partition import Item
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
@@ -43,7 +43,7 @@ def take(work: HandlerWork) -> Item | None:
 def test_reading_ahead_of_a_stuck_event_is_bounded() -> None:
     """A stuck event stops its partition after `completed_ahead_max` completions above the floor."""
     work = one_partition(concurrency=2)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, (1, "stuck"))
     stuck = take(work)
     assert stuck is not None
@@ -71,7 +71,7 @@ def test_reading_ahead_of_a_stuck_event_is_bounded() -> None:
 def test_retry_does_not_delay_releasing_a_partition(stop: str) -> None:
     """A failed or cancelled event goes to the next owner, even if its retries are unlimited."""
     work = one_partition(on_failure="block")
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, (1, "k"), (2, "k"), (3, "l"))
     first, other = take(work), take(work)
     assert first is not None
@@ -92,7 +92,7 @@ def test_retry_does_not_delay_releasing_a_partition(stop: str) -> None:
 def test_a_paused_group_starts_nothing_new() -> None:
     """A paused group finishes and records running attempts, and rereads the rest on resuming."""
     work = one_partition()
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, (1, "k"), (2, "k"), (3, "l"))
     first = take(work)
     assert first is not None
@@ -117,7 +117,7 @@ def test_a_paused_group_starts_nothing_new() -> None:
 def test_a_checkpoint_is_due_by_count_or_by_time() -> None:
     """A checkpoint is due after enough completions, or `checkpoint_ms` after the first one."""
     work = one_partition(concurrency=8)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, *((revision, f"k{revision}") for revision in range(1, 5)))
     items = [item for _ in range(4) if (item := take(work))]
     assert progress.due_ms(100) == LIMITS.floor_checkpoint_ms
@@ -134,7 +134,7 @@ def test_a_checkpoint_is_due_by_count_or_by_time() -> None:
 def test_large_effects_are_spread_over_checkpoints() -> None:
     """A checkpoint stays within its byte limit, and its floor passes only its own events."""
     work = one_partition(concurrency=8)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, (1, "a"), (2, "b"), (3, "c"))
     large = Succeeded((put("x", bytes(400 * 1024)),))
     for item in [item for _ in range(3) if (item := take(work))]:
@@ -168,7 +168,7 @@ def test_bytes_in_flight_are_bounded() -> None:
 def test_checkpoint_has_a_bounded_number_of_steps() -> None:
     """Effects over the step limit wait for the next checkpoint, as each is applied in one go."""
     work = one_partition(concurrency=2)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     half = tuple(put("k", b"") for _ in range(CHECKPOINT_STEPS_MAX // 2 + 1))
     offer(work, (1, "a"), (2, "b"))
     for _ in range(2):
@@ -188,7 +188,7 @@ def test_a_batch_with_many_steps_is_not_split() -> None:
     offer(work, (1, "a"), (2, "a"))
     effects = (put("k", b""),) * (CHECKPOINT_STEPS_MAX + 1)
     work.end(work.take(0), Succeeded(effects=effects), 0, 0.0)
-    checkpoint = Progress(work, LIMITS, 0).build(0, flush=True)
+    checkpoint = HandlerProgress(work, LIMITS, 0).build(0, flush=True)
     assert checkpoint is not None
     assert [item.revision for item in checkpoint.items] == [2, 1]
 
@@ -196,7 +196,7 @@ def test_a_batch_with_many_steps_is_not_split() -> None:
 def test_a_checkpoint_that_is_too_costly_is_sent_in_halves() -> None:
     """No event is lost."""
     work = one_partition(concurrency=2)
-    progress = Progress(work, LIMITS, 0)
+    progress = HandlerProgress(work, LIMITS, 0)
     offer(work, (1, "a"), (2, "b"))
     for _ in range(2):
         work.end(work.take(0), Succeeded(effects=(put("k", b""),)), 0, 0.0)

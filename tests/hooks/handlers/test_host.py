@@ -16,7 +16,7 @@ import trio.testing
 
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Tasks
-from hooks.handlers.host import Host, HostNotStarted
+from hooks.handlers.host import HostNotStarted, PythonRunner
 from hooks.limits import HookLimits
 from tests.hooks.hosts import make_host
 from tests.hooks.process_state import is_alive
@@ -45,7 +45,7 @@ async def running(
     files: Sequence[str] = (),
     loop: Loop | None = None,
     grace_ms: int = LONG_MS,
-) -> AsyncIterator[Host]:
+) -> AsyncIterator[PythonRunner]:
     limits = replace(LIMITS, host_grace_ms=grace_ms)
     host = make_host(modules, log or ListLog(), files=files, loop=loop, limits=limits)
     async with trio.open_nursery() as nursery:
@@ -56,12 +56,14 @@ async def running(
         nursery.cancel_scope.cancel()
 
 
-async def run(host: Host, name: str, value: str = "0", timeout_ms: int = LONG_MS) -> Outcome:
+async def run(
+    host: PythonRunner, name: str, value: str = "0", timeout_ms: int = LONG_MS
+) -> Outcome:
     handler = definition(name=name, timeout_ms=timeout_ms)
     return await run_attempt(host, attempt(handler, write_event(value=value.encode())))
 
 
-async def overrun(host: Host, name: str, folder: Path) -> Outcome:
+async def overrun(host: PythonRunner, name: str, folder: Path) -> Outcome:
     """Run a handler whose timeout passes as soon as it hangs, and never before it has begun."""
     hangs = folder / "hangs"
 
@@ -80,7 +82,7 @@ async def overrun(host: Host, name: str, folder: Path) -> Outcome:
     return outcome
 
 
-async def cancel_once_it_hangs(host: Host, name: str, folder: Path) -> None:
+async def cancel_once_it_hangs(host: PythonRunner, name: str, folder: Path) -> None:
     hangs = folder / "hangs"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run, host, name, str(hangs))
@@ -89,7 +91,7 @@ async def cancel_once_it_hangs(host: Host, name: str, folder: Path) -> None:
     hangs.rmdir()
 
 
-async def run_attempt(host: Host, attempt: Attempt) -> Outcome:
+async def run_attempt(host: PythonRunner, attempt: Attempt) -> Outcome:
     """Run an attempt as the hook service does, and stop it on cancellation."""
     outcomes: list[Outcome | None] = []
     ended = trio.Event()
@@ -243,7 +245,7 @@ async def test_a_crashing_handler_is_isolated_until_it_succeeds() -> None:
         assert await run_attempt(host, attempt(handler, number=4)) == Succeeded()
 
 
-async def ready_pid(host: Host) -> int:
+async def ready_pid(host: PythonRunner) -> int:
     outcome = await run(host, "tells_its_process")
     assert isinstance(outcome, Succeeded)
     return int(bytes(outcome.effects[0].arguments[1]))  # type: ignore[call-overload]

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.handlers.host import Host
+from hooks.handlers.host import PythonRunner
 from hooks.limits import HookLimits
 from tests.hooks.handlers.test_asyncio import write
 from tests.hooks.handlers.test_host import KILL_SOON_MS, LONG_MS, run, running
@@ -117,7 +117,7 @@ def save():
 """
 
 
-async def run_job(host: Host, name: str, revision: int = 1) -> Outcome:
+async def run_job(host: PythonRunner, name: str, revision: int = 1) -> Outcome:
     handler = definition(name=name, execution_mode="job", timeout_ms=600_000)
     delivery = Delivery(write_event(revision), name, False, is_job=True)
     return await host.execute(attempt(handler, deliveries=(delivery,), job_output=lambda *_: None))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hooks.handlers.managed_file import Target, update_file
+from hooks.handlers.managed_file import TargetFile, update_file
 from hooks.handlers.renderers import MARK
 
 GENERATED = MARK + b"h: changes are overwritten.\n10.0.0.1\ta\n"
@@ -16,8 +16,8 @@ NEWER = TARGETS.replace(b"a:1", b"b:1")
 KEY = b"-----BEGIN PRIVATE KEY-----\n"
 
 
-def target_at(path: Path, **fields: object) -> Target:
-    return Target(str(path), "n.h")._replace(**fields)  # type: ignore[arg-type]
+def target_at(path: Path, **fields: object) -> TargetFile:
+    return TargetFile(str(path), "n.h")._replace(**fields)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("found", [KEY, b'[node]\nname = "a"\n', b"127.0.0.1 localhost\n", TARGETS])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from hooks.handlers.host import Host
+from hooks.handlers.host import PythonRunner
 from tests.hooks.handlers.test_asyncio import write
 from tests.hooks.handlers.test_host import (
     LONG_MS,
@@ -70,7 +70,9 @@ def starts(folder: Path) -> int:
 
 
 @asynccontextmanager
-async def neighbour(host: Host, folder: Path, name: str = "is_slow") -> AsyncIterator[trio.Nursery]:
+async def neighbour(
+    host: PythonRunner, folder: Path, name: str = "is_slow"
+) -> AsyncIterator[trio.Nursery]:
     """Run a hook until the block ends. It must succeed."""
 
     async def succeed() -> None:

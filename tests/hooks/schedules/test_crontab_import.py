@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hooks.crontabs.crontab import CronJob, read_crontab
 from hooks.crontabs.crontab_handlers import handlers_text, script
-from hooks.crontabs.crontab_import import Plan, plan_import, submission
+from hooks.crontabs.crontab_import import ImportPlan, plan_import, submission
 from tremula import effects
 
 PURGE = "0 3 * * * cd /srv/shop && php artisan purge"
@@ -29,7 +29,7 @@ def _row(name: str, entry: CronJob, effect: effects.Effect) -> dict[str, Any]:
     return {"name": name, "definition": definition, "is_paused": False}
 
 
-def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Plan:
+def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> ImportPlan:
     entries = read_crontab("\n".join(lines)).entries
     plan = plan_import(entries, list(schedules.values()), "cron", source)
     for old in plan.removed:

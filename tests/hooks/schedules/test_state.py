@@ -32,7 +32,7 @@ def driver_with_schedule(
     return driver
 
 
-def state(driver: Driver) -> schedule_state.Schedule:
+def state(driver: Driver) -> schedule_state.ScheduleRow:
     found = schedule_state.find(driver.connection, "s")
     assert found is not None
     return found

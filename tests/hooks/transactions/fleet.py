@@ -11,7 +11,7 @@ from hooks.execution.events.partition import Item
 from hooks.execution.membership.checkpoints import _split_rejections
 from hooks.execution.running.running_series import RunningSeries
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import Progress
+from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from pubsub import groups, log
 from simulation.node.models import programs
@@ -120,7 +120,7 @@ class Member:
         self.cluster = cluster
         self.name = name
         self.work = HandlerWork(self._definition(policy), limits, 1 << 20, keys=cluster)
-        self.progress = Progress(self.work, limits, cluster.elapsed_ms)
+        self.progress = HandlerProgress(self.work, limits, cluster.elapsed_ms)
         self.calls: list[Call] = []
         self.took_ms = 0  # what each attempt reports as its duration
         self._limits = limits

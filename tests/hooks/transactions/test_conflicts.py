@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from hooks.execution.events.partition import State
+from hooks.execution.events.partition import ItemState
 from hooks.execution.running.predecessors import is_done
 from hooks.limits import DEFAULT_LIMITS
 from simulation.node.models import programs
@@ -102,7 +102,7 @@ def test_an_event_that_may_run_again_is_not_done() -> None:
     delivery = member.work.partitions[0].open[revision].delivery
     member.run_attempts()
     member.run_attempts()
-    assert State.FINISHED is member.work.partitions[0].open[revision].state
+    assert ItemState.FINISHED is member.work.partitions[0].open[revision].state
     assert not is_done(member.work, delivery)
     member.commit()
     assert is_done(member.work, delivery)

@@ -10,7 +10,7 @@ from tremula.effects import Effect, increment, put
 from tremula.errors import Forbidden, Rejected
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.values.read_sets import CHECK, Range
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,7 @@ async def test_a_conflict_is_not_charged(teams: Teams) -> None:
     """The quota pays for the run that commits."""
     runs = [reads("shop/1", b"stale"), reads("shop/1", b"stale"), reads("shop/1")]
 
-    async def handle(request: Request, delivery: Delivery) -> Outcome:
+    async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded((runs.pop(0), put("shop/2", KB)))
 
     await teams.start(await limited(teams, "shop", 100_000), PACK, handle=handle)
@@ -85,7 +85,7 @@ async def test_grants_and_veto_rules_see_each_read_and_write(teams: Teams) -> No
         "frozen": (reads("shop/1"), put("shop/1", ""), increment("shop/frozen")),
     }
 
-    async def handle(request: Request, delivery: Delivery) -> Outcome:
+    async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded(cases[delivery.order_key])
 
     await teams.admin.vetoes.set("frozen", "false", keys="shop/frozen")

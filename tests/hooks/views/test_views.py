@@ -17,7 +17,7 @@ from tremula.errors import Forbidden
 from tremula.limits.events import MAP_EVENTS_MAX, MAP_OUTPUTS_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 
 def simulated(test: Callable[[TrioClient], Awaitable[None]]) -> Callable[[], None]:
@@ -127,7 +127,7 @@ async def test_failures_are_shown_until_they_are_erased(client: TrioClient) -> N
 async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
     """Not even the cursor reveals a hidden event."""
 
-    async def pack(request: Request, delivery: Delivery) -> Outcome:
+    async def pack(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded((put("shop/packed", b"1"),))
 
     token = await teams.token("shop", *SHOP)
@@ -160,7 +160,7 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
 async def test_the_map_shows_failures_without_dead_letters(teams: Teams) -> None:
     """A call fails, an event never ends, and the worker leaves."""
 
-    async def pack(request: Request, delivery: Delivery) -> Outcome:
+    async def pack(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Failed("no boxes", final=True) if delivery.is_call else Postponed(10_000)
 
     async def problems() -> str:

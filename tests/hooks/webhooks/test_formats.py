@@ -34,7 +34,7 @@ def settings(**keys: Any) -> dict[str, Any]:
     return {**asdict(handler.settings), "batch_max": handler.batch_max}
 
 
-def written(events: Sequence[Event], **keys: Any) -> tuple[formats.Content, Any]:
+def written(events: Sequence[Event], **keys: Any) -> tuple[formats.RequestContent, Any]:
     """Return the request for `events` and its parsed JSON body."""
     found = formats.format_events(
         [to_delivery(event) for event in events], CLUSTER_ID, settings(**keys)

@@ -23,7 +23,7 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.sections import WebhookRules
 from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.handlers.host import Host
+from hooks.handlers.host import PythonRunner
 from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
@@ -48,7 +48,7 @@ def webhook(url: str, **keys: object) -> HandlerDefinition:
 
 
 @asynccontextmanager
-async def running(rules: WebhookRules | None = None) -> AsyncIterator[Host]:
+async def running(rules: WebhookRules | None = None) -> AsyncIterator[PythonRunner]:
     """Run a handler host that by default may send to loopback."""
     rules = rules or WebhookRules(open_networks=LOOPBACK)
     built_in = {"webhook": webhook_factory(rules)}
@@ -60,7 +60,7 @@ async def running(rules: WebhookRules | None = None) -> AsyncIterator[Host]:
         nursery.cancel_scope.cancel()
 
 
-async def sent(host: Host, handler: HandlerDefinition, number: int = 1) -> Outcome:
+async def sent(host: PythonRunner, handler: HandlerDefinition, number: int = 1) -> Outcome:
     """Run one delivery attempt for a write to the key "a"."""
     return await host.execute(attempt(handler, write_event(key="a", value=b"1"), number=number))
 

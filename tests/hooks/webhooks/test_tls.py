@@ -12,14 +12,14 @@ from cluster.core.security.certs import create_ca, issue
 from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import NotSent, Sender
 from tests.hooks.receiver import LOOPBACK, running_receiver
-from tremula.net.identity import Kind
+from tremula.net.identity import HolderKind
 
 
 def serving(folder: Path, host: str) -> ssl.SSLContext:
     """Return a server context with a certificate for `host`."""
     now = datetime.now(UTC)
     create_ca(folder, "tests", now)
-    issue(folder, "server", kind=Kind.NODE, hosts=(host,), days=1, now=now)
+    issue(folder, "server", kind=HolderKind.NODE, hosts=(host,), days=1, now=now)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "server.crt", folder / "server.key")
     return context

@@ -16,7 +16,7 @@ from simulation.testing import Cluster, SimulatedCluster
 from tremula.client import Client
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 SHOP = ("handlers.manage:shop.*", "topics.read:shop.>", "keys.read:shop/", "keys.write:shop/")
 PACK = {"name": "shop.pack", "pattern": "shop.orders", "partitions": 4}
@@ -26,13 +26,13 @@ class Worker(HookWorker):
     """A worker that records what it gets."""
 
     def __init__(self, hooks: Sequence[dict[str, Any]], handle: Handle | None) -> None:
-        async def record(request: Request, delivery: Delivery) -> Outcome:
+        async def record(request: AttemptRequest, delivery: Delivery) -> Outcome:
             self.requests.append(request)
             self.revisions.append(delivery.event.revision)
             return DONE if handle is None else await handle(request, delivery)
 
         super().__init__(hooks, record)
-        self.requests: list[Request] = []
+        self.requests: list[AttemptRequest] = []
         self.revisions: list[int] = []
 
     @property

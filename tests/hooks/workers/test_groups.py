@@ -8,7 +8,7 @@ from tests.hooks.workers.teams import SHOP, Teams, simulated
 from tremula import CallFailed, Effect, publish_later
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 PACK = {"name": "shop.pack", "pattern": "shop.orders"}
 REFUND = {"name": "shop.refund", "pattern": "shop.refunds"}
@@ -88,7 +88,7 @@ def test_waiting_calls_and_timers_follow_their_topic(change: str) -> None:
     """No other handler fails them."""
     old, new = VERSIONS[change]
 
-    async def set_timer(request: Request, delivery: Delivery) -> Outcome:
+    async def set_timer(request: AttemptRequest, delivery: Delivery) -> Outcome:
         timer = publish_later(delivery.topic, b"", delay="3s", key="k", name="idle")
         return Succeeded((timer,)) if delivery.is_call else DONE
 
@@ -126,7 +126,7 @@ def test_no_timer_is_lost_in_a_rolling_deploy(versions: tuple[list[Any], list[An
         publish_later("shop.refunds", b"", delay_ms=20 * n, key="k", name=str(n)) for n in range(40)
     ]
 
-    async def set_timers(request: Request, delivery: Delivery) -> Outcome:
+    async def set_timers(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded(tuple(timers)) if delivery.is_call else DONE
 
     @simulated()
@@ -167,7 +167,7 @@ async def test_failed_calls_say_why_and_count_as_no_dead_letters(teams: Teams) -
         "upgrade it": Failed(mistaken, final=True),
     }
 
-    async def fail(request: Request, delivery: Delivery) -> Outcome:
+    async def fail(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return outcomes[delivery.event.key]
 
     await teams.start(await teams.token("shop", *SHOP), PACK, handle=fail)

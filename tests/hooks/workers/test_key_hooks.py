@@ -18,7 +18,7 @@ from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.limits.events import EFFECT_HOPS_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 NAME = "shop.mirror"
 MIRROR = {"name": NAME, "keys": "shop/", "partitions": 2}
@@ -41,7 +41,7 @@ class Mirror:
         assert not worker.refusals
         return worker
 
-    async def _handle(self, request: Request, delivery: Delivery) -> Outcome:
+    async def _handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
         key, change = delivery.order_key, KeyChange.of(delivery.event.data)
         if self.is_down or change.value == b"bad":
             return Failed("no")

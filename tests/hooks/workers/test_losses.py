@@ -10,7 +10,7 @@ from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tests.hooks.workers.test_sessions import hang
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 ONCE = PACK | {"retry_count": 0, "start": "earliest"}
 
@@ -35,7 +35,7 @@ async def test_the_cause_is_found_across_nodes_hooks_and_batches(teams: Teams) -
     poison = revisions[1]
     attempts: list[int] = []
 
-    async def handle(request: Request, delivery: Delivery) -> Outcome:
+    async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
         await trio.sleep(1)  # sleep: a slow handler, on the simulator's clock
         batch = [Delivery.from_wire(each).revision for each in request.deliveries]
         if request.handler == "shop.pack" and poison in batch:
@@ -69,7 +69,7 @@ async def test_an_outcome_restarts_the_count(teams: Teams) -> None:
     await teams.order()
     assert [await lose_worker(teams, token) for _ in range(4)] == [1, 1, 1, 2]
 
-    async def snooze_once(request: Request, delivery: Delivery) -> Outcome:
+    async def snooze_once(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Postponed() if len(worker.requests) == 1 else await hang(request, delivery)
 
     worker = await teams.start(token, ONCE, handle=snooze_once)

@@ -13,7 +13,7 @@ from tremula.effects import Effect, put
 from tremula.errors import Forbidden, Rejected
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 SECRET = "S3CR3T"
 
@@ -92,7 +92,7 @@ async def test_effects_have_the_rights_of_the_worker(teams: Teams) -> None:
     }
     returned = trio.Event()
 
-    async def write(request: Request, delivery: Delivery) -> Outcome:
+    async def write(request: AttemptRequest, delivery: Delivery) -> Outcome:
         returned.set()
         if delivery.order_key not in effects:
             await teams.cluster.sleep(0.02)  # the revocation enters the log just before its outcome
@@ -172,7 +172,7 @@ async def test_nothing_that_depends_on_a_filter_confirms_a_guess(teams: Teams) -
         await team.request("events.query", [{"pattern": failed, "correlation_id": SECRET}])
 
 
-async def fail_at_first(request: Request, delivery: Delivery) -> Outcome:
+async def fail_at_first(request: AttemptRequest, delivery: Delivery) -> Outcome:
     return DONE if delivery.redrives else Failed(f"no {delivery.order_key}", final=True)
 
 
@@ -230,7 +230,7 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
 async def test_effects_use_the_quota_of_the_token(teams: Teams) -> None:
     """Those that exceed it wait, and the worker is told why."""
 
-    async def store(request: Request, delivery: Delivery) -> Outcome:
+    async def store(request: AttemptRequest, delivery: Delivery) -> Outcome:
         return Succeeded((put("shop/large", bytes(60_000)),))
 
     created = await teams.admin.tokens.create("shop", SHOP, quota_bytes=100_000)

@@ -10,18 +10,18 @@ from tremula.errors import Overloaded, Stopping, Timeout
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.runner import protocol
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 VERSION_2 = {"version": 2, "pattern": "shop.*"}
 WITHIN_GRACE_S = 4  # on the simulator's clock; `member_ttl` is 10 s
 
 
-async def store_slowly(request: Request, delivery: Delivery) -> Outcome:
+async def store_slowly(request: AttemptRequest, delivery: Delivery) -> Outcome:
     await trio.sleep(0.5)  # sleep: a slow handler, on the simulator's clock
     return Succeeded((put(f"shop/{delivery.revision}", b""),))
 
 
-async def hang(request: Request, delivery: Delivery) -> Outcome:
+async def hang(request: AttemptRequest, delivery: Delivery) -> Outcome:
     await trio.sleep_forever()
 
 
@@ -48,13 +48,13 @@ async def test_a_silent_worker_stops_before_its_successor_starts(teams: Teams) -
     """The successor has a higher fencing token, although both use the same node."""
     token, steps = await teams.token("shop", *SHOP), []
 
-    async def hang_until_fenced(request: Request, delivery: Delivery) -> Outcome:
+    async def hang_until_fenced(request: AttemptRequest, delivery: Delivery) -> Outcome:
         try:
             await trio.sleep_forever()
         finally:
             steps.append("stopped")
 
-    async def succeed(request: Request, delivery: Delivery) -> Outcome:
+    async def succeed(request: AttemptRequest, delivery: Delivery) -> Outcome:
         steps.append("started")
         return DONE
 

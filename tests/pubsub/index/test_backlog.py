@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pubsub import log
 from pubsub.index import event_index, event_query
 from pubsub.index.backlog import EMPTY_BACKLOG, Backlog, backlog
-from pubsub.index.event_query import Source
+from pubsub.index.event_query import IndexPart
 from pubsub.index.event_terms import RecentIndex
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events.event import GROUP_EVENT_REPLAYED
@@ -19,7 +19,7 @@ from tremula.events.topics import Pattern
 TOPICS = ["orders.made", "orders.paid", "logs.web"]
 
 
-def indexed(machine: SmallMachine, up_to: int) -> list[Source]:
+def indexed(machine: SmallMachine, up_to: int) -> list[IndexPart]:
     """Index the first `up_to` events, with one run on disk and the rest in memory."""
     connection = apsw.Connection(":memory:")
     event_index.create(connection, "test")

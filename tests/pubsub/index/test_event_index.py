@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from pubsub import history, log
 from pubsub.index import event_index, event_merge, event_query, event_terms
 from pubsub.index.event_merge import Merger
-from pubsub.index.event_query import Filter, Source
+from pubsub.index.event_query import Filter, IndexPart
 from pubsub.index.event_terms import RecentIndex
 from tremula.events.event import Event
 from tremula.events.topics import Pattern
@@ -119,7 +119,7 @@ class IndexedLog:
         if first > self.recent.last_revision + 1:
             self.recent = RecentIndex(first)
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[IndexPart]:
         return event_query.sources(self.disk, self.recent)
 
     def pages(self, wanted: Filter, low: int, high: int, **options: Any) -> Iterator[Any]:

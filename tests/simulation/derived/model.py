@@ -330,7 +330,7 @@ class Model:
         await machine.wait_exited()
         shutil.rmtree(data)
         address = run.site.addresses.current[machine.name]
-        plan = recovery.Plan(address, self._random.randbytes(16).hex(), machine.wall_ms())
+        plan = recovery.RecoveryPlan(address, self._random.randbytes(16).hex(), machine.wall_ms())
         with closing(DataDir.open_copy(copy, machine.name)) as directory:
             recovery.recover(directory, plan)
         copy.rename(data)

@@ -17,7 +17,7 @@ from tremula.runtime.calls.attempt import call_async
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.worker_hooks import find_hooks
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 
 class Worker:
@@ -54,7 +54,7 @@ class Worker:
             self.session.drain()
         return self.has_stopped
 
-    async def _handle(self, client: Client, request: Request, delivery: Delivery) -> Outcome:
+    async def _handle(self, client: Client, request: AttemptRequest, delivery: Delivery) -> Outcome:
         on_change, on_reset = self._hooks[request.handler]
         site: Any = SimpleNamespace(of_async=lambda origin: client)
         assert request.timeout_ms is not None

@@ -42,7 +42,7 @@ _TEMPORARY = (
     OutcomeUnknown, NoLeader, NotLeader, NoMajority, Overloaded, Stopping, Unreachable, DiskFull,
 )  # fmt: skip
 
-EXTENSION_MS = 10_000  # see `Call.extend`
+EXTENSION_MS = 10_000  # see `ClientCall.extend`
 
 Done = Callable[[Any], None]
 
@@ -50,7 +50,7 @@ HAS_WRITTEN: ContextVar[bool] = ContextVar("has_written", default=False)
 """Whether this trio task has started a write. If a close cancels it, the outcome is unknown."""
 
 
-class Kind(Enum):
+class RepeatSafety(Enum):
     """The effect of repeating a request."""
 
     READ = "read"  # none
@@ -59,7 +59,7 @@ class Kind(Enum):
 
 
 # Aliases for hot paths: an attribute lookup on the enum costs ten times as much.
-READ, MUTATION, OTHER = Kind
+READ, MUTATION, OTHER = RepeatSafety
 
 
 class NextStep(Enum):
@@ -71,7 +71,7 @@ class NextStep(Enum):
     RENEW_SESSION = "renew_session"  # resend in a new session, for the same reason
 
 
-class Call:
+class ClientCall:
     """A request and the state of its attempts."""
 
     __slots__ = (
@@ -142,7 +142,7 @@ def is_permanent(error: TremulaError) -> bool:
     return not isinstance(error, _TEMPORARY) or isinstance(error, ActionFault)
 
 
-def after_error(call: Call, error: TremulaError) -> tuple[NextStep, TremulaError]:
+def after_error(call: ClientCall, error: TremulaError) -> tuple[NextStep, TremulaError]:
     """Return the next step after an attempt failed with `error`, and the error to report."""
     if isinstance(error, OutcomeUnknown):
         is_final = call.kind is OTHER or isinstance(error, ActionFault)

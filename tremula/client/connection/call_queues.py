@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from itertools import count
 from math import inf
 
-from tremula.client.connection.call import MUTATION, READ, Call
+from tremula.client.connection.call import MUTATION, READ, ClientCall
 
 
 class CallQueues:
@@ -29,32 +29,34 @@ class CallQueues:
     """
 
     def __init__(self, is_sending: Callable[[], bool]) -> None:
-        self.urgent: deque[Call] = deque()
-        self.sequenced: deque[Call] = deque()  # the window cannot advance without these
-        self.others: deque[Call] = deque()  # reads, and all else that needs no session
-        self.mutations: deque[Call] = deque()
+        self.urgent: deque[ClientCall] = deque()
+        self.sequenced: deque[ClientCall] = deque()  # the window cannot advance without these
+        self.others: deque[ClientCall] = deque()  # reads, and all else that needs no session
+        self.mutations: deque[ClientCall] = deque()
         self.in_order = (self.urgent, self.sequenced, self.others, self.mutations)
         self._is_sending = is_sending
-        self._backoffs: list[tuple[float, int, Call]] = []  # a heap by the time of the next attempt
+        self._backoffs: list[
+            tuple[float, int, ClientCall]
+        ] = []  # a heap by the time of the next attempt
         self._numbers = count()  # break ties in the heap
 
-    def __iter__(self) -> Iterator[Call]:
+    def __iter__(self) -> Iterator[ClientCall]:
         for queue in self.in_order:
             yield from queue
         yield from (call for _, _, call in self._backoffs)
 
-    def add(self, call: Call) -> None:
+    def add(self, call: ClientCall) -> None:
         if call.kind is READ and call.is_urgent:
             self.others.appendleft(call)
         else:
             self._queue_of(call).append(call)
 
-    def requeue(self, calls: list[Call]) -> None:
+    def requeue(self, calls: list[ClientCall]) -> None:
         """Add calls ahead of new ones."""
         for call in reversed(calls):
             self._queue_of(call).appendleft(call)
 
-    def back_off(self, call: Call, until: float) -> None:
+    def back_off(self, call: ClientCall, until: float) -> None:
         heapq.heappush(self._backoffs, (until, next(self._numbers), call))
 
     @property
@@ -62,12 +64,14 @@ class CallQueues:
         return self._backoffs[0][0] if self._backoffs else inf
 
     def end_backoffs(self, now: float) -> None:
-        due: list[Call] = []
+        due: list[ClientCall] = []
         while self.next_backoff_end <= now:
             due.append(heapq.heappop(self._backoffs)[2])
         self.requeue(due)
 
-    def take(self, is_selected: Callable[[Call], bool] = lambda call: True) -> list[Call]:
+    def take(
+        self, is_selected: Callable[[ClientCall], bool] = lambda call: True
+    ) -> list[ClientCall]:
         """Remove and return some calls, or all."""
         taken = [call for call in self if is_selected(call)]
         for queue in self.in_order:
@@ -77,7 +81,7 @@ class CallQueues:
         self._backoffs = sorted(each for each in self._backoffs if not is_selected(each[2]))
         return taken
 
-    def _queue_of(self, call: Call) -> deque[Call]:
+    def _queue_of(self, call: ClientCall) -> deque[ClientCall]:
         if call.kind is not MUTATION:
             return self.others
         if call.is_urgent and self._is_sending():

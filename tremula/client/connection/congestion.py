@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from tremula.client.connection.call import Call
+from tremula.client.connection.call import ClientCall
 
 # Added to the limit for each slow result. Under steady overload, one write in nine is refused.
 GROWTH: Final = 0.125
@@ -36,7 +36,7 @@ class Congestion:
     def __init__(self, limit_max: int) -> None:
         self.limit = inf  # of writes in flight
         self.resume_at = -inf
-        self.sent: dict[Call, float] = {}  # in flight, with their times
+        self.sent: dict[ClientCall, float] = {}  # in flight, with their times
         self._limit_max = limit_max
         self._response_s = 0.0
         self._result_at = -inf
@@ -47,7 +47,7 @@ class Congestion:
     def may_send(self, now: float) -> bool:
         return len(self.sent) < self.limit and now >= self.resume_at
 
-    def record_refusal(self, now: float, backoff_s: float, in_flight: Iterable[Call]) -> None:
+    def record_refusal(self, now: float, backoff_s: float, in_flight: Iterable[ClientCall]) -> None:
         """Keep only as many writes in flight as the node has accepted. If that is none, pause."""
         if self.limit == inf:
             self.sent = {call: self.sent.get(call, now) for call in in_flight}
@@ -55,7 +55,7 @@ class Congestion:
         if not self.sent:
             self.resume_at = now + backoff_s
 
-    def record_result(self, now: float, call: Call) -> None:
+    def record_result(self, now: float, call: ClientCall) -> None:
         sent_at = self.sent.pop(call, None)
         if sent_at is None:
             return
@@ -67,7 +67,7 @@ class Congestion:
         if self.limit > self._limit_max:
             self.limit = inf
 
-    def should_shed(self, now: float, call: Call) -> bool:
+    def should_shed(self, now: float, call: ClientCall) -> bool:
         """Return whether a write has waited too long to be sent."""
         timeout_s = call.timeout_ms / 1000
         is_served = self._served_since + timeout_s * SHED_SHARE < now < self._result_at + OUTAGE_S

@@ -26,7 +26,7 @@ from tremula.client.connection.call import (
     READ,
     SESSION_CLOSE,
     SESSION_OPEN,
-    Call,
+    ClientCall,
     Done,
     NextStep,
     after_error,
@@ -114,7 +114,7 @@ class Dispatcher:
         self._congestion = Congestion(options.mutations_in_flight_max)
         self._window = SequenceWindow(options.mutations_in_flight_max)
         self._cluster_id: str | None = None  # of the session
-        self._session_open_call: Call | None = None
+        self._session_open_call: ClientCall | None = None
         self._refusal: TremulaError | None = None  # the most recent temporary error
         self._refused_at = -inf
         self._subscriptions: dict[Resumable, None] = {}
@@ -133,7 +133,7 @@ class Dispatcher:
         timeout_ms: int | None = None,
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
-    ) -> Call:
+    ) -> ClientCall:
         """Start a request. `done(result or TremulaError)` is called exactly once, possibly at once.
 
         A mutation with its own `identity`, (client_id, seq), takes no slot in the window, so it may
@@ -144,7 +144,7 @@ class Dispatcher:
         if timeout_ms is None:
             timeout_ms = self.options.timeout_ms
         link = self.link
-        call = Call(name, args, done, timeout_ms, inf, trace)
+        call = ClientCall(name, args, done, timeout_ms, inf, trace)
         queues = self._queues.in_order
         waiting = sum(map(len, queues)) if any(queues) else 0
         if self.is_closed or forks.depth() != self._depth:
@@ -173,7 +173,7 @@ class Dispatcher:
                 self._send_queued()
         return call
 
-    def abandon(self, calls: list[Call]) -> None:
+    def abandon(self, calls: list[ClientCall]) -> None:
         """End calls whose caller has left, so that they are not sent later."""
         for call in calls:
             call.give_up()
@@ -190,7 +190,7 @@ class Dispatcher:
         if not self._is_checking_link and self.link is not None and not self.link.pending:
             self._is_checking_link = True
             self._in_flight_max = 1
-            ping = Call("ping", [], self._end_check, self._attempt_timeout_ms, inf, None)
+            ping = ClientCall("ping", [], self._end_check, self._attempt_timeout_ms, inf, None)
             self._queues.requeue([ping])
             self._send_queued()
 
@@ -278,7 +278,7 @@ class Dispatcher:
             subscription.link_lost()
         self._repeat(calls, link.session.close_reason or "")
 
-    def restart(self, calls: list[Call]) -> None:
+    def restart(self, calls: list[ClientCall]) -> None:
         """Drop the link and the queues, and continue with these unfinished calls.
 
         This repairs the state after an exception at an arbitrary line, such as KeyboardInterrupt.
@@ -293,7 +293,7 @@ class Dispatcher:
         maybe_sent = [call for call in calls if call.kind is not MUTATION or call.seq]
         self._repeat(maybe_sent, "another call was interrupted")
 
-    def _repeat(self, calls: list[Call], reason: str) -> None:
+    def _repeat(self, calls: list[ClientCall], reason: str) -> None:
         again = [call for call in calls if call.kind is not OTHER]
         for call in again:
             call.attempts += 1
@@ -320,7 +320,7 @@ class Dispatcher:
         for subscription in list(self._subscriptions):
             subscription.take_end(error.to_wire())
 
-    def on_result(self, call: Call, value: Any) -> None:
+    def on_result(self, call: ClientCall, value: Any) -> None:
         """Handle a result. Hot path."""
         if call.kind is MUTATION:  # `_finish`, inlined
             self._window.release(call)
@@ -332,18 +332,18 @@ class Dispatcher:
         if any(self._queues.in_order):
             self._send_queued()
 
-    def on_error(self, call: Call, error: list[Any]) -> None:
+    def on_error(self, call: ClientCall, error: list[Any]) -> None:
         """Handle an error response."""
         self._on_attempt_failed(call, from_wire(error))
         self._send_queued()
 
-    def _finish(self, call: Call, result: Any) -> None:
+    def _finish(self, call: ClientCall, result: Any) -> None:
         if call.kind is MUTATION:
             self._window.release(call)
             self._congestion.sent.pop(call, None)
         call.done(result)
 
-    def _on_attempt_failed(self, call: Call, error: TremulaError) -> None:
+    def _on_attempt_failed(self, call: ClientCall, error: TremulaError) -> None:
         """Finish or retry a call whose attempt failed."""
         then, error = after_error(call, error)
         self._congestion.sent.pop(call, None)
@@ -365,7 +365,7 @@ class Dispatcher:
             call.renew()
             self._queues.requeue([call])
 
-    def _slow_down(self, call: Call, error: Overloaded) -> None:
+    def _slow_down(self, call: ClientCall, error: Overloaded) -> None:
         """Send fewer writes after the node has refused one, and resend it in its order."""
         link, now = self.link, self.now()
         assert link is not None, "it has just responded"
@@ -381,7 +381,7 @@ class Dispatcher:
         else:
             self._maybe_switch_endpoint(error)
 
-    def _schedule_retry(self, call: Call) -> None:
+    def _schedule_retry(self, call: ClientCall) -> None:
         call.attempts += 1
         at = self.now() + self.connector.backoff_s(call.attempts)
         self._queues.back_off(call, at)
@@ -407,7 +407,7 @@ class Dispatcher:
         if link is None:
             return
         now, congestion = self.now(), self._congestion
-        late: list[Call] = []
+        late: list[ClientCall] = []
         for queued in self._queues.in_order:
             is_new_work = queued is self._queues.sequenced or queued is self._queues.mutations
             while queued:
@@ -422,7 +422,7 @@ class Dispatcher:
         for call in late:  # Last, because a callback may start new calls.
             self._finish(call, self._deadline_error(call, now))
 
-    def _send_waiting(self, link: Link, call: Call, now: float, is_new_work: bool) -> bool:
+    def _send_waiting(self, link: Link, call: ClientCall, now: float, is_new_work: bool) -> bool:
         """Send a call from a queue, with the time that it has left."""
         waited_ms = int(max(0, call.timeout_ms - (call.deadline - now) * 1000))
         waited_ms -= waited_ms % WAIT_STEP_MS
@@ -437,7 +437,7 @@ class Dispatcher:
         del congestion.sent[call]
         return False
 
-    def _send(self, link: Link, call: Call, waited_ms: int = 0) -> bool:
+    def _send(self, link: Link, call: ClientCall, waited_ms: int = 0) -> bool:
         """Send one attempt.
 
         Return False if it must wait for capacity, a session or a link. Hot path.
@@ -467,7 +467,7 @@ class Dispatcher:
         if self._session_open_call is None:
             # The waiting calls have deadlines, so this one needs none.
             timeout_ms = self.options.attempt_timeout_ms
-            call = Call(SESSION_OPEN, [], self._session_opened, timeout_ms, inf, None)
+            call = ClientCall(SESSION_OPEN, [], self._session_opened, timeout_ms, inf, None)
             self._session_open_call = call
             if not self._send(link, call):
                 self._session_open_call = None
@@ -512,7 +512,7 @@ class Dispatcher:
 
     def _expire_calls(self, now: float) -> None:
         """Fail every call whose deadline has passed."""
-        ended: list[tuple[Call, TremulaError]] = []
+        ended: list[tuple[ClientCall, TremulaError]] = []
         if self.link is not None:
             pending = self.link.pending
             for request_id in [key for key, call in pending.items() if call.deadline <= now]:
@@ -535,7 +535,7 @@ class Dispatcher:
         for call, error in ended:  # Last, because a callback may start new calls.
             self._finish(call, error)
 
-    def _deadline_error(self, call: Call, now: float) -> TremulaError:
+    def _deadline_error(self, call: ClientCall, now: float) -> TremulaError:
         """Return the error for a call that is not in flight at its deadline.
 
         A call that was never sent waited for a session or behind other calls, so their error
@@ -560,7 +560,7 @@ class Dispatcher:
             return NoMajority(call.timeout_ms)
         return Overloaded(CLIENT_BACKLOG, self.options.mutations_in_flight_max)
 
-    def _calls(self) -> Iterator[Call]:
+    def _calls(self) -> Iterator[ClientCall]:
         """Yield every unfinished call."""
         if self.link is not None:
             yield from self.link.pending.values()
@@ -583,5 +583,5 @@ class Dispatcher:
             subscription.client_closed()
 
 
-def _is_new_work(call: Call) -> bool:
+def _is_new_work(call: ClientCall) -> bool:
     return call.kind is MUTATION and not call.is_urgent

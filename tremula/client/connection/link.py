@@ -20,8 +20,8 @@ from typing import Any, Final, Protocol
 import msgpack
 
 from tremula import protocol
-from tremula.client.connection.call import Call
-from tremula.client.connection.series import Series
+from tremula.client.connection.call import ClientCall
+from tremula.client.connection.series import UnsentSeries
 from tremula.errors import LimitExceeded, Malformed
 from tremula.events.ancestry import ClusterId
 from tremula.limits.keys import SERIES_BYTES_MAX
@@ -73,10 +73,10 @@ class Sink(Protocol):
 class Owner(Protocol):
     """The receiver of call results."""
 
-    def on_result(self, call: Call, value: Any) -> None:
+    def on_result(self, call: ClientCall, value: Any) -> None:
         """Handle a result."""
 
-    def on_error(self, call: Call, error: list[Any]) -> None:
+    def on_error(self, call: ClientCall, error: list[Any]) -> None:
         """Handle an error response."""
 
 
@@ -106,7 +106,7 @@ class Link:
         self.node_info = node_info
         cluster_id, ancestors = node_info.get("cluster_id"), node_info.get("ancestors") or ()
         self.cluster_id = None if cluster_id is None else ClusterId.of(cluster_id, ancestors)
-        self.pending: dict[int, Call] = {}
+        self.pending: dict[int, ClientCall] = {}
         self.sinks: dict[int, Sink] = {}
         self.received_at = now  # also the start of the current wait for a response
         self.written_at = -inf  # when a mutation last succeeded
@@ -122,7 +122,7 @@ class Link:
         self._reader = Reader(protocol.RESPONSE_BYTES_MAX)
         self._next_id = 1
         self._unsent: list[bytes] = []
-        self._series: Series | None = None  # is sent after `_unsent`
+        self._series: UnsentSeries | None = None  # is sent after `_unsent`
         self.watches_prefixes = bool(node_info.get("watches_prefixes"))
         # requests that the node accepts in a series
         self._in_series = frozenset(node_info.get("series") or ())
@@ -139,7 +139,7 @@ class Link:
         """Whether any response is expected."""
         return bool(self.pending or self.sinks or self.pinged)
 
-    def send(self, call: Call, timeout_ms: int) -> None:
+    def send(self, call: ClientCall, timeout_ms: int) -> None:
         """Send a call with the given timeout. Hot path.
 
         Raises Malformed for arguments that cannot be encoded, and LimitExceeded for more bytes or
@@ -169,12 +169,12 @@ class Link:
             self._schedule_flush(is_first)
 
     def _send_in_series(
-        self, request_id: int, call: Call, timeout_ms: int, trace: list[Any] | None
+        self, request_id: int, call: ClientCall, timeout_ms: int, trace: list[Any] | None
     ) -> None:
         packed = _pack(call.args)
         if self._series is not None and self._series.add(call, timeout_ms, packed, trace):
             return
-        series = Series(request_id, call, timeout_ms, packed, trace)
+        series = UnsentSeries(request_id, call, timeout_ms, packed, trace)
         if series.is_full:  # it may be too large for the node
             self._check_size(series.encode(), call.args)
             self._count(request_id, len(packed))

@@ -35,7 +35,7 @@ CONGESTED_BYTES: Final = 4_096
 """A late renewal waits behind other responses if this much has arrived in the meantime."""
 
 
-class Term:
+class LeaseTerm:
     """The time for which a lease is certain to last. Any thread may read it."""
 
     def __init__(self, lease_id: int, ttl_ms: int, sent_at: float) -> None:
@@ -89,10 +89,10 @@ class Renewer:
         self._client = client
         self._spare: Dispatcher | None = None  # a second connection, once the first was congested
         self._spare_scope = trio.CancelScope()
-        self._terms: dict[Term, None] = {}
+        self._terms: dict[LeaseTerm, None] = {}
         self._sleep: trio.CancelScope | None = None  # None if the task is not running
 
-    def add(self, term: Term) -> None:
+    def add(self, term: LeaseTerm) -> None:
         """Renew a lease until its term ends."""
         self._terms[term] = None
         if self._sleep is None:
@@ -101,7 +101,7 @@ class Renewer:
         else:
             self._sleep.deadline = min(self._sleep.deadline, term.renewal_at(1))
 
-    def remove(self, term: Term) -> None:
+    def remove(self, term: LeaseTerm) -> None:
         """Forget a lease."""
         self._terms.pop(term, None)
 
@@ -128,7 +128,7 @@ class Renewer:
     def _shortest_ttl_s(self) -> float:
         return min((term.ttl_ms for term in self._terms), default=0) / 1000
 
-    async def _renew(self, terms: list[Term]) -> None:
+    async def _renew(self, terms: list[LeaseTerm]) -> None:
         sent_at = trio.current_time()
         result = await self._request([term.id for term in terms], self._shortest_ttl_s)
         if isinstance(result, Forbidden) and len(terms) == 1:

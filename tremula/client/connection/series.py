@@ -12,7 +12,7 @@ from typing import Any
 
 import msgpack
 
-from tremula.client.connection.call import Call
+from tremula.client.connection.call import ClientCall
 from tremula.events.event import array_header
 from tremula.limits.keys import SERIES_BYTES_MAX, SERIES_CALLS_MAX
 from tremula.protocol import SERIES
@@ -21,7 +21,7 @@ _pack: Callable[[Any], bytes] = msgpack.Packer(autoreset=True).pack
 _HEADER_BYTES = 5  # of an array
 
 
-class Series:
+class UnsentSeries:
     """Unsent requests, starting with the ID `first_id`."""
 
     __slots__ = (
@@ -32,7 +32,7 @@ class Series:
     def __init__(
         self,
         first_id: int,
-        call: Call,
+        call: ClientCall,
         timeout_ms: int,
         packed: bytes,
         trace: list[Any] | None = None,
@@ -55,7 +55,7 @@ class Series:
         return self._bytes_left <= 0
 
     def add(
-        self, call: Call, timeout_ms: int, packed: bytes, trace: list[Any] | None = None
+        self, call: ClientCall, timeout_ms: int, packed: bytes, trace: list[Any] | None = None
     ) -> bool:
         """Append a request with its packed arguments.
 

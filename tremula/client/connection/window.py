@@ -7,7 +7,7 @@ number in flight. It sends nothing, and never renumbers a call.
 
 from __future__ import annotations
 
-from tremula.client.connection.call import Call
+from tremula.client.connection.call import ClientCall
 
 
 class SequenceWindow:
@@ -20,9 +20,9 @@ class SequenceWindow:
         self._distance_max = distance_max
         self._next_seq = 1
         self._end = 0  # seqs below this fit; recomputed only when it is reached
-        self._in_flight: dict[int, Call] = {}  # in seq order
+        self._in_flight: dict[int, ClientCall] = {}  # in seq order
 
-    def assign_seq(self, call: Call) -> bool:
+    def assign_seq(self, call: ClientCall) -> bool:
         """Assign (client_id, seq).
 
         Return False without a session or if the window is full. Hot path.
@@ -41,11 +41,11 @@ class SequenceWindow:
         call.client_id, call.seq = client_id, seq
         return True
 
-    def release(self, call: Call) -> None:
+    def release(self, call: ClientCall) -> None:
         """Free the seq of a call that will not be resent with it."""
         self._in_flight.pop(call.seq, None)
 
-    def restore(self, calls: list[Call]) -> None:
+    def restore(self, calls: list[ClientCall]) -> None:
         """Make these the only unanswered mutations."""
         self._in_flight = {call.seq: call for call in sorted(calls, key=lambda call: call.seq)}
         self._end = 0

@@ -13,7 +13,7 @@ from tremula.client.api.groups.delivery import Delivery
 from tremula.client.api.jobs.handle import Job
 from tremula.client.facades.proxy import (
     BlockingForm,
-    Caller,
+    PortalCalls,
     Proxy,
     SharedAttribute,
     SharedMethod,
@@ -61,12 +61,12 @@ class JobFacade(Proxy[Job], metaclass=LeasedJobType):
     cancelled = SharedAttribute[bool]()
     """Whether to stop: the job was cancelled, or another worker may have it by now."""
 
-    def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
+    def __init__(self, lifetime: object, portal: PortalCalls, target: Job) -> None:
         self._lifetime = lifetime  # keeps the client open
         self._portal = portal
         self._target = target
 
-    def _resolve(self) -> tuple[Caller, Job]:
+    def _resolve(self) -> tuple[PortalCalls, Job]:
         return self._portal, self._target
 
     def __repr__(self) -> str:

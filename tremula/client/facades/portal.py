@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-Host = Callable[[Callable[[], Awaitable[None]]], Callable[[], object]]
+TrioStarter = Callable[[Callable[[], Awaitable[None]]], Callable[[], object]]
 """Starts an async function under trio, and returns a function that waits for it to finish."""
 
 BATCH_MAX: Final = 64
@@ -84,7 +84,7 @@ class Portal:
         tls: SSLContext | None = None,
         options: ClientOptions | None = None,
         network: Callable[[trio.Nursery], Dialer] | None = None,
-        host: Host | None = None,
+        host: TrioStarter | None = None,
     ) -> None:
         """`network` replaces the real network while its nursery runs, and `host` the thread."""
         self._open = partial(open_trio_client, endpoints, tls=tls, options=options)
@@ -368,7 +368,7 @@ async def _within_hook(hook: causes.Hook, function: Callable[[], Awaitable[T]]) 
     return await function()
 
 
-class Source(Protocol[T_co]):
+class PortalIterator(Protocol[T_co]):
     """An iterator that runs in the portal's thread."""
 
     async def __anext__(self) -> T_co:
@@ -379,12 +379,12 @@ class Source(Protocol[T_co]):
 
 
 class CrossThreadBuffer(Generic[T]):
-    """Transfers the items of a `Source` to another thread in batches."""
+    """Transfers the items of a `PortalIterator` to another thread in batches."""
 
-    def __init__(self, portal: Portal, make: Callable[[], Source[T]]) -> None:
+    def __init__(self, portal: Portal, make: Callable[[], PortalIterator[T]]) -> None:
         """`make` creates the source in the portal's thread, before any later call runs."""
         self._portal = portal
-        self._sources: list[Source[T]] = []
+        self._sources: list[PortalIterator[T]] = []
         portal.call_soon(lambda: self._sources.append(make()))
         self._items: deque[T] = deque()
 

@@ -40,7 +40,7 @@ _POLL_S: Final = 0.25 if sys.platform == "win32" else None
 """On Windows, Ctrl-C does not interrupt a wait for a lock."""
 
 
-class Caller(Protocol):
+class PortalCalls(Protocol):
     """The part of a `Portal` that a proxy needs."""
 
     def call(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
@@ -59,7 +59,7 @@ class Proxy(Generic[S_co]):
         target = self._direct(BlockingDriver)
         return self._resolve()[1] if target is None else target
 
-    def _resolve(self) -> tuple[Caller, S_co]:
+    def _resolve(self) -> tuple[PortalCalls, S_co]:
         """Return the portal, and the object in its thread."""
         raise NotImplementedError
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tremula import effects
 from tremula.effects import Effect
-from tremula.records.indexes import Entry, Layout, Record, UniqueViolation
+from tremula.records.indexes import KeyEntry, Layout, Record, UniqueViolation
 from tremula.records.tuples import Key, Subspace
 from tremula.values.read_sets import successor
 from tremula.values.typed_json.changes import warn_once
@@ -118,7 +118,9 @@ class StoreCollection:
         found = await _Operation(self._store, self._layout).get(key)
         return self._layout.record(found[key]) if found else None
 
-    async def _write(self, record_id: Key, change: Callable[[Entry | None], bytes | None]) -> None:
+    async def _write(
+        self, record_id: Key, change: Callable[[KeyEntry | None], bytes | None]
+    ) -> None:
         layout = self._layout
         key = self.records.pack(record_id)
         while True:

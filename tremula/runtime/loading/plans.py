@@ -1,8 +1,9 @@
 """Describe where and on which loop each function runs, and why.
 
-The process that imports the user's code makes a `Plan` for each function, and sends it to its
-supervisor (a worker or a node). The supervisor places jobs by these plans, and `cluster hook info`
-shows them. A route identifies a function: by its queue and job names, or by None and a hook's id.
+The process that imports the user's code makes a `FunctionPlan` for each function, and sends it to
+its supervisor (a worker or a node). The supervisor places jobs by these plans, and `cluster hook
+info` shows them. A route identifies a function: by its queue and job names, or by None and a hook's
+id.
 """
 
 from collections import defaultdict
@@ -33,7 +34,7 @@ PROCESSES: Final = {
 """The kinds of processes, which include one for each `Isolation`."""
 
 
-class Plan(NamedTuple):
+class FunctionPlan(NamedTuple):
     """The process and the event loop of one function, with the reasons."""
 
     name: str
@@ -68,7 +69,7 @@ class Plan(NamedTuple):
         return f"in {PROCESSES[self.process]} ({self.process_reason}), {loop} ({self.loop_reason})"
 
 
-def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
+def make_plans(handlers: Sequence[Handler]) -> list[FunctionPlan]:
     """Plan the user's handlers and callbacks. Guessing their loops is slow."""
     plans = []
     for each in handlers:
@@ -85,19 +86,19 @@ def make_plans(handlers: Sequence[Handler]) -> list[Plan]:
     return plans
 
 
-def plan_of_group(name: str, functions: Sequence[Plan]) -> Plan:
+def plan_of_group(name: str, functions: Sequence[FunctionPlan]) -> FunctionPlan:
     """Summarize the plans of a group's functions."""
     loops = {(each.loop, each.loop_reason) for each in functions}
     loop, reason = loops.pop() if len(loops) == 1 else (None, "it depends on the function")
-    return Plan(name, (None, name), OF_HOOKS.value, OF_HOOKS.reason, loop, reason)
+    return FunctionPlan(name, (None, name), OF_HOOKS.value, OF_HOOKS.reason, loop, reason)
 
 
-def describe_plans(plans: Iterable[Plan]) -> list[str]:
+def describe_plans(plans: Iterable[FunctionPlan]) -> list[str]:
     """Return a line for each group of functions that run alike."""
     return _group((plan.name, f"runs {plan}") for plan in plans)
 
 
-def warnings_of(plans: Iterable[Plan]) -> list[str]:
+def warnings_of(plans: Iterable[FunctionPlan]) -> list[str]:
     """Return each warning once, with the functions that it concerns."""
     return _group((plan.name, warning) for plan in plans for warning in plan.warnings)
 
@@ -121,7 +122,7 @@ def plan_function(
     function: Any,
     isolation: Decision,
     loop_of: Callable[[Any], Decision] = decide_loop,
-) -> Plan:
+) -> FunctionPlan:
     process = isolation.value
     if process == "process" and is_async(function):
         process = "async"
@@ -132,7 +133,7 @@ def plan_function(
     else:
         loop = Decision("asyncio", "if the Django task is async")
     warnings = [isolation.warning, loop.warning, injection_warning(function)]
-    return Plan(
+    return FunctionPlan(
         name=name,
         route=route,
         process=process,

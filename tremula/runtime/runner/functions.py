@@ -26,20 +26,24 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Postponed
 from tremula.runtime.loading.callbacks import Callback, CallbackFailed, Callbacks, name_of
 from tremula.runtime.loading.decisions import choose_loop
-from tremula.runtime.loading.plans import Plan, make_plans
+from tremula.runtime.loading.plans import FunctionPlan, make_plans
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.project import Loop
 from tremula.runtime.runner import loops, protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.dispatch import Dispatch
-from tremula.runtime.runner.protocol import Request, RouteKey
+from tremula.runtime.runner.protocol import AttemptRequest, RouteKey
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.callables import is_async
 
 
 class Functions:
     def __init__(
-        self, site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: Channel
+        self,
+        site: Site,
+        handlers: Sequence[Handler],
+        plans: Sequence[FunctionPlan],
+        channel: Channel,
     ) -> None:
         """`plans` are those of the template, or empty if this process has imported the code."""
         self.handlers = handlers
@@ -60,7 +64,7 @@ class Functions:
         loop: Loop = self._loops[route]
         return loop
 
-    def find(self, request: Request, route: RouteKey) -> Function | Failed | Postponed:
+    def find(self, request: AttemptRequest, route: RouteKey) -> Function | Failed | Postponed:
         """Return the function to call, or the attempt's outcome if it cannot run. Hot path."""
         if "django.db" in sys.modules:  # even a function may be the first to import it
             _check_django_connections()

@@ -67,7 +67,7 @@ Follower = tuple[Sequence[Any], int, bool, int]
 event that it follows."""
 
 
-class Request(NamedTuple):
+class AttemptRequest(NamedTuple):
     """All that a runner needs for one attempt, as msgpack values."""
 
     route: RouteKey

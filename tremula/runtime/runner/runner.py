@@ -38,7 +38,7 @@ from tremula.runtime.calls.attempt import Function, call_async
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded, outcome_to_wire
 from tremula.runtime.calls.tracebacks import error_text
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
@@ -48,9 +48,9 @@ from tremula.runtime.runner.cleanup import Cleanup
 from tremula.runtime.runner.functions import Functions
 from tremula.runtime.runner.leftovers import has_leftovers, track_asyncio_tasks
 from tremula.runtime.runner.order_watch import OrderWatch
-from tremula.runtime.runner.protocol import Board, Request
+from tremula.runtime.runner.protocol import AttemptRequest, Board
 from tremula.runtime.runner.running import Running
-from tremula.runtime.runner.series import Series, SeriesWatch
+from tremula.runtime.runner.series import SeriesQueue, SeriesWatch
 from tremula.runtime.runner.signals import STOP_SIGNAL, SUPERVISORS_SIGNALS
 from tremula.runtime.runner.site import Site
 from tremula.runtime.runner.threads import Threads
@@ -69,7 +69,7 @@ class _Runner:
         self,
         site: Site,
         handlers: Sequence[Handler],
-        plans: Sequence[Plan],
+        plans: Sequence[FunctionPlan],
         channel: Channel,
         board: Board,
     ) -> None:
@@ -159,10 +159,12 @@ class _Runner:
     def _begin(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
         """Start a request, or end it at once if it cannot run or is too late. Hot path."""
         self._board.begun = call_id  # before `start_by` is checked; see `QueueingChild`
-        request = Request(*fields)
+        request = AttemptRequest(*fields)
         series = None
         if request.following:
-            series = Series(call_id, request, start_by, self._channel, self._site.outcome_bytes_max)
+            series = SeriesQueue(
+                call_id, request, start_by, self._channel, self._site.outcome_bytes_max
+            )
             self._watch.add(series)
         running = self._add(call_id, request, series)
         # The hook is a group, whose series may pass from an async function to a sync one.
@@ -176,7 +178,7 @@ class _Runner:
         else:
             self._dispatch(running, function, is_alone=is_alone)
 
-    def _add(self, call_id: int, request: Request, series: Series | None) -> Running:
+    def _add(self, call_id: int, request: AttemptRequest, series: SeriesQueue | None) -> Running:
         running = Running(call_id, request, self._site, self._channel, self._board, series)
         dispatch = self._functions.dispatch
         if dispatch.groups:
@@ -337,7 +339,7 @@ class _Runner:
 
 
 def run_attempts(
-    site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: int, board: int
+    site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan], channel: int, board: int
 ) -> NoReturn:
     """Serve the supervisor, and exit without returning into the template's frames."""
     os.set_inheritable(channel, False)

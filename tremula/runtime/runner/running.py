@@ -35,8 +35,8 @@ from tremula.runtime.project import Loop
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
 from tremula.runtime.runner.loops import ASYNCIO, TRIO
-from tremula.runtime.runner.protocol import Board, Request
-from tremula.runtime.runner.series import Series
+from tremula.runtime.runner.protocol import AttemptRequest, Board
+from tremula.runtime.runner.series import SeriesQueue
 from tremula.runtime.runner.signals import STOP_SIGNAL
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.interruption import Interruption
@@ -61,11 +61,11 @@ class Running:
     def __init__(
         self,
         call_id: int,
-        request: Request,
+        request: AttemptRequest,
         site: Site,
         channel: Channel,
         board: Board,
-        series: Series | None,
+        series: SeriesQueue | None,
     ) -> None:
         """Build the context, for the request or the current attempt of its series. Hot path."""
         self.id = call_id

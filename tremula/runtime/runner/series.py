@@ -20,18 +20,18 @@ from tremula.runtime.calls.series import SERIES_AGE_MS_MAX, SERIES_BYTES_MAX, SE
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.channel import Channel
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 
 _CHECK_INTERVAL_S: Final = SERIES_MS_MAX / 2000
 
 
-class Series:
+class SeriesQueue:
     """The events that follow the current attempt of a call."""
 
     def __init__(
         self,
         call_id: int,
-        request: Request,
+        request: AttemptRequest,
         start_by: float,
         channel: Channel,
         frame_bytes_max: int,
@@ -115,11 +115,11 @@ class SeriesWatch:
     """Cuts slow series from a thread of its own, because theirs are busy."""
 
     def __init__(self) -> None:
-        self._open: deque[Series] = deque()
+        self._open: deque[SeriesQueue] = deque()
         self._has_series = threading.Event()
         self._has_thread = False
 
-    def add(self, series: Series) -> None:
+    def add(self, series: SeriesQueue) -> None:
         self._open.append(series)
         self._has_series.set()
         if not self._has_thread:

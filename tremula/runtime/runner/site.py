@@ -15,7 +15,7 @@ from tremula.events.event import Event
 from tremula.runtime.api.context import Clients, HookContext, JobChannel, Log
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.program import Handler
-from tremula.runtime.runner.protocol import FRAME_BYTES_MAX, Request
+from tremula.runtime.runner.protocol import FRAME_BYTES_MAX, AttemptRequest
 
 if TYPE_CHECKING:
     from tremula.runtime.tasks.tracing import Span
@@ -47,11 +47,11 @@ class Site(ABC):
     def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
         """Return the outcome to report."""
 
-    def log(self, request: Request, event: Event, channel: JobChannel) -> Log | None:
+    def log(self, request: AttemptRequest, event: Event, channel: JobChannel) -> Log | None:
         """Return an attempt's logger, or None to send its lines to the supervisor."""
         return None
 
-    def start_span(self, request: Request, event: Event) -> Span | None:
+    def start_span(self, request: AttemptRequest, event: Event) -> Span | None:
         return None
 
     def needs_trio_in_main_thread(self) -> bool:

@@ -28,7 +28,7 @@ from tremula.runtime.interpreter import FILES_VARIABLE
 from tremula.runtime.interpreter.modules import imported_modules, is_user_file, namespace_of
 from tremula.runtime.interpreter.preloading import Forks
 from tremula.runtime.loading.decisions import preloading
-from tremula.runtime.loading.plans import Plan, make_plans
+from tremula.runtime.loading.plans import FunctionPlan, make_plans
 from tremula.runtime.loading.program import Handler, WorkerError, check_project
 from tremula.runtime.loading.saved_code import discard_saved_code, save_code, use_saved_code
 from tremula.runtime.processes.frames import pack
@@ -114,13 +114,13 @@ def _load_and_serve(site: Site, channel: Channel) -> NoReturn:
 
 
 def _run_fork(
-    site: Site, handlers: Sequence[Handler], plans: Sequence[Plan], channel: int, board: int
+    site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan], channel: int, board: int
 ) -> NoReturn:
     preloading().after_fork()
     run_attempts(site, handlers, plans, channel, board)
 
 
-def _describe(site: Site, handlers: Sequence[Handler], plans: Sequence[Plan]) -> bytes:
+def _describe(site: Site, handlers: Sequence[Handler], plans: Sequence[FunctionPlan]) -> bytes:
     routes = [each.describe() for each in handlers]
     files = [namespace_of(name).get("__file__") for name in imported_modules()]
     user_files = {os.path.abspath(each) for each in files if is_user_file(each)}

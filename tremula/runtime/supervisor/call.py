@@ -15,14 +15,14 @@ from typing import Any, Final
 
 from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
-from tremula.runtime.runner.protocol import Request
+from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
 
 
-class Call:
+class SupervisedCall:
     """A source of attempts overrides the methods that concern it."""
 
     job_id: int | None = None
@@ -46,7 +46,7 @@ class Call:
     stop_number = 0  # of its STOP, among those to its process
     traceparent: str | None = None  # of the span that its process has started
 
-    def __init__(self, request: Request, on_end: Callable[[Outcome | None], None]) -> None:
+    def __init__(self, request: AttemptRequest, on_end: Callable[[Outcome | None], None]) -> None:
         """`on_end` is called once, when the code no longer runs. None means that it was stopped."""
         self.request = request
         self.on_end = on_end

@@ -48,7 +48,7 @@ from tremula.runtime.processes.resources import memory_file, resident_bytes
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import Board
 from tremula.runtime.runner.signals import STOP_SIGNAL
-from tremula.runtime.supervisor.call import CLEANUP_S, Call
+from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
@@ -115,7 +115,7 @@ class Child:
         template: Template,
         limits: ProcessLimits,
         observer: Observer,
-        on_end: Callable[[Child, Call, Outcome | None, Fate], None],
+        on_end: Callable[[Child, SupervisedCall, Outcome | None, Fate], None],
     ) -> None:
         self.template = template
         self.is_shared = False  # it runs several calls concurrently
@@ -128,7 +128,7 @@ class Child:
         self.was_dismissed = False  # it was asked to exit
         self.is_doomed = False
         self.was_killed = False
-        self.calls: dict[int, Call] = {}  # they are sent once it is ready
+        self.calls: dict[int, SupervisedCall] = {}  # they are sent once it is ready
         self._limits = limits
         self._observer = observer
         self._on_end = on_end
@@ -177,11 +177,11 @@ class Child:
 
     # --- requests of the pool ---
 
-    def can_queue(self, call: Call) -> bool:
+    def can_queue(self, call: SupervisedCall) -> bool:
         """Return whether a call that must run alone may wait for the current one."""
         return False
 
-    def add(self, call: Call) -> None:
+    def add(self, call: SupervisedCall) -> None:
         """Run a call as soon as the process is ready. Hot path."""
         call.id = next(_CALL_IDS)
         self.calls[call.id] = call
@@ -194,7 +194,7 @@ class Child:
             if self._jobs_taken == self._limits.max_jobs:
                 self.retire()
 
-    def stop(self, call: Call, kill_after_s: float) -> None:
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Interrupt a call, and kill the processes unless it ends in time."""
         if not self.is_ready:
             return self._end(call, None)
@@ -272,14 +272,14 @@ class Child:
         elif limit and self.keeper.pid is not None and resident_bytes(self.keeper.pid) > limit:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
-    def _is_awaited(self, call: Call, now: float) -> bool:
+    def _is_awaited(self, call: SupervisedCall, now: float) -> bool:
         """Return whether a kill must wait for a call."""
         if not call.must_finish or call.is_cancelled or self._is_starved(call, now):
             return False
         has_ended = call.id in self._held or call.id in self._stuck
         return not has_ended and now < self._stopping.get(call.id, inf)
 
-    def _is_starved(self, call: Call, now: float) -> bool:
+    def _is_starved(self, call: SupervisedCall, now: float) -> bool:
         """Return whether a job with one attempt must fail, because it cannot finish or restart."""
         is_blocked = self.is_doomed and now > self._loop_free_at + BLOCKED_LOOP_S_MAX
         return is_blocked and call.must_finish and self.is_async(call)
@@ -323,14 +323,14 @@ class Child:
 
     # --- calls ---
 
-    def is_async(self, call: Call) -> bool:
+    def is_async(self, call: SupervisedCall) -> bool:
         route = call.request.route
         if route in self.template.dispatch.groups:
             topic = call.request.deliveries[-1][1]
             route = self.template.dispatch.route_of(route, topic)
         return route in self.template.async_routes
 
-    def _begin(self, call: Call) -> None:
+    def _begin(self, call: SupervisedCall) -> None:
         """Send a call to the runner, and start its timeout. Hot path."""
         until = call.safe_until()
         if until < self.keeper.lease_until:
@@ -346,10 +346,10 @@ class Child:
         if call.cancel_signal is not None:
             call.cancel_signal.on_set(partial(self._cancel, call.id))
 
-    def _start_by(self, call: Call) -> float:
+    def _start_by(self, call: SupervisedCall) -> float:
         return inf
 
-    def _set_deadline(self, call: Call) -> None:
+    def _set_deadline(self, call: SupervisedCall) -> None:
         if call.request.timeout_ms is not None:
             call.deadline = trio.current_time() + call.request.timeout_ms / 1000
             if self.is_async(call):  # its event loop cancels it first
@@ -425,7 +425,9 @@ class Child:
         else:
             self._end(call, outcome)
 
-    def _end(self, call: Call, outcome: Outcome | None, fate: Fate = Fate.RETURNED) -> None:
+    def _end(
+        self, call: SupervisedCall, outcome: Outcome | None, fate: Fate = Fate.RETURNED
+    ) -> None:
         del self.calls[call.id]
         self._stopping.pop(call.id, None)
         self._stuck.discard(call.id)
@@ -433,7 +435,7 @@ class Child:
             self.retire()
         self._on_end(self, call, outcome, fate)
 
-    def _is_at_fault(self, call: Call) -> bool:
+    def _is_at_fault(self, call: SupervisedCall) -> bool:
         """Return whether a call has certainly caused the end of the process."""
         if call.request.following and call.id not in self._held:
             return False  # a later attempt of its series may have been running
@@ -451,7 +453,7 @@ class Child:
         was_gil_held = self._board.stops_read < call.stop_number
         return not (was_loop_blocked or was_gil_held)
 
-    def _outcome_of_culprit(self, call: Call) -> Outcome | None:
+    def _outcome_of_culprit(self, call: SupervisedCall) -> Outcome | None:
         if call.id in self._held:
             return self._held[call.id]
         if call.is_stopped:
@@ -538,7 +540,7 @@ class Child:
             call.report(*fields[1:])
 
 
-def _timed_out(call: Call, error: str) -> Failed | None:
+def _timed_out(call: SupervisedCall, error: str) -> Failed | None:
     """Return the outcome of a stopped call: none, unless it has exceeded its request's timeout."""
     if call.is_overdue and call.request.timeout_ms is not None:
         return Failed(error, kind=FailureKind.TIMEOUT, output=call.output)

@@ -17,7 +17,7 @@ from typing import Final
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.processes.resources import resident_bytes
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
@@ -80,7 +80,7 @@ class HookPool(Pool):
         else:
             self._blocker = child.predecessor
 
-    def _choose(self, call: Call) -> Child | None:
+    def _choose(self, call: SupervisedCall) -> Child | None:
         if self.main is None:
             self.start_process()
         child = self.main
@@ -89,7 +89,7 @@ class HookPool(Pool):
         child.is_shared = True
         return child
 
-    def _place(self, call: Call) -> bool:
+    def _place(self, call: SupervisedCall) -> bool:
         """Suspects run in smaller groups after each crash, until the culprit is alone."""
         if call.group_max == 1:
             return super()._place(call)
@@ -103,7 +103,9 @@ class HookPool(Pool):
         child.add(call)
         return True
 
-    def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
+    def _on_end(
+        self, child: Child, call: SupervisedCall, outcome: Outcome | None, fate: Fate
+    ) -> None:
         if fate is Fate.RETURNED and child.is_tainted and _is_victim(child, call, outcome):
             call.was_excused |= outcome is not None
             call.cut()
@@ -115,7 +117,7 @@ class HookPool(Pool):
             call.group_max = max(1, len(child.calls) // SUSPECT_GROUPS)
         super()._on_end(child, call, outcome, fate)
 
-    def _repeat(self, call: Call, fate: Fate) -> None:
+    def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
         if fate is Fate.EXPIRED or (call.is_stopped and not call.is_overdue) or self._is_closing:
             return call.on_end(None)
         call.is_stopped = call.is_overdue = False
@@ -157,7 +159,7 @@ class HookPool(Pool):
                 child.retire()
 
 
-def _is_victim(child: Child, call: Call, outcome: Outcome | None) -> bool:
+def _is_victim(child: Child, call: SupervisedCall, outcome: Outcome | None) -> bool:
     """Return whether a tainted process has refused a hook, or may have made it fail.
 
     A job's outcome always stands, because it may promise to run once.

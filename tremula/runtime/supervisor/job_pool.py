@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from tremula.runtime.calls.outcomes import Outcome, Postponed
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate, Observer
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.queueing_child import QueueingChild
@@ -44,7 +44,7 @@ class JobPool(Pool):
         self.fallback: Pool | None = None  # takes the jobs for which no process starts
         self._named: dict[str, Child] = {}  # by placement
 
-    def stop(self, call: Call, kill_after_s: float) -> None:
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         is_here = call in self._waiting or any(call.id in each.calls for each in self.children)
         if is_here or self.fallback is None:
             super().stop(call, kill_after_s)
@@ -56,7 +56,7 @@ class JobPool(Pool):
         self._limits = replace(self._limits, alone_max=0)
         self._general = self._isolated = [*dict.fromkeys(self._general + self._isolated)]
 
-    def _choose(self, call: Call) -> Child | None:
+    def _choose(self, call: SupervisedCall) -> Child | None:
         """Return a process for a job, or None if the job must wait. Hot path.
 
         An async job prefers an idle process, then a new one up to `shared_max`, then the least
@@ -79,7 +79,7 @@ class JobPool(Pool):
             child.is_shared = is_async
         return child
 
-    def _placement_within_limits(self, call: Call, is_async: bool) -> str | None:
+    def _placement_within_limits(self, call: SupervisedCall, is_async: bool) -> str | None:
         """Return the job's own placement, another if the limits require it, or None to wait.
 
         `alone_max` limits the processes with one sync job each, and `shared_max` those for async
@@ -123,7 +123,7 @@ class JobPool(Pool):
             return None
         return min(shared, key=lambda each: len(each.calls))
 
-    def _find_queue(self, call: Call) -> Child | None:
+    def _find_queue(self, call: SupervisedCall) -> Child | None:
         if not self._limits.saves_processes:
             return None
         return next((each for each in self._general if each.can_queue(call)), None)
@@ -136,12 +136,14 @@ class JobPool(Pool):
                 return None
         return super()._grow(group)
 
-    def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
+    def _on_end(
+        self, child: Child, call: SupervisedCall, outcome: Outcome | None, fate: Fate
+    ) -> None:
         super()._on_end(child, call, outcome, fate)
         if self._waiting:
             self._place_waiting()
 
-    def _repeat(self, call: Call, fate: Fate) -> None:
+    def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
         """Hand a job without an outcome to the fallback pool, or back to its queue."""
         if fate is Fate.NOT_STARTED and self.fallback is not None and call.may_move:
             return self.fallback.start(call)

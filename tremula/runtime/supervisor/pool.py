@@ -24,7 +24,7 @@ from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import describe_status
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate, Observer
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import TaintedProcesses
@@ -53,7 +53,7 @@ class Pool(ABC):
         self._observer = observer or Observer()
         self._general: list[Child] = []  # those that may get any call
         self._isolated: list[Child] = []
-        self._waiting: dict[Call, None] = {}
+        self._waiting: dict[SupervisedCall, None] = {}
         self._suspects: dict[Hashable, None] = {}  # until one of their attempts ends normally
         self._tainted = TaintedProcesses()
         self._backoff_s = limits.restart_s_first
@@ -88,14 +88,14 @@ class Pool(ABC):
         self._general = [child for child in self.children if child is first]
         self._has_work.set()
 
-    def start(self, call: Call) -> None:
+    def start(self, call: SupervisedCall) -> None:
         """Run a call. It never ends before this returns. Hot path."""
         if not self._place(call):
             call.cut()
             self._waiting[call] = None
         self._has_work.set()
 
-    def stop(self, call: Call, kill_after_s: float) -> None:
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Interrupt a call, and kill its process unless it ends in time."""
         if call in self._waiting:
             del self._waiting[call]
@@ -123,11 +123,11 @@ class Pool(ABC):
     # --- for subclasses ---
 
     @abstractmethod
-    def _choose(self, call: Call) -> Child | None:
+    def _choose(self, call: SupervisedCall) -> Child | None:
         """Return a process for a call that is no suspect, or None if it must wait."""
 
     @abstractmethod
-    def _repeat(self, call: Call, fate: Fate) -> None:
+    def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
         """Deal with a call that has no outcome through no known fault of its own."""
 
     def _tend(self) -> bool:
@@ -147,14 +147,14 @@ class Pool(ABC):
             return None
         return group[-1]
 
-    def _add_suspect(self, call: Call) -> None:
+    def _add_suspect(self, call: SupervisedCall) -> None:
         self._suspects[call.subject] = None
         if len(self._suspects) > SUSPECTS_MAX:
             del self._suspects[next(iter(self._suspects))]
 
     # --- calls ---
 
-    def _place(self, call: Call) -> bool:
+    def _place(self, call: SupervisedCall) -> bool:
         """Give a call to a process. Return False if it has to wait."""
         if self._tainted.children and self._tainted.delays(call):
             return False
@@ -173,7 +173,9 @@ class Pool(ABC):
     def _place_waiting(self) -> None:
         self._waiting = {call: None for call in self._waiting if not self._place(call)}
 
-    def _on_end(self, child: Child, call: Call, outcome: Outcome | None, fate: Fate) -> None:
+    def _on_end(
+        self, child: Child, call: SupervisedCall, outcome: Outcome | None, fate: Fate
+    ) -> None:
         """Update the suspects, and then report a call's outcome or repeat it. Hot path."""
         if call.was_interrupted and fate is Fate.RETURNED and child.is_tainted:
             self._retire_if_tainted(child)

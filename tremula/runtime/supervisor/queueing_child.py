@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 
 from tremula.runtime.runner.protocol import RouteKey
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate
 
 QUEUE_S: Final = 0.05
@@ -28,9 +28,9 @@ class QueueingChild(Child):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._queued: dict[int, float] = {}  # when each call must have begun
-        self._deferred_stops: dict[Call, float] = {}  # when each is killed
+        self._deferred_stops: dict[SupervisedCall, float] = {}  # when each is killed
 
-    def can_queue(self, call: Call) -> bool:
+    def can_queue(self, call: SupervisedCall) -> bool:
         """Return whether this process is running the same function, and quickly. Hot path."""
         if self.is_shared or self._deferred_stops or not (self.calls and self.takes_calls):
             return False
@@ -38,7 +38,7 @@ class QueueingChild(Child):
         is_moving = trio.current_time() < self._progressed_at + QUEUE_S
         return is_same and is_moving and bool(self._board.was_quick)
 
-    def stop(self, call: Call, kill_after_s: float) -> None:
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """A stop ends the process, so it waits until no other job can begin there."""
         if self._queued:
             self._deferred_stops.setdefault(call, trio.current_time() + kill_after_s)
@@ -57,8 +57,9 @@ class QueueingChild(Child):
         self._take_back(inf)
         super().end_calls()
 
-    def _start_by(self, call: Call) -> float:
-        """Return the latest time at which a call may begin, and note it if the call has to queue."""
+    def _start_by(self, call: SupervisedCall) -> float:
+        """Return the latest time at which a call may begin, and note it if the call has to
+        queue."""
         if self.is_shared or len(self.calls) == 1:
             self._progressed_at = trio.current_time()
             return inf
@@ -86,6 +87,6 @@ class QueueingChild(Child):
             if call_id > self._board.begun:
                 self._return(self.calls[call_id])
 
-    def _return(self, call: Call) -> None:
+    def _return(self, call: SupervisedCall) -> None:
         is_stopped = self._deferred_stops.pop(call, None) is not None
         self._end(call, None, Fate.RETURNED if is_stopped else Fate.TAKEN_BACK)

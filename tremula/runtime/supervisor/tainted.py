@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.supervisor.child import Child
 
 TAINTED_MAX: Final = 8  # that finish their calls, before a pool stops replacing them
@@ -41,17 +41,17 @@ class TaintedProcesses:
     def discard(self, child: Child) -> None:
         self.children.pop(child, None)
 
-    def blame(self, child: Child, call: Call) -> None:
+    def blame(self, child: Child, call: SupervisedCall) -> None:
         self.children[child].subjects.add(call.subject)
 
-    def blamed_on(self, call: Call) -> list[Child]:
+    def blamed_on(self, call: SupervisedCall) -> list[Child]:
         """Return those in which the call's job or handler was interrupted."""
         return [child for child, taint in self.children.items() if call.subject in taint.subjects]
 
     def age_s(self, child: Child) -> float:
         return trio.current_time() - self.children[child].noticed_at
 
-    def delays(self, call: Call) -> bool:
+    def delays(self, call: SupervisedCall) -> bool:
         """Return whether a call is a retry that could time out on the locks of its last attempt."""
         if call.job_id is None and call.request.attempt == 1:
             return False

@@ -21,7 +21,7 @@ import trio
 from tremula.jobs.definition import Policy
 from tremula.jobs.routes import Routes
 from tremula.runtime.interpreter import FILES_VARIABLE
-from tremula.runtime.loading.plans import Plan, plan_of_group, warnings_of
+from tremula.runtime.loading.plans import FunctionPlan, plan_of_group, warnings_of
 from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.frames import FrameReader, pack
 from tremula.runtime.runner import protocol
@@ -104,8 +104,8 @@ class Template(trio.abc.AsyncResource):
         self.hooks: dict[str, Any] = {}  # declarations by id
         self.async_routes: set[RouteKey] = set()
         self.dispatch = Dispatch(())
-        self.plans: list[Plan] = []
-        self.plan_by_route: dict[RouteKey, Plan] = {}
+        self.plans: list[FunctionPlan] = []
+        self.plan_by_route: dict[RouteKey, FunctionPlan] = {}
         self.details: Any = None  # see `Site`
         self.is_outdated = False  # a runner has imported other functions
         self.start_s_max = START_S_MAX  # for a runner
@@ -157,7 +157,7 @@ class Template(trio.abc.AsyncResource):
 
     def set_plans(self, plans: Sequence[Any]) -> None:
         """Each runner reports them again, because its start-up callbacks may change a guess."""
-        self.plans = [Plan(*each) for each in plans]
+        self.plans = [FunctionPlan(*each) for each in plans]
         self.plan_by_route = {each.route: each for each in self.plans if each.route}
         for route, functions in self.dispatch.groups.items():
             own = [each for each in self.plans if each.route in functions.by_name.values()]

@@ -17,10 +17,12 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final
 
-from tremula.workflows.runtimes.base import Timer
+from tremula.workflows.runtimes.base import LoopTimer
 from tremula.workflows.runtimes.loop_clock import warn_of_clock
 
-OBSERVER: Final[ContextVar[Callable[[Timer], None] | None]] = ContextVar("observer", default=None)
+OBSERVER: Final[ContextVar[Callable[[LoopTimer], None] | None]] = ContextVar(
+    "observer", default=None
+)
 """Gets the timers that are set in this context."""
 
 
@@ -64,7 +66,7 @@ def _observed_call_later(original: Callable[..., Any], loop: Any) -> Callable[..
     return call_later
 
 
-class _LoopTimer(Timer):
+class _LoopTimer(LoopTimer):
     def __init__(
         self,
         call_at: Callable[..., asyncio.TimerHandle],

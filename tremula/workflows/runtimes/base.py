@@ -130,7 +130,7 @@ class Runtime(ABC):
         return ()
 
 
-class Event(Protocol):
+class LoopEvent(Protocol):
     """The common interface of trio's and asyncio's events."""
 
     def set(self) -> None: ...
@@ -153,7 +153,7 @@ class Branch(NamedTuple):
     error: BaseException | None
 
 
-class Timer(ABC):
+class LoopTimer(ABC):
     """A timer of the event loop that the function has set outside of its steps."""
 
     def __init__(self, due_at: float) -> None:
@@ -182,9 +182,9 @@ class LoopRuntime(Runtime):
     def __init__(self, request: Request) -> None:
         super().__init__(request)
         self.root: Any = None
-        self.on_timer: list[Callable[[Timer], None]] = []
+        self.on_timer: list[Callable[[LoopTimer], None]] = []
         self.has_set_timer = False
-        self._timers: list[Timer] = []
+        self._timers: list[LoopTimer] = []
 
     @abstractmethod
     async def supervise(
@@ -193,23 +193,23 @@ class LoopRuntime(Runtime):
         """Run `main` in the root task. If `supervisor` ends first, cancel it and wait for it."""
 
     @abstractmethod
-    def new_event(self) -> Event: ...
+    def new_event(self) -> LoopEvent: ...
 
     @abstractmethod
-    async def wait(self, event: Event, timeout_s: float) -> None:
+    async def wait(self, event: LoopEvent, timeout_s: float) -> None:
         """Wait for an event, or return at the timeout."""
 
     @abstractmethod
     def is_cancel_pending(self) -> bool:
         """Check whether the current task will be cancelled at its next await."""
 
-    def add_timer(self, timer: Timer) -> None:
+    def add_timer(self, timer: LoopTimer) -> None:
         self.has_set_timer = True
         self._timers.append(timer)
         for callback in self.on_timer:
             callback(timer)
 
-    def pending_timers(self) -> list[Timer]:
+    def pending_timers(self) -> list[LoopTimer]:
         self._timers = [timer for timer in self._timers if timer.is_pending()]
         return list(self._timers)
 

@@ -24,12 +24,12 @@ from tremula.runtime.tasks.callables import is_async, resolve
 from tremula.workflows.runtimes import asyncio_timers
 from tremula.workflows.runtimes.base import (
     Branch,
-    Event,
+    LoopEvent,
     LoopRuntime,
+    LoopTimer,
     Request,
     RunningStep,
     TaskRole,
-    Timer,
 )
 
 introspection.check_for_workflows()
@@ -67,10 +67,10 @@ class AsyncioRuntime(LoopRuntime):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def new_event(self) -> Event:
+    def new_event(self) -> LoopEvent:
         return asyncio.Event()
 
-    async def wait(self, event: Event, timeout_s: float) -> None:
+    async def wait(self, event: LoopEvent, timeout_s: float) -> None:
         # `asyncio.timeout` would cancel the supervisor, which `is_worker_stopping` would see.
         timer = self._loop.call_later(timeout_s, event.set)
         try:
@@ -185,7 +185,7 @@ class AsyncioRuntime(LoopRuntime):
         if _FUNCTION_OF.get() is self:  # the garbage collector closes calls in any context
             asyncio_timers.OBSERVER.set(None if is_in_call else self.add_timer)
 
-    def add_timer(self, timer: Timer) -> None:
+    def add_timer(self, timer: LoopTimer) -> None:
         if _FUNCTION_OF.get() is self and not self._has_ended:  # a task can outlive the function
             super().add_timer(timer)
 

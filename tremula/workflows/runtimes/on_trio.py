@@ -24,7 +24,7 @@ from trio.lowlevel import Task
 
 from tremula.private_names import of_trio
 from tremula.runtime.tasks.callables import await_future, is_async, resolve
-from tremula.workflows.runtimes.base import Event, LoopRuntime, Request, RunningStep, Timer
+from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime, LoopTimer, Request, RunningStep
 from tremula.workflows.runtimes.trio_task_order import TaskOrder
 
 of_trio.check_for_workflows()
@@ -34,7 +34,7 @@ T = TypeVar("T")
 _ROUNDS_MAX: Final = 32  # so that a task that polls cannot hold up the scheduler
 
 
-class _Deadline(Timer):
+class _Deadline(LoopTimer):
     """The deadline of a cancel scope. trio's sleeps are such scopes too."""
 
     def __init__(self, scope: trio.CancelScope) -> None:
@@ -91,10 +91,10 @@ class TrioRuntime(LoopRuntime):
             await self._order.round_ended.wait()
             await trio.lowlevel.checkpoint()  # in which the tasks that it has woken get ready
 
-    def new_event(self) -> Event:
+    def new_event(self) -> LoopEvent:
         return trio.Event()
 
-    async def wait(self, event: Event, timeout_s: float) -> None:
+    async def wait(self, event: LoopEvent, timeout_s: float) -> None:
         with trio.move_on_after(max(0, timeout_s)):
             await event.wait()
 
@@ -188,7 +188,7 @@ class TrioRuntime(LoopRuntime):
             if isfinite(scope.deadline):
                 self.add_timer(_Deadline(scope))
 
-    def pending_timers(self) -> list[Timer]:
+    def pending_timers(self) -> list[LoopTimer]:
         for scope in list(self._deadlines):
             if of_trio.is_entered(scope):
                 self._note_deadline(scope)  # another task may have moved it

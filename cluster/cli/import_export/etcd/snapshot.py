@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from cluster.cli.import_export.etcd.source import Source
+from cluster.cli.import_export.etcd.source import EtcdSource
 from cluster.cli.import_export.exports import quoted
 from cluster.core.machine.key_history.keys import as_text
 from tremula.limits.keys import (
@@ -29,7 +29,7 @@ CREATE INDEX keys_by_age ON keys(create_revision, key);
 """
 
 
-class Key(NamedTuple):
+class EtcdKey(NamedTuple):
     """A key that can be imported."""
 
     key: str
@@ -56,22 +56,22 @@ class Snapshot:
     def __len__(self) -> int:
         return int(self._keys.execute("SELECT count(*) FROM keys").get)
 
-    def __iter__(self) -> Iterator[Key]:
+    def __iter__(self) -> Iterator[EtcdKey]:
         """Yield the keys in the order of their creation, which decides who holds a lock."""
         query = "SELECT key, value, lease FROM keys ORDER BY create_revision, key"
         for key, value, lease in self._keys.execute(query):
-            yield Key(key.decode(), value, lease or None)
+            yield EtcdKey(key.decode(), value, lease or None)
 
-    def find(self, key: str) -> Key | None:
+    def find(self, key: str) -> EtcdKey | None:
         """Look a key up."""
         row = self._keys.execute("SELECT value, lease FROM keys WHERE key = ?", (key.encode(),)).get
-        return None if row is None else Key(key, row[0], row[1] or None)
+        return None if row is None else EtcdKey(key, row[0], row[1] or None)
 
     def drop(self, key: str) -> None:
         """Leave a key out."""
         self._keys.execute("DELETE FROM keys WHERE key = ?", (key.encode(),))
 
-    async def read(self, source: Source, progress: Progress) -> None:
+    async def read(self, source: EtcdSource, progress: Progress) -> None:
         """Read the current revision of the source."""
         self.revision = await source.revision()
         done = 0
@@ -86,7 +86,7 @@ class Snapshot:
             self._add_lease(lease, await source.granted_ttl_s(lease) * 1000)
             progress(done, done)
 
-    async def count_writes(self, source: Source) -> int:
+    async def count_writes(self, source: EtcdSource) -> int:
         """Count the source's revisions since this one, except those at which a lease ended.
 
         Leases keep expiring after their holders have stopped, and each takes one revision.

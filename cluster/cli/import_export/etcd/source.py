@@ -17,7 +17,7 @@ PAGE_KEYS_MAX: Final = 1_000
 PAGE_BYTES: Final = 4 << 20  # the number of keys adapts to this
 
 
-class Source:
+class EtcdSource:
     """One etcd endpoint. All methods raise NoResponse or CallFailed."""
 
     def __init__(self, channel: Channel, user: str | None, password: str) -> None:

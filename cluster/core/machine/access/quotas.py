@@ -19,12 +19,14 @@ from cluster.core.machine.access import quota_table
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.growth import added_bytes
 from cluster.core.machine.nesting import Unapplied, nesting_of
-from cluster.core.machine.registry import Operation
+from cluster.core.machine.registry import RegisteredOperation
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
 
 
-def run_metered(apply: ApplyContext, name: str, operation: Operation, args: list[Any]) -> Any:
+def run_metered(
+    apply: ApplyContext, name: str, operation: RegisteredOperation, args: list[Any]
+) -> Any:
     """Apply an operation for which `apply.is_metered` holds, unless it exceeds the quota."""
     run: Callable[[], Any] = partial(operation.function, apply, *args)
     if operation.revocable:

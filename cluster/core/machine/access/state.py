@@ -81,7 +81,7 @@ IDENTITY_LENGTH_MAX: Final = 64
 OVERLAP_MS_MAX: Final = 30 * 86_400_000
 
 
-class Row(NamedTuple):
+class CredentialRow(NamedTuple):
     """A token, or the permissions of a certificate."""
 
     name: str
@@ -106,7 +106,7 @@ class Row(NamedTuple):
         ends = (self.old_until_ms, self.expires_ms)
         return min((end for end in ends if end is not None), default=None)
 
-    def with_expiry_applied(self, now_ms: int) -> Row:
+    def with_expiry_applied(self, now_ms: int) -> CredentialRow:
         """Return the row with everything that has expired by `now_ms` applied."""
         row = self
         if row.expires_ms is not None and row.expires_ms <= now_ms and row.over_ms is None:
@@ -122,7 +122,7 @@ class Row(NamedTuple):
 class TokenView:
     """An immutable view of a token or certificate. A change of the state creates a new one."""
 
-    def __init__(self, row: Row, roles: Mapping[str, tuple[Grant, ...]]) -> None:
+    def __init__(self, row: CredentialRow, roles: Mapping[str, tuple[Grant, ...]]) -> None:
         self.row = row
         self._roles = roles
 
@@ -217,12 +217,12 @@ def describe_certificate_role(connection: apsw.Connection) -> dict[str, Any]:
     return {"role": role, "is_admin": role != NO_ROLE and ADMIN in roles_of(connection)[role]}
 
 
-def scan(connection: apsw.Connection, after: str = "") -> Iterator[Row]:
+def scan(connection: apsw.Connection, after: str = "") -> Iterator[CredentialRow]:
     """Yield the tokens and certificates after a name, in order."""
     return map(_row, connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)))
 
 
-def find(connection: apsw.Connection, name: Any) -> Row | None:
+def find(connection: apsw.Connection, name: Any) -> CredentialRow | None:
     """Return the row with this name, or None."""
     if not isinstance(name, str):
         return None
@@ -278,7 +278,7 @@ def create(
     limit = TOKENS_MAX if apply.version >= MANY_TOKENS_SINCE else _TOKENS_MAX_BEFORE
     if previous is None and not _ensure_capacity(apply.connection, limit):
         return Rejection("limit_exceeded", f"there are at most {limit} tokens")
-    row = Row(
+    row = CredentialRow(
         name, identity, secret_hash, None, None, tuple(grants), tuple(roles),
         expand_meta(apply.meta)[0],
         apply.wall_ms, *_lifetime_and_expiry(apply, lifetime_ms),
@@ -443,25 +443,25 @@ def set_certificate_role(apply: Apply, role: Any) -> bool | Rejection:
 
 # --- rows ---
 
-_COLUMNS: Final = ", ".join(Row._fields)
+_COLUMNS: Final = ", ".join(CredentialRow._fields)
 _CACHED_MAX: Final = 2_048  # every change of the access state reloads the rows of all connections
 _LISTS: Final = slice(5, 7)  # grants and roles
 _SELECT: Final = f"SELECT {_COLUMNS} FROM access_tokens"
 
 
 @lru_cache(_CACHED_MAX)
-def _row(found: Any) -> Row:
+def _row(found: Any) -> CredentialRow:
     values = [*found[:-1], bool(found[-1])]
     values[_LISTS] = (tuple(msgpack.unpackb(packed)) for packed in found[_LISTS])
-    return Row._make(values)
+    return CredentialRow._make(values)
 
 
-def _store(connection: apsw.Connection, row: Row) -> None:
+def _store(connection: apsw.Connection, row: CredentialRow) -> None:
     values: list[Any] = [*row]
     values[_LISTS] = (msgpack.packb(texts) for texts in values[_LISTS])
     connection.execute(
         f"INSERT OR REPLACE INTO access_tokens({_COLUMNS}, due_ms)"
-        f" VALUES({'?, ' * len(Row._fields)}?)",
+        f" VALUES({'?, ' * len(CredentialRow._fields)}?)",
         (*values, row.due_ms),
     )
     _record_change(connection)
@@ -490,7 +490,7 @@ def _lifetime_and_expiry(apply: Apply, lifetime_ms: int) -> tuple[int | None, in
     return lifetime_ms, apply.steady_ms + lifetime_ms
 
 
-def _renewed(apply: Apply, row: Row, lifetime_ms: int) -> Row:
+def _renewed(apply: Apply, row: CredentialRow, lifetime_ms: int) -> CredentialRow:
     lifetime, expires_ms = _lifetime_and_expiry(apply, lifetime_ms)
     return row._replace(lifetime_ms=lifetime, expires_ms=expires_ms, over_ms=None)
 
@@ -519,11 +519,11 @@ def unknown_token(connection: apsw.Connection, name: object) -> Rejection:
     return Rejection("unknown_token", f'there is no token "{name}"{hint}')
 
 
-def _find_or_reject(connection: apsw.Connection, name: Any) -> Row | Rejection:
+def _find_or_reject(connection: apsw.Connection, name: Any) -> CredentialRow | Rejection:
     return find(connection, name) or unknown_token(connection, name)
 
 
-def _revoked_rejection(row: Row) -> Rejection | None:
+def _revoked_rejection(row: CredentialRow) -> Rejection | None:
     if not row.is_revoked:
         return None
     return Rejection("token_revoked", f'"{row.name}" is permanently revoked: create it again')

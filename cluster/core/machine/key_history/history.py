@@ -110,7 +110,7 @@ class KeyValue(NamedTuple):
     lease: int  # 0 for none
 
 
-class Change(NamedTuple):
+class HistoryChange(NamedTuple):
     """A put or a delete."""
 
     revision: int
@@ -229,7 +229,7 @@ def read(
     rows_max: int = 500,
     bytes_max: int = 1 << 20,
     previous: bool = True,
-) -> tuple[list[Change], int]:
+) -> tuple[list[HistoryChange], int]:
     """Return the changes in a range from a revision on, and the revision at which to continue.
 
     It stops after `rows_max` changes of any key or at `bytes_max`, but never inside a request.
@@ -250,7 +250,7 @@ def read(
         given["before"] = 2**63 - 1
     else:
         given["before"] = following
-    changes: list[Change] = []
+    changes: list[HistoryChange] = []
     cursor = connection.execute(_changes_query(keys.condition(key, end), previous), given)
     for revision, operation, name, lease, value, created, modified, version, *old in cursor:
         if bytes_max <= 0 and changes and operation != changes[-1].operation:
@@ -262,7 +262,7 @@ def read(
             new = KeyValue(name, value, created or revision, revision, (version or 0) + 1, lease)
         if old_value is not None:
             prev = KeyValue(name, old_value, created, modified, version, old_lease or 0)
-        changes.append(Change(revision, name, new, prev, operation))
+        changes.append(HistoryChange(revision, name, new, prev, operation))
         bytes_max -= len(name) + len(value or b"") + len(old_value or b"")
     return changes, following
 

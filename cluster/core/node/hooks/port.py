@@ -57,7 +57,7 @@ FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write fi
 PAGE_ROWS = 256  # rows read before Raft gets a chance to run
 
 
-class Host(Protocol):
+class HandlerPlatform(Protocol):
     """What handlers need from the machine that they run on."""
 
     network: Network
@@ -76,7 +76,7 @@ class HookPort:
     def __init__(
         self,
         config: NodeConfig,
-        host: Host,
+        host: HandlerPlatform,
         replica: Replica,
         local_client: LocalClient,
         token: str,
@@ -251,12 +251,12 @@ class HookPort:
     def has_transactions(self) -> bool:
         return self._replica.machine.entry_version >= read_sets.SINCE
 
-    def read_key(self, key: str) -> kv.Row | None:
+    def read_key(self, key: str) -> kv.KeyRow | None:
         return self._replica.machine.get(key)
 
     def read_range(
         self, start: str, end: str, limit: int, keys_only: bool
-    ) -> tuple[list[kv.Row], bool]:
+    ) -> tuple[list[kv.KeyRow], bool]:
         machine = self._replica.machine
         return kv.range_(
             machine.connection, start, end, limit, keys_only=keys_only,
@@ -341,7 +341,9 @@ class HookPort:
                 break
         return found
 
-    def _pages(self, selectors: Sequence[tuple[str, bool]]) -> Iterator[tuple[int, list[kv.Row]]]:
+    def _pages(
+        self, selectors: Sequence[tuple[str, bool]]
+    ) -> Iterator[tuple[int, list[kv.KeyRow]]]:
         for index, (key, is_prefix) in enumerate(selectors):
             start, end = prefix_range(key) if is_prefix else (key, None)
             after, more = None, True

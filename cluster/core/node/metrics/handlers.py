@@ -67,7 +67,7 @@ COUNTERS: Final[Mapping[str, Mapping[str, Number]]] = {
 
 
 @dataclass(slots=True)
-class _Series:
+class _LabelValues:
     """The values of one label."""
 
     counts: HandlerMetrics = field(default_factory=HandlerMetrics)
@@ -86,15 +86,15 @@ def shown_handlers(service: HookService) -> dict[str, None]:
     return dict.fromkeys(list(dict.fromkeys(names))[:HANDLERS_SHOWN_MAX])
 
 
-async def _collect(service: HookService) -> dict[str, _Series]:
+async def _collect(service: HookService) -> dict[str, _LabelValues]:
     shown, problems = shown_handlers(service), service.problems
-    found = {name: _Series() for name in shown}
+    found = {name: _LabelValues() for name in shown}
     for position, name in enumerate(dict.fromkeys((*shown, *service.history.counted())), 1):
         if position % _HANDLERS_PER_STEP == 0:
             await trio.lowlevel.checkpoint()
         if name not in shown and len(shown) < HANDLERS_SHOWN_MAX:
             continue  # this node no longer has it
-        series = found.get(name) or found.get(OTHERS) or found.setdefault(OTHERS, _Series())
+        series = found.get(name) or found.get(OTHERS) or found.setdefault(OTHERS, _LabelValues())
         series.counts.add(service.history.peek_metrics(name))
         series.running += service.running_of(name)
         for lane in service.lanes_of(name):
@@ -107,7 +107,7 @@ async def _collect(service: HookService) -> dict[str, _Series]:
 def publish_handler_metrics(registry: NodeMetrics, hooks: HookRuntime) -> None:
     """Register the source of each handler metric."""
     sample = registry.sample
-    latest: dict[str, _Series] = {}
+    latest: dict[str, _LabelValues] = {}
 
     async def refresh() -> None:
         nonlocal latest
@@ -120,7 +120,7 @@ def publish_handler_metrics(registry: NodeMetrics, hooks: HookRuntime) -> None:
             for label, number in split.items()
         }
 
-    def gauge(value: Callable[[_Series], float]) -> Callable[[], Values]:
+    def gauge(value: Callable[[_LabelValues], float]) -> Callable[[], Values]:
         return lambda: {(name,): value(series) for name, series in latest.items()}
 
     registry.refreshers.append(refresh)

@@ -33,7 +33,7 @@ from hooks.replicated.completion import RETRY
 from pubsub import groups, log
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.index import event_query
-from pubsub.index.event_query import Filter, Page, Source
+from pubsub.index.event_query import Filter, IndexPart, MatchPage
 from pubsub.lookup import EventLookup
 from pubsub.wall_clock import OFFSET
 from tremula.events import addressing, sources
@@ -83,7 +83,7 @@ def read(
 class _Reader:
     """Reads one page of a story."""
 
-    def __init__(self, state: apsw.Connection, index: list[Source], viewer: Viewer) -> None:
+    def __init__(self, state: apsw.Connection, index: list[IndexPart], viewer: Viewer) -> None:
         self._state = state
         self._index = index
         self._viewer = viewer
@@ -115,7 +115,7 @@ class _Reader:
             entries.append(self._entry(event))
         return entries, None if found.next_revision is None else found.next_revision + 1
 
-    def _following(self, event: Event, wanted: Filter, last: int = limits.INTEGER_MAX) -> Page:
+    def _following(self, event: Event, wanted: Filter, last: int = limits.INTEGER_MAX) -> MatchPage:
         return event_query.query(
             self._state,
             self._index,
@@ -193,7 +193,7 @@ class _Reader:
         wanted = Filter(compiled(KEY_CHANGED), write.key, accepts=is_of_write)
         return self._following(write, wanted, batch[1] - 1).events
 
-    def _handlings(self, event: Event, caused: Page) -> Iterator[Row]:
+    def _handlings(self, event: Event, caused: MatchPage) -> Iterator[Row]:
         """Yield a row for each handler that gets an event, or has left a trace of it."""
         delivery = self._delivery(event)
         writes: dict[str, list[Row]] = {}
@@ -219,7 +219,7 @@ class _Reader:
                 "writes": writes.get(name, []),
             }
 
-    def _failures(self, event: Event, delivery: Delivery, caused: Page) -> list[Event]:
+    def _failures(self, event: Event, delivery: Delivery, caused: MatchPage) -> list[Event]:
         """Return the reports of an event's failures. Those of a redelivery name its original."""
         if delivery.replayed or caused.next_revision is not None:
             wanted = Filter(compiled(FAILED), causation_id=delivery.event.revision)

@@ -28,7 +28,7 @@ from collections import deque
 from typing import Any, Final
 
 from tremula.client.api.groups.delivery import CLOSED, Delivery, Waiter
-from tremula.client.api.groups.intake import Host
+from tremula.client.api.groups.intake import IntakeOwner
 from tremula.client.api.requesting import Requesting
 from tremula.client.api.results import Event, event_from_wire
 from tremula.client.connection.call import RETRY_WINDOW_REASONS, is_permanent
@@ -88,7 +88,9 @@ def _present(items: list[Any]) -> list[int]:
 class CompetingIntake:
     """The events of one member. Implements `DeliveryOwner` and `Intake`."""
 
-    def __init__(self, requesting: Requesting, host: Host, leased: LeasedEvents[Waiter]) -> None:
+    def __init__(
+        self, requesting: Requesting, host: IntakeOwner, leased: LeasedEvents[Waiter]
+    ) -> None:
         self.problem: str | None = None
         self._requesting = requesting
         self._host = host

@@ -198,7 +198,7 @@ class Consumer:
 
     @property
     def is_alive(self) -> bool:
-        """See `Host`."""
+        """See `IntakeOwner`."""
         return self.now() < self._lease.until
 
     @property
@@ -207,26 +207,26 @@ class Consumer:
         return self._lease.until
 
     def now(self) -> float:
-        """See `Host`. Thread-safe."""
+        """See `IntakeOwner`. Thread-safe."""
         return self._now()
 
     def tell_news(self) -> None:
-        """See `Host`."""
+        """See `IntakeOwner`."""
         self._changed.set()
 
     def lose_session(self, error: TremulaError) -> None:
-        """See `Host`."""
+        """See `IntakeOwner`."""
         self._loss_error = error
         self._session_lost.set()
 
     def fenced(self, revision: int, is_certain: bool) -> TremulaError:
-        """See `Host`."""
+        """See `IntakeOwner`."""
         if is_certain:
             return Fenced(self.group, revision)
         return RetryRefused("fenced", f"event {revision}")
 
     async def submit(self, name: str, arguments: list[Any]) -> tuple[Any, bool]:
-        """See `Host`."""
+        """See `IntakeOwner`."""
         is_certain = True
         while True:
             try:

@@ -12,7 +12,7 @@ from tremula.client.api.groups.delivery import Delivery
 from tremula.errors import TremulaError
 
 
-class Host(Protocol):
+class IntakeOwner(Protocol):
     """The consumer, as its intake uses it."""
 
     group: str

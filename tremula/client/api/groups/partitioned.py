@@ -22,7 +22,7 @@ from typing import Any, Final
 import trio
 
 from tremula.client.api.groups.delivery import CLOSED, Delivery, Waiter
-from tremula.client.api.groups.intake import Host
+from tremula.client.api.groups.intake import IntakeOwner
 from tremula.client.api.groups.redelivery_queue import RedeliveryQueue
 from tremula.client.api.results import Event, event_from_wire
 from tremula.client.connection.call import RETRY_WINDOW_REASONS
@@ -70,7 +70,7 @@ class PartitionedIntake:
     """The events of one member. Implements `Resumable`, `Sink`, `DeliveryOwner` and `Intake`."""
 
     def __init__(
-        self, dispatcher: Dispatcher, host: Host, prefetch: int, *, stores_failures: bool
+        self, dispatcher: Dispatcher, host: IntakeOwner, prefetch: int, *, stores_failures: bool
     ) -> None:
         """`stores_failures`: whether the cluster stores the failure history with dead letters."""
         self.ready: deque[Delivery] = deque()

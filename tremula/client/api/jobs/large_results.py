@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from tremula.client.api.groups.delivery import Waiter
-from tremula.client.api.groups.intake import Host
+from tremula.client.api.groups.intake import IntakeOwner
 from tremula.client.api.jobs.handle import Job
 from tremula.client.api.requesting import Requesting
 from tremula.errors import LimitExceeded, TremulaError
@@ -26,7 +26,7 @@ _ENVELOPE_BYTES: Final = 1024  # of a request, besides its result and effects
 class LargeResults:
     """Checks the large results of one worker before they are sent."""
 
-    def __init__(self, requesting: Requesting, worker: Host) -> None:
+    def __init__(self, requesting: Requesting, worker: IntakeOwner) -> None:
         self.unchecked: dict[tuple[int, int], Job] = {}  # by id and token
         self._requesting = requesting
         self._worker = worker

@@ -13,7 +13,7 @@ from typing import Final, Self
 
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.connector import log
-from tremula.client.connection.renewer import Term
+from tremula.client.connection.renewer import LeaseTerm
 from tremula.errors import LeaseLost, Rejected, TremulaError
 from tremula.lazy_imports import trio
 from tremula.values.lease_ids import format_lease_id
@@ -34,7 +34,7 @@ class Lease:
         self.ttl_ms = ttl_ms
         self._requesting = requesting
         self._existing_id = existing_id
-        self._term: Term | None = None
+        self._term: LeaseTerm | None = None
 
     def __index__(self) -> int:
         return self.id
@@ -78,7 +78,7 @@ class Lease:
 
     def start(self, lease_id: int, sent_at: float) -> None:
         """Start to renew a lease that was granted by a request sent at this time."""
-        self._term = Term(lease_id, self.ttl_ms, sent_at)
+        self._term = LeaseTerm(lease_id, self.ttl_ms, sent_at)
         self._requesting.renewer.add(self._term)
         self._requesting.open_leases[self] = None
 
@@ -132,7 +132,7 @@ class Lease:
             await self.aclose()
 
     @property
-    def _started_term(self) -> Term:
+    def _started_term(self) -> LeaseTerm:
         if self._term is None:
             raise RuntimeError("the lease is not granted yet; use it in a `with` block")
         return self._term

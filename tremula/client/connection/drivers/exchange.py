@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from tremula.client.connection.call import Call
+from tremula.client.connection.call import ClientCall
 from tremula.client.connection.dispatcher import Dispatcher
 
 Request = tuple[str, list[Any], int | None, list[Any] | None, tuple[int, int] | None]
@@ -24,7 +24,7 @@ class Exchange:
         self.missing = len(requests)
         self.results: list[Any] = [_PENDING] * self.missing
         self._requests = requests
-        self._calls: dict[int, Call] = {}  # the unfinished ones, by position
+        self._calls: dict[int, ClientCall] = {}  # the unfinished ones, by position
 
     def start(self, dispatcher: Dispatcher) -> None:
         """Start the requests, which may finish immediately."""
@@ -32,7 +32,7 @@ class Exchange:
             done = partial(self._finish, position)
             self._calls[position] = dispatcher.start(name, args, done, timeout_ms, trace, identity)
 
-    def unfinished(self) -> list[Call]:
+    def unfinished(self) -> list[ClientCall]:
         """Return the calls that have started and have no result."""
         return [call for at, call in self._calls.items() if self.results[at] is _PENDING]
 

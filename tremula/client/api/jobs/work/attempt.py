@@ -1,9 +1,9 @@
 """An attempt, between the loop that claims and settles jobs and the executor that runs them.
 
-The loop (`Work`) creates an `Attempt` for each job, and passes it to an `Executor`. The executor
-calls `begin` when the function starts, and `end` when its code no longer runs. To stop it early,
-the loop sets `stop_reason`, which then decides the outcome. The function itself sees the attempt as
-its channel for progress and cancellation.
+The loop (`Work`) creates a `ClaimedAttempt` for each job, and passes it to an `Executor`. The
+executor calls `begin` when the function starts, and `end` when its code no longer runs. To stop it
+early, the loop sets `stop_reason`, which then decides the outcome. The function itself sees the
+attempt as its channel for progress and cancellation.
 """
 
 from __future__ import annotations
@@ -51,13 +51,13 @@ class WorkerChannel(JobChannel, Protocol):
         """
 
 
-class Attempt:
+class ClaimedAttempt:
     """A claimed job until its code has ended. Implements `WorkerChannel`, `SupervisedChannel`."""
 
     is_process_tainted = False  # nothing could replace the user's own process
 
     def __init__(
-        self, job: Job, policy: Policy, on_end: Callable[[Attempt, Outcome | None], None]
+        self, job: Job, policy: Policy, on_end: Callable[[ClaimedAttempt, Outcome | None], None]
     ) -> None:
         self.job = job
         self.policy = policy
@@ -160,8 +160,8 @@ class Executor(Protocol):
         Each function has its own object, by which its `concurrency` is counted.
         """
 
-    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+    def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         """Run an attempt. Call its `end` later, once, and only when its code no longer runs."""
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: ClaimedAttempt) -> None:
         """Interrupt an attempt for its `stop_reason`."""

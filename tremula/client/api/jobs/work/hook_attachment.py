@@ -24,9 +24,9 @@ from tremula.errors import (
     Unauthorized,
     UnknownRequest,
 )
-from tremula.groups.worker_session import Refusal
+from tremula.groups.worker_session import HookRefusal
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.plans import Plan
+from tremula.runtime.loading.plans import FunctionPlan
 
 RETRY_S_FIRST: Final = 0.1  # between two sessions; it doubles until one becomes ready
 RETRY_S_MAX: Final = 5.0
@@ -41,7 +41,7 @@ class HookAttachment:
     def __init__(
         self,
         hooks: Mapping[str, Any],
-        plan_of: Callable[[str], Plan],
+        plan_of: Callable[[str], FunctionPlan],
         executor: CallExecutor,
         *,
         keeps_trying: bool,
@@ -55,7 +55,7 @@ class HookAttachment:
         self._executor = executor
         self._keeps_trying = keeps_trying
         self.accepted: list[str] = []
-        self.refusals: dict[str, Refusal] = {}  # by name
+        self.refusals: dict[str, HookRefusal] = {}  # by name
         self.decided = trio.Event()  # each hook is in one of these two
         self.started = trio.Event()  # the accepted hooks get events, or it has ended
         self._declarations = [each for each in hooks.values() if isinstance(each, dict)]
@@ -108,7 +108,7 @@ class HookAttachment:
                 log.error("this worker does not run the hooks %s: %s", ", ".join(names), TOO_OLD)
             self._is_cluster_too_old = True
         elif isinstance(error, _REFUSING_ERRORS) and not session.attached.is_set():
-            self._decide(Refusal(name, "invalid", str(error)) for name in names)
+            self._decide(HookRefusal(name, "invalid", str(error)) for name in names)
         elif error is not None:
             reason = error.detail if isinstance(error, ConnectionLost) else error
             log.warning("the hooks have lost their node: %s", reason)
@@ -116,11 +116,11 @@ class HookAttachment:
             session.link.session.close(f"trying another endpoint: {error}")
         return session
 
-    def _decide(self, by_cluster: Iterable[Refusal]) -> None:
+    def _decide(self, by_cluster: Iterable[HookRefusal]) -> None:
         refusals = {each.name: each for each in by_cluster}
         for name, declaration in self._hooks.items():
             if isinstance(declaration, str):
-                refusals[name] = Refusal(name, "invalid", declaration)
+                refusals[name] = HookRefusal(name, "invalid", declaration)
         for name, refusal in refusals.items():
             if refusal != self.refusals.get(name):
                 write = log.warning if refusal.reason == "on_nodes" else log.error

@@ -39,7 +39,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
 from tremula.runtime.runner.dispatch import Dispatch
-from tremula.runtime.supervisor.call import Call
+from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.tasks.callables import is_async
 from tremula.values.encoding import keep_tail
 from tremula.values.traceparent import normalized
@@ -51,7 +51,7 @@ QUIT_DELAY_MS: Final = 5_000  # time to stop the program after its debugger
 class _Attempt:
     """Implements `JobChannel`."""
 
-    def __init__(self, call: Call, clients: Clients) -> None:
+    def __init__(self, call: SupervisedCall, clients: Clients) -> None:
         request = call.request
         assert request.timeout_ms is not None, "every hook has one"
         self.call = call
@@ -105,17 +105,17 @@ class HookExecutor:
         self._loops = loops
         self._clients = clients
         self._nursery = nursery
-        self._unreported: dict[Call, _Attempt] = {}
+        self._unreported: dict[SupervisedCall, _Attempt] = {}
         self._abandoned: set[_Attempt] = set()  # their code has outlasted the lease
         self._threads: set[JobThread] = set()
         self._idle: list[JobThread] = []
 
-    def start(self, call: Call) -> None:
+    def start(self, call: SupervisedCall) -> None:
         call.on_begin()
         self._unreported[call] = _Attempt(call, self._clients)
         self._nursery.start_soon(self._run, self._unreported[call])
 
-    def stop(self, call: Call, kill_after_s: float) -> None:
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Cancel an async function. Nothing can be killed here."""
         call.is_stopped = True
         self._unreported[call].stopping.cancel()

@@ -24,12 +24,12 @@ from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link
 from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
 from tremula.groups import worker_session
-from tremula.groups.worker_session import GROUPS_TOO_OLD, Refusal
+from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
 from tremula.runtime.runner import protocol
-from tremula.runtime.runner.protocol import Request
-from tremula.runtime.supervisor.call import CLEANUP_S, Call
+from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 
 REPORT_MESSAGES_MAX: Final = 500  # in one request
 
@@ -47,12 +47,12 @@ class CallExecutor(Protocol):
 
     @property
     def can_start(self) -> bool: ...
-    def start(self, call: Call) -> None: ...
-    def stop(self, call: Call, kill_after_s: float, /) -> None: ...
+    def start(self, call: SupervisedCall) -> None: ...
+    def stop(self, call: SupervisedCall, kill_after_s: float, /) -> None: ...
 
 
-class _HookCall(Call):
-    def __init__(self, session: HookSession, attempt_id: int, request: Request) -> None:
+class _HookCall(SupervisedCall):
+    def __init__(self, session: HookSession, attempt_id: int, request: AttemptRequest) -> None:
         super().__init__(request, partial(session.end_attempt, attempt_id))
         self._session = session
         self._attempt_id = attempt_id
@@ -92,7 +92,7 @@ class HookSession:
         self,
         executor: CallExecutor,
         hooks: Sequence[dict[str, object]],
-        on_attach: Callable[[list[Refusal]], None],
+        on_attach: Callable[[list[HookRefusal]], None],
         is_resumed: bool,
     ) -> None:
         self.attached = trio.Event()
@@ -172,7 +172,9 @@ class HookSession:
         for message in events:
             match message:
                 case [protocol.RUN, attempt_id, fields, *_]:
-                    self._start_attempt(attempt_id, Request(*fields[: len(Request._fields)]))
+                    self._start_attempt(
+                        attempt_id, AttemptRequest(*fields[: len(AttemptRequest._fields)])
+                    )
                 case [protocol.STOP, attempt_id, *_] if attempt_id in self._calls:
                     self._executor.stop(self._calls[attempt_id], CLEANUP_S)
                 case [worker_session.LEASE, stamp, lease_ms, *_]:
@@ -194,9 +196,9 @@ class HookSession:
                     verdict = _FATES.get(fate, "has failed")
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
 
-    def _refusal_of(self, fields: Sequence[Any]) -> Refusal:
+    def _refusal_of(self, fields: Sequence[Any]) -> HookRefusal:
         """Decode a refusal. Replace the text of a 0.6 node, which takes a group for a typo."""
-        refusal = Refusal(*fields[: len(Refusal._fields)])
+        refusal = HookRefusal(*fields[: len(HookRefusal._fields)])
         groups = [each["name"] for each in self._hooks if each.keys() & {"functions", "on_reset"}]
         is_old = self.link is not None and not self.link.node_info.get("accepts_runs_on")
         return (
@@ -211,7 +213,7 @@ class HookSession:
 
     # --- attempts ---
 
-    def _start_attempt(self, attempt_id: int, request: Request) -> None:
+    def _start_attempt(self, attempt_id: int, request: AttemptRequest) -> None:
         """Hot path."""
         self._check_lease()
         if not self.is_over:

@@ -33,7 +33,7 @@ from tremula.client.connection.dispatcher import Dispatcher
 from tremula.errors import Malformed, unwrap_single
 from tremula.runtime.calls.logs import log
 from tremula.runtime.loading.declarations import is_marked
-from tremula.runtime.loading.plans import OF_HOOKS, Plan, plan_function, plan_of_group
+from tremula.runtime.loading.plans import OF_HOOKS, FunctionPlan, plan_function, plan_of_group
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import find_hooks
 from tremula.runtime.project import Loop, check_settings
@@ -197,6 +197,6 @@ def _refusal(problems: dict[str, str]) -> Malformed:
     return Malformed("; ".join(texts))
 
 
-def _plan_of(name: str, handlers: Sequence[Handler], loops: HookLoops) -> Plan:
+def _plan_of(name: str, handlers: Sequence[Handler], loops: HookLoops) -> FunctionPlan:
     plans = [plan_function(name, None, each.function, OF_HOOKS, loops.decide) for each in handlers]
     return plan_of_group(name, plans)

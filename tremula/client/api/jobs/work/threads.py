@@ -20,7 +20,7 @@ import trio
 
 from tremula.client.api.jobs.handle import Job
 from tremula.client.api.jobs.options import Function, Functions
-from tremula.client.api.jobs.work.attempt import TIMEOUT, Attempt
+from tremula.client.api.jobs.work.attempt import TIMEOUT, ClaimedAttempt
 from tremula.client.api.jobs.work.job_thread import JobThread
 from tremula.client.api.requesting import Requesting
 from tremula.errors import Malformed
@@ -80,7 +80,7 @@ class ThreadExecutor:
         self._forms = client._load_job_forms()
         self._clients = self._forms.WorkerClients(client.settings, lambda: client)
         self._asyncio = asyncio_access
-        self._scopes: dict[Attempt, trio.CancelScope] = {}
+        self._scopes: dict[ClaimedAttempt, trio.CancelScope] = {}
         self._idle: list[JobThread] = []
 
     @property
@@ -121,12 +121,12 @@ class ThreadExecutor:
         route = self._routes.find(job.name)
         return None if route is None else route.policy
 
-    def start(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+    def start(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         attempt.begin()
         self._scopes[attempt] = trio.CancelScope()
         nursery.start_soon(self._run_traced if attempt.job.traceparent else self._run, attempt)
 
-    def stop(self, attempt: Attempt) -> None:
+    def stop(self, attempt: ClaimedAttempt) -> None:
         self._scopes[attempt].cancel()
 
     def close(self) -> None:
@@ -134,7 +134,7 @@ class ThreadExecutor:
             thread.end()
         self._clients.close()
 
-    async def _run_traced(self, attempt: Attempt) -> None:
+    async def _run_traced(self, attempt: ClaimedAttempt) -> None:
         span = attempt.job.start_span()
         assert span is not None, "the job has a traceparent"
         try:
@@ -144,11 +144,11 @@ class ThreadExecutor:
             outcome = _OUTCOMES.get(attempt.job.verdict_name or "", "stopped")
             span.end("error" if outcome == "failed" else None, {"tremula.outcome": outcome})
 
-    async def _run(self, attempt: Attempt) -> None:
+    async def _run(self, attempt: ClaimedAttempt) -> None:
         route = self._routes.find(attempt.job.name)
         assert route is not None, "it has a policy"
         context = self._context(attempt)
-        call = _Call()
+        call = _ThreadCall()
         outcome = None
         try:
             with self._scopes[attempt] as scope:
@@ -177,10 +177,10 @@ class ThreadExecutor:
     async def _call(
         self,
         route: _Route,
-        attempt: Attempt,
+        attempt: ClaimedAttempt,
         context: JobContext,
         scope: trio.CancelScope,
-        call: _Call,
+        call: _ThreadCall,
     ) -> Outcome | None:
         """Return None if the attempt must end as timed out, although its function has returned."""
 
@@ -217,7 +217,7 @@ class ThreadExecutor:
         )
         return None if is_overdue() else outcome
 
-    def _context(self, attempt: Attempt) -> JobContext:
+    def _context(self, attempt: ClaimedAttempt) -> JobContext:
         job = attempt.job
         event = job.delivery.event
         return JobContext(
@@ -234,26 +234,26 @@ class ThreadExecutor:
         )
 
 
-class _Call:
+class _ThreadCall:
     """The part of an attempt that runs in another thread, and so may outlast a cancellation."""
 
     wait: Callable[[], Awaitable[object]] | None = None
 
 
-async def _wait_for_code(attempt: Attempt, call: _Call) -> None:
+async def _wait_for_code(attempt: ClaimedAttempt, call: _ThreadCall) -> None:
     """Wait for a stopped function, and then for the steps that it has left in threads."""
     if call.wait is not None:
         await call.wait()
     await _wait_for_steps(attempt)
 
 
-async def _wait_for_steps(attempt: Attempt) -> None:
+async def _wait_for_steps(attempt: ClaimedAttempt) -> None:
     while attempt.has_left_threads():  # noqa: ASYNC110 - they end in other threads
         await trio.sleep(_THREAD_POLL_S)
 
 
 async def _await_on_asyncio(
-    function: Callable[[], Awaitable[Outcome]], loop: AbstractEventLoop | None, call: _Call
+    function: Callable[[], Awaitable[Outcome]], loop: AbstractEventLoop | None, call: _ThreadCall
 ) -> Outcome:
     from tremula.runtime.tasks.asyncio_thread import AsyncioTask  # slow to import
 

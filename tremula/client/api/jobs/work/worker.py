@@ -32,7 +32,7 @@ from tremula.client.api.jobs.work.attempt import (
     LOST,
     STOPPED,
     TIMEOUT,
-    Attempt,
+    ClaimedAttempt,
     Executor,
 )
 from tremula.client.api.jobs.work.callbacks import started_up
@@ -41,7 +41,7 @@ from tremula.client.api.jobs.work.threads import AsyncioAccess, ThreadExecutor
 from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import TremulaError, unwrap_single
-from tremula.jobs.definition import Dispatcher, Policy
+from tremula.jobs.definition import JobDispatcher, Policy
 from tremula.jobs.states import RESTART_NOTE, STUCK_NOTE
 from tremula.runtime.api.exceptions import Stopped
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
@@ -76,11 +76,11 @@ class Work:
         self._jobs = jobs
         self._executor = executor
         self._concurrency = jobs.concurrency
-        self._attempts: dict[Attempt, None] = {}
-        self._stuck: dict[Attempt, None] = {}
-        self._waiting: dict[Attempt, trio.CancelScope] = {}  # claimed, but not started yet
-        self._by_key: dict[str | int, Attempt] = {}
-        self._running: Counter[int] = Counter()  # by `Attempt.function_id`
+        self._attempts: dict[ClaimedAttempt, None] = {}
+        self._stuck: dict[ClaimedAttempt, None] = {}
+        self._waiting: dict[ClaimedAttempt, trio.CancelScope] = {}  # claimed, but not started yet
+        self._by_key: dict[str | int, ClaimedAttempt] = {}
+        self._running: Counter[int] = Counter()  # by `ClaimedAttempt.function_id`
         self._stopped_at = inf
         self._changed = trio.Event()
         self._variables = copy_context()  # for attempts that the task of another one starts
@@ -145,7 +145,7 @@ class Work:
         if earlier is not None and not earlier.job.is_settled:
             job.settle_nowait(Postponed(BUSY_KEY_DELAY_MS))
             return False
-        attempt = Attempt(job, policy, self._on_end)
+        attempt = ClaimedAttempt(job, policy, self._on_end)
         self._attempts[attempt] = None
         self._by_key[job.key or job.id] = attempt
         if self._must_run_alone(job) or self._must_wait(attempt):
@@ -156,7 +156,7 @@ class Work:
             self._executor.start(attempt, self._nursery)
         return True
 
-    def _must_wait(self, attempt: Attempt) -> bool:
+    def _must_wait(self, attempt: ClaimedAttempt) -> bool:
         limit = attempt.policy.concurrency
         if limit is None:
             return False
@@ -165,7 +165,7 @@ class Work:
     def _must_run_alone(self, job: Job) -> bool:
         return self._jobs.isolates_suspects and job.is_suspect
 
-    async def _start_in_turn(self, attempt: Attempt, nursery: trio.Nursery) -> None:
+    async def _start_in_turn(self, attempt: ClaimedAttempt, nursery: trio.Nursery) -> None:
         """Wait for the function's `concurrency`. A suspect also waits until it is alone."""
         limit = attempt.policy.concurrency or inf
         with self._waiting[attempt]:
@@ -188,7 +188,7 @@ class Work:
 
     # --- ending ---
 
-    def _on_end(self, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _on_end(self, attempt: ClaimedAttempt, outcome: Outcome | None) -> None:
         """Settle a job, and pass its slot on without waking another task. Hot path."""
         if attempt not in self._attempts:
             return  # The worker has left the queue.
@@ -210,7 +210,7 @@ class Work:
                 return
         self._changed.set()
 
-    def _settle(self, attempt: Attempt, outcome: Outcome | None) -> None:
+    def _settle(self, attempt: ClaimedAttempt, outcome: Outcome | None) -> None:
         job = attempt.job
         try:
             job.settle_nowait(attempt.outcome_to_report(outcome))
@@ -234,7 +234,7 @@ class Work:
                 elif reason := self._stop_reason(attempt, now):
                     self.stop(attempt, reason)
 
-    def _stop_reason(self, attempt: Attempt, now: float) -> str | None:
+    def _stop_reason(self, attempt: ClaimedAttempt, now: float) -> str | None:
         job = attempt.job
         if now >= attempt.deadline:
             return TIMEOUT
@@ -248,7 +248,7 @@ class Work:
             return STOPPED
         return None
 
-    def stop(self, attempt: Attempt, reason: str) -> None:
+    def stop(self, attempt: ClaimedAttempt, reason: str) -> None:
         """Interrupt an attempt, unless it was stopped or has ended."""
         if attempt.was_stopped or attempt not in self._attempts:
             return
@@ -263,7 +263,7 @@ class Work:
         else:
             self._executor.stop(attempt)
 
-    def _replace_stuck(self, attempt: Attempt) -> None:
+    def _replace_stuck(self, attempt: ClaimedAttempt) -> None:
         log.error("%r is %s", attempt.job, STUCK_NOTE, extra={"job_id": attempt.job.id})
         attempt.report(f"{attempt.stop_reason}: {STUCK_NOTE}\n", None)
         self._stuck[attempt] = None
@@ -282,14 +282,14 @@ def _warn_of_unknown_name(queue: str, name: str) -> None:
 async def work(
     client: Requesting,
     queue: str,
-    functions: Functions | Dispatcher,
+    functions: Functions | JobDispatcher,
     stop: trio.Event,
     how: Working,
     asyncio_access: AsyncioAccess | None = None,
 ) -> None:
     """See `tremula.client.Client.work`."""
     policies = None
-    if isinstance(functions, Dispatcher):
+    if isinstance(functions, JobDispatcher):
         policies = functions.policies
         functions = functions.function
     grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
