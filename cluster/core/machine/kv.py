@@ -403,10 +403,10 @@ def remove(
 ) -> int | Rejection:
     """Apply a delete whose arguments are valid. `reason` is passed to `on_key_detached`."""
     execute = apply.execute
+    # `row` is `(id, create_revision, mod_revision, version, expires_ms, lease)`.
     row = execute(_SELECT_WITHOUT_VALUE, (key,)).get
     if row is not None and _is_expired(apply, row[4]):
         row = None  # `kv.expire` deletes it and emits the event
-    # `row` is `(id, create_revision, mod_revision, version, expires_ms, lease)`.
     found = 0 if row is None else row[2]
     if expected is not None and expected != found:
         return _mismatch(key, expected, found)

@@ -193,8 +193,8 @@ class Recorder:
                 # transaction wrote is needed, because its put stays readable.
                 value, size, self.floor, self.intact_from = None, 0, head, head
                 restart(self._connection, head)
-            # Store the row without its value for now. deferred.py adds it before the commit.
             elif apply.copied_bytes > SLICE_BYTES:
+                # Store the row without its value for now. deferred.py adds it before the commit.
                 apply.deferred.by_revision[revision], value = value, None
         self._total_bytes = total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + size
         self._rows.append(
