@@ -35,6 +35,7 @@ def test_the_programs_run(tmp_path: Path) -> None:
             assert (result.returncode, result.stderr) == (0, ""), program
             output += result.stdout
     assert "b'hello' True" in output
+    assert "Account(cents=500)\n['accounts/ann']\n1\n" in output
     assert "greeting b'hello'" in output
     assert "orders.created order-1 {'id': 1}" in output
 

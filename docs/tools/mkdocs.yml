@@ -35,6 +35,7 @@ nav:
           - guides/shell-hooks.md
           - guides/templates.md
           - guides/webhooks.md
+          - guides/receiving-webhooks.md
           - guides/veto.md
       - Running and changing hooks:
           - guides/hook-workers.md
@@ -140,11 +141,25 @@ nav:
           - reference/key-hooks.md
           - reference/calls-and-timers.md
           - reference/conditions.md
+          - reference/webhooks.md
           - reference/views.md
       - Rules for jobs and workflows:
+          - reference/jobs.md
+          - reference/job-options.md
+          - reference/schedules.md
+          - reference/django.md
+          - reference/celery.md
           - reference/workflows.md
           - reference/values.md
+      - Rules for clients:
+          - reference/client.md
+          - reference/typescript.md
+          - reference/collections.md
+          - reference/consumers.md
+          - reference/locks.md
+          - reference/outbox.md
       - Running and testing code:
+          - reference/workers.md
           - reference/processes.md
           - reference/guessed-runtime.md
           - reference/fake-cluster.md

@@ -146,7 +146,7 @@ class HooksConfig:
     isolation: Isolation | None = setting(
         choice(get_args(Isolation)),
         None,
-        "[The process](../guides/workers.md#processes) for jobs that do not set `isolation=`. By"
+        "[The process](processes.md) for jobs that do not set `isolation=`. By"
         ' default it is `TREMULA_ISOLATION`, and the plain default is "process".',
     )
     preload: bool | None = setting(

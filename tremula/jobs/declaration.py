@@ -91,7 +91,7 @@ class Declared(NamedTuple):
 
 
 class JobOptions(TypedDict, total=False):
-    """The options of a job; see docs/guides/job-options.md."""
+    """The options of a job; see docs/reference/job-options.md."""
 
     priority: Annotated[
         Literal["critical", "high", "normal", "low"] | int,

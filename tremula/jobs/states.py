@@ -1,4 +1,4 @@
-"""The states and priorities of a job. docs/guides/jobs.md lists all transitions.
+"""The states and priorities of a job. docs/reference/jobs.md lists all transitions.
 
 SCHEDULED   waits for its start time, a backoff or the end of a snooze
 READY       waits for a worker

@@ -1,5 +1,5 @@
-"""Competing groups as docs/guides/consumers.md describes them: leases, backoff, limits, order per
-key."""
+"""Competing groups as docs/reference/consumers.md describes them: leases, backoff, limits, order
+per key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model of the jobs that a queue may deliver, and their order: see docs/guides/job-options.md."""
+"""A model of which jobs a queue may deliver, and in what order (docs/reference/job-options.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A model of the job lifecycle in docs/guides/jobs.md.
+"""A model of the job lifecycle in docs/reference/jobs.md.
 
 It covers submission, attempts, outcomes and operator commands.
 """

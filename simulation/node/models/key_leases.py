@@ -1,4 +1,4 @@
-"""Leases as docs/guides/locks.md describes them: their deadlines, and the keys that they delete.
+"""Leases as docs/reference/locks.md describes them: their deadlines, and the keys that they delete.
 
 The model follows all leases of a run, and the keys with one prefix. It learns a key's lease from
 the write event, so it makes no difference which request or effect wrote the key.

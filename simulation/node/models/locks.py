@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections as docs/guides/locks.md describes them.
+"""Locks, semaphores and elections as docs/reference/locks.md describes them.
 
 The queue of a lock is its keys in the order of their creation. The model checks the lock's events,
 the results of requests and every fenced transaction against that queue.

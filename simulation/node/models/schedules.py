@@ -1,4 +1,4 @@
-"""A model of docs/guides/schedules.md: which slots fire, when, and how they are counted."""
+"""A model of docs/reference/schedules.md: which slots fire, when, and how they are counted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consumer groups whose members also check the client's side of docs/guides/consumers.md."""
+"""Consumer groups whose members also check the client's side of docs/reference/consumers.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Incoming webhooks at several gateways, checked against docs/guides/webhooks.md.
+"""Incoming webhooks at several gateways, checked against docs/reference/webhooks.md.
 
 Senders of every kind repeat their deliveries, and all idle gateways receive the same delivery at
 the same moment, while nodes die and leaders change. Some requests are forged. The gateway's

@@ -1,4 +1,4 @@
-"""Check the recorded requests and the log against the guarantees in docs/guides/webhooks.md."""
+"""Check the recorded requests and the log against the guarantees in docs/reference/webhooks.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A model of what a webhook must send, given its owner's requests and the log.
 
-It follows docs/guides/webhooks.md and calls no product code: it has its own patterns, signatures
+It follows docs/reference/webhooks.md and calls no product code: it has its own patterns, signatures
 and bodies.
 """
 

@@ -1,4 +1,4 @@
-"""Outgoing webhooks while nodes die, checked against the guarantees in docs/guides/webhooks.md.
+"""Outgoing webhooks while nodes die, checked against the guarantees in docs/reference/webhooks.md.
 
 A shop publishes events. Owners create and manage webhooks through the API (`webhook_owner.py`). One
 more webhook is defined in the nodes' configuration files, and its receiver has repeated long

@@ -107,7 +107,7 @@ async def test_topic_and_acknowledgement_of_each_sender(
         (event,) = await sender.events()
     assert (response.status_code, response.body) == (status, b"")
     assert (event.topic, event.payload) == (topic, body.encode())
-    manual = Path(__file__).parents[3] / "docs/guides/webhooks.md"
+    manual = Path(__file__).parents[3] / "docs/reference/webhooks.md"
     assert f"`{topic}`" in manual.read_text()
 
 

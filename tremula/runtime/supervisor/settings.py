@@ -38,7 +38,7 @@ class ProcessLimits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSettings(ProcessLimits):
-    """The options of a supervised worker; see docs/guides/workers.md."""
+    """The options of a supervised worker; see docs/reference/workers.md."""
 
     concurrency: int  # for each queue
     drain_s: float

@@ -4,7 +4,7 @@
     created["secret"]  # the signing secret; it cannot be shown again
 
 `settings` are the configuration keys of a webhook handler, such as {"timeout": "5s"}.
-docs/guides/webhooks.md describes them.
+docs/reference/webhooks.md describes them.
 """
 
 from __future__ import annotations

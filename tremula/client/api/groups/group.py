@@ -66,7 +66,7 @@ class Group:
         In "partitioned" mode, members share the partitions, and each key is delivered in order to
         one member. In "competing" mode, any member leases the next event. The mode and partition
         count cannot change; changing the pattern or other options needs a higher `version`.
-        docs/guides/consumers.md describes the options.
+        docs/reference/consumers.md describes the options.
         """
         if backoff is not None:
             backoff_ms = raises_malformed(backoff_in_ms)(backoff)

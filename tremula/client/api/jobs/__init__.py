@@ -3,7 +3,7 @@
     job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
     result = await job.wait(timeout="1h")
 
-docs/guides/jobs.md describes the options. consumer.py iterates over jobs, and worker.py
+docs/reference/job-options.md lists the options. consumer.py iterates over jobs, and worker.py
 runs functions for them.
 """
 
@@ -68,7 +68,7 @@ JobIds = list[int]  # `list` is a method below
 class Filters(TypedDict, total=False):
     """Conditions that jobs must all meet."""
 
-    state: str | None  # a state of docs/guides/jobs.md, such as "dead"
+    state: str | None  # a state of docs/reference/jobs.md, such as "dead"
     name: str | None  # the job's name
     tag: str | None  # one of its tags
     key: str | None  # its ordering key
@@ -465,7 +465,7 @@ class Queueing(Requesting):
         `functions` is one function, a list of functions with `@job` or `@workflow`, or a mapping
         from job names to functions. Sync functions run in threads. Async ones run on the loop of
         an async client; the blocking client chooses by `loop=`, their code and TREMULA_LOOP.
-        docs/guides/workers.md compares this with the supervised worker.
+        docs/reference/workers.md compares this with the supervised worker.
         """
         from tremula.client.api.jobs.work import worker as job_worker
 

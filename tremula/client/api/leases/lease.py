@@ -4,7 +4,7 @@
         await client.put("services/web/1", b"10.0.0.7:8080", lease=lease)
         await lease.wait_lost()
 
-docs/guides/locks.md describes it.
+docs/reference/locks.md describes it.
 """
 
 from __future__ import annotations
