@@ -53,7 +53,7 @@ RELEASED_PAGES = {
         tracing-fails upgrade waiting-jobs""",
 }
 RELEASED = [f"{part}/{name}" for part, names in RELEASED_PAGES.items() for name in names.split()]
-MOVED = {"guides/tls.md"}  # These only link to their successor.
+MOVED = {"guides/upgrading-older.md"}  # These only link to their successor.
 
 # Terms that the glossary must define.
 TERMS = """

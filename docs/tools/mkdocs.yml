@@ -7,7 +7,7 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /adr/0*.md
-  /guides/tls.md
+  /guides/upgrading-older.md
 hooks: [repository_links.py]
 plugins:
   - search
@@ -59,6 +59,7 @@ nav:
           - guides/request-reply.md
           - guides/locks.md
           - guides/outbox.md
+          - guides/import-export.md
       - Clients:
           - guides/client.md
           - guides/typescript.md
@@ -68,7 +69,10 @@ nav:
       - Setting up a cluster:
           - guides/one-node.md
           - guides/deployment.md
+          - guides/containers.md
           - guides/access.md
+          - guides/tls.md
+          - guides/gateway.md
           - guides/tracing.md
           - guides/forwarding.md
           - guides/benchmarking.md
@@ -77,7 +81,6 @@ nav:
           - guides/backups.md
           - guides/erasure.md
           - guides/upgrading.md
-          - guides/upgrading-older.md
   - Runbooks:
       - guides/troubleshooting.md
       - runbooks/set-up.md
@@ -133,10 +136,13 @@ nav:
   - Reference:
       - Interfaces:
           - reference/cli.md
+          - reference/command-line.md
+          - reference/http.md
           - reference/configuration.md
           - reference/events.md
           - reference/errors.md
           - reference/etcd.md
+          - reference/from-etcd-or-consul.md
       - Rules for hooks:
           - reference/key-hooks.md
           - reference/calls-and-timers.md
@@ -164,12 +170,22 @@ nav:
           - reference/guessed-runtime.md
           - reference/fake-cluster.md
       - Operations:
+          - reference/nodes.md
+          - reference/grants.md
+          - reference/credentials.md
+          - reference/retention.md
+          - reference/backups.md
+          - reference/erasure.md
+          - reference/forwarding.md
+          - reference/tracing.md
+          - reference/upgrade-notes.md
           - reference/metrics.md
           - reference/limits.md
           - reference/measurements.md
       - Formats and protocols:
           - reference/tuples.md
           - reference/backup-format.md
+          - reference/imports.md
           - reference/protocol.md
           - reference/requests.md
           - reference/protocol-events.md

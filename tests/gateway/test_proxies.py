@@ -1,4 +1,4 @@
-"""Test the proxy configurations in docs/guides/http.md with real nginx and Caddy."""
+"""Test the proxy configurations in docs/guides/gateway.md with real nginx and Caddy."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.net.identity import HolderKind
 
 NAME = "tremula.example.com"
-PAGE = (ROOT / "docs/guides/http.md").read_text()
+PAGE = (ROOT / "docs/guides/gateway.md").read_text()
 AROUND = {
     "nginx": """
 user {user}; daemon off; pid {at}/pid; error_log stderr;

@@ -2,7 +2,7 @@
 
 The node becomes the only member of a cluster with a new id. Directories of the old cluster cannot
 join it, because no two clusters share an id. The old cluster may have continued after this state,
-so every counter whose values leave the cluster advances by a margin (docs/guides/backups.md).
+so every counter whose values leave the cluster advances by a margin (docs/reference/backups.md).
 
 The identity is written last. If a command is interrupted before that, the node does not start, and
 the command can be run again.

@@ -1,4 +1,4 @@
-# It needs the Secret tremula-tls; `cluster docs deployment` shows how to create it.
+# It needs the Secret tremula-tls; `cluster docs containers` shows how to create it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,4 +1,4 @@
-"""A model of daily write quotas, written from docs/guides/access.md."""
+"""A model of daily write quotas, written from docs/reference/credentials.md."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def test_first_start_does_not_wait_for_readiness() -> None:
 
 def test_one_configuration_serves_all_pods(tmp_path: Path) -> None:
     """The guide's command writes the certificates that the pods' variables select."""
-    guide = (ROOT / "docs/guides/deployment.md").read_text().replace("\\\n", "")
+    guide = (ROOT / "docs/guides/containers.md").read_text().replace("\\\n", "")
     (command,) = re.findall(r"^cluster (init .*tremula-0.*) prod$", guide, re.MULTILINE)
     assert run(*command.split(), str(tmp_path)).code == 0
     file = tmp_path / "node.toml"
