@@ -56,7 +56,7 @@ IO_MODULES = {
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "file_watch generation runtime service",
     "hooks/execution/membership": "checkpoints lanes registration session",
-    "hooks/execution/reading": "filters",
+    "hooks/execution/reading": "filters idle_floors",
     "hooks/execution/running": "attempts",
     "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"
     " inprocess managed_file orphans output_capture shell",

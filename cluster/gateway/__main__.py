@@ -34,7 +34,7 @@ from cluster.core.node.process import use_huge_pages
 from cluster.core.system.findings import Finding
 from cluster.features.etcd.view import ClusterReport, ClusterView
 from cluster.features.tracing.export import exporting
-from cluster.gateway.routes.nodes import Names, Nodes
+from cluster.gateway.backend.nodes import Names, Nodes
 from tremula.net.address import Address, parse_address
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext

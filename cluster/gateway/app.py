@@ -15,6 +15,7 @@ from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.listener.serving import hosting_clients
 from cluster.gateway.pages import dashboard, openapi, reference
@@ -25,7 +26,6 @@ from cluster.gateway.protocol import problems
 from cluster.gateway.protocol.headers import header
 from cluster.gateway.requests.arguments import arguments_of
 from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH, RouteCall, json_response
-from cluster.gateway.routes.nodes import Nodes
 from cluster.gateway.routes.sockets import Socket
 from cluster.gateway.routes.table import ROUTES, Route
 from cluster.gateway.webhooks.incoming import Receiver

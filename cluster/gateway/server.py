@@ -10,11 +10,11 @@ import trio
 from cluster.core.config.gateway import Settings
 from cluster.gateway.app import make_app
 from cluster.gateway.backend.callers import Callers
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.listener.certificate import ReloadingCertificate
 from cluster.gateway.listener.connections import ConnectionSlots, protocols
 from cluster.gateway.listener.serving import Heartbeat, run_server
-from cluster.gateway.routes.nodes import Nodes
 from tremula.net.reloading import Reloader
 
 

@@ -15,7 +15,6 @@ guarantees the following:
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -31,11 +30,12 @@ from hooks.execution.events.partition import Item
 from hooks.execution.membership.checkpoints import Checkpoints
 from hooks.execution.membership.lane import Lane
 from hooks.execution.membership.lanes import Lanes
-from hooks.execution.membership.on_demand import OnDemandLanes
+from hooks.execution.membership.on_demand import OnDemandLanes, expects_large_fan_out
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.membership.session import MemberSession
 from hooks.execution.reading.filters import Filters, Router
+from hooks.execution.reading.idle_floors import advance_idle_floors
 from hooks.execution.reading.reader import EventReader
 from hooks.execution.running.attempts import Attempts
 from hooks.execution.running.predecessors import Predecessors
@@ -44,21 +44,14 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.stalls import STALLED, has_stall
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
-from hooks.ports import ClusterPort, Unavailable
+from hooks.ports import ClusterPort
 from hooks.replicated import registrations, worker_hooks
 from hooks.routing import Decision, RoutingVerdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
-from pubsub.consumer_groups import idle_floors, sleeping
 from tremula.events.topics import Pattern
-from tremula.limits.events import ADVANCED_GROUPS_MAX
 from tremula.runtime.api.delivery import Delivery
 
-HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
-"""With so many webhooks, the handler host starts before the first event needs it. Its memory is
-then at most 7 kB per webhook, and a large fan-out does not wait for it."""
-HOST_STARTED_FROM_SHARING: Final = 500
-"""It also starts once so many webhooks repeat the pattern of another, and thus wake together."""
 _NAME_TAKEN: Final = "this name belongs to a webhook or an owner: rename the handler in its file"
 _NAME_OF_WORKERS: Final = "workers own this name: rename it, or use `cluster hook release`"
 
@@ -128,8 +121,8 @@ class HookService:
             port, self._lanes, self.webhooks, self.history, limits, self.session.predecessor
         )
         self._attempts = Attempts(port, runners, limits, self.history, self.visit)
-        draining = None if predecessor is None else predecessor._workers
-        self._workers: Workers = Workers(port, runners, limits, self.history, draining)
+        old_jobs = None if predecessor is None else predecessor._jobs
+        self._jobs: Workers = Workers(port, runners, limits, self.history, old_jobs)
         self._checkpoints = Checkpoints(
             port, self.member, limits, self.history,
             on_fenced=self._poll_soon, on_response=self._on_checkpointed,
@@ -137,7 +130,9 @@ class HookService:
         self._after_rules = Predecessors(port.node, self._decide_awaited)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
         self._blocked: dict[str, Blocked] = {}
-        self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
+        self._placed_for: tuple[object, ...] | None = (
+            None  # the cluster state at the last placement
+        )
         self._assignments_version = -1
         self._may_start = False  # whether the last turn could start attempts
         self._poll_due_ms = 0
@@ -225,7 +220,7 @@ class HookService:
     def in_flight(self) -> int:
         """The number of running attempts."""
         in_workers = sum(each.in_flight for each in self.worker_services)
-        return self._attempts.in_flight + self._workers.in_flight + in_workers
+        return self._attempts.in_flight + self._jobs.in_flight + in_workers
 
     @property
     def problems(self) -> dict[str, str]:
@@ -243,7 +238,7 @@ class HookService:
         lane = self.lane_of(name)
         if lane is None or lane.is_on_demand:
             return sum(each.work.running for each in self.lanes_of(name))
-        return lane.work.running + self._workers.running_of(name)
+        return lane.work.running + self._jobs.running_of(name)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until stopped or cancelled."""
@@ -254,7 +249,9 @@ class HookService:
                 nursery.start_soon(self.session.run)
                 nursery.start_soon(self.registrar.run)
                 nursery.start_soon(self._attempts.failure_reporter.run)
-                nursery.start_soon(self._advance_floors)
+                nursery.start_soon(
+                    advance_idle_floors, self.port, self._reader, self.member, self.limits
+                )
                 task_status.started()
                 try:
                     await self._serve(nursery)
@@ -279,7 +276,7 @@ class HookService:
         """Stop joining groups and registering, because another service is replacing this one."""
         self.registrar.retire()
         self._lanes.is_retired = True
-        self._workers.retire()
+        self._jobs.retire()
 
     async def stop(self) -> None:
         """Finish running attempts, checkpoint them and leave the groups, so none runs twice.
@@ -288,17 +285,17 @@ class HookService:
         """
         self._stopping = True
         self.registrar.retire()
-        self._workers.retire()
+        self._jobs.retire()
         self.wake()
         with trio.move_on_after(self.limits.drain_ms_max / 1000):
             await self._idle.wait()
-            await self._workers.wait_ended()
+            await self._jobs.wait_ended()
         self._stop_attempts()
-        self._workers.stop()
+        self._jobs.stop()
         # Checkpoints cannot commit without a quorum, so limit the wait.
         with trio.move_on_after(self.limits.settle_ms_max / 1000):
             await self._checkpointed.wait()
-            await self._workers.wait_ended()
+            await self._jobs.wait_ended()
             self.has_left = await self.session.leave_all()
         if not self.has_left:
             self.port.log.warning("hooks stopped without leaving their groups", member=self.member)
@@ -325,17 +322,6 @@ class HookService:
                 timeout = max(1, min(due) - self.port.monotonic_ms()) / 1000
             with trio.move_on_after(timeout):
                 await self._wakeup.wait()
-
-    async def _advance_floors(self) -> None:
-        """Move the floors of all idle lanes past the events that are not for them."""
-        while True:
-            await trio.sleep(self.limits.floor_checkpoint_ms / 1000)
-            to, readers = self._reader.idle_readers(self.member)
-            while readers and self.port.advances_floors:
-                some, readers = readers[:ADVANCED_GROUPS_MAX], readers[ADVANCED_GROUPS_MAX:]
-                if some := idle_floors.behind(self.port.connection, to, some):
-                    with suppress(Unavailable):  # the next round tries again
-                        await self.port.submit(idle_floors.OPERATION, [to, some])
 
     def _open_lanes(self) -> int | None:
         """Open lanes for webhooks that have been woken. Return when to call again."""
@@ -392,7 +378,7 @@ class HookService:
             if lane.is_on_demand:
                 self._on_demand.close(lane)
             if not lane.is_on_demand or self.webhooks.is_resident(lane.name):
-                self._seen = None  # another lane may replace it
+                self._placed_for = None  # another lane may replace it
             self._poll_soon()
             return
         lane.progress.idles = self.port.advances_floors
@@ -422,7 +408,7 @@ class HookService:
     def _poll_cluster(self) -> None:
         """Apply changes to registrations, leadership and assignments, a few times a second."""
         now_ms = self.port.monotonic_ms()
-        if now_ms < self._poll_due_ms and not guards.is_poll_urgent(self.port, self._seen):
+        if now_ms < self._poll_due_ms and not guards.is_poll_urgent(self.port, self._placed_for):
             return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False
@@ -430,14 +416,14 @@ class HookService:
         registrar = self.registrar
         if registrar.is_settled:
             seen = (registrations.change_count(connection), self._node_info())
-            if seen != self._seen:
-                self._seen = seen
+            if seen != self._placed_for:
+                self._placed_for = seen
                 self._sync_webhooks()
                 self._apply_placements(ActiveConfig.load(connection))
                 assert self._nursery is not None, "it runs"
                 resident = self._lanes.in_order(self._lanes.resident.values())
                 jobs = [handler for lane in resident for handler in lane.placement.jobs]
-                self._workers.set_handlers(jobs, self._nursery)
+                self._jobs.set_handlers(jobs, self._nursery)
                 if not self._lanes.may_join:
                     self._lanes.may_join = True
                     self._lanes.mark_stale(resident)
@@ -455,10 +441,8 @@ class HookService:
         if version == before:
             return
         self._assignments_version = version
-        if self.webhooks.is_enabled:
-            count, patterns = sleeping.count(connection), sleeping.count_patterns(connection)
-            if count >= HOST_STARTED_FROM_WEBHOOKS or count - patterns >= HOST_STARTED_FROM_SHARING:
-                self.runners[HandlerType.WEBHOOK].prepare()
+        if self.webhooks.is_enabled and expects_large_fan_out(self.port):
+            self.runners[HandlerType.WEBHOOK].prepare()
         if (changed := groups.changed_between(connection, before, version)) is None:
             lanes.mark_stale(lanes.by_name.values())
             self._on_demand.note_changes(None)

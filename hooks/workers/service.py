@@ -68,7 +68,7 @@ class WorkerService(HookService):
             history=parent.history,
         )
         # `_workers` runs job queues on the node, which this service must not do.
-        self._workers.retire()
+        self._jobs.retire()
         self._checkpoints.on_given_up = runner.report_given_up
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -48,7 +48,7 @@ DEFINED_ELSEWHERE = (
     "cluster.core.server.request_tasks:REQUEST_THREADS_MAX",
     "cluster.core.server.request_tasks:PRINCIPAL_THREADS_MAX",
     "cluster.core.server.request_tasks:CONNECTION_THREADS_MAX",
-    "cluster.gateway.routes.nodes:NODE_QUERIES_MAX",
+    "cluster.gateway.backend.nodes:NODE_QUERIES_MAX",
     "cluster.gateway.backend.callers:CALLER_NODE_QUERIES_MAX",
     "cluster.features.backup.service:BACKUP_DOWNLOADS_MAX",
     "cluster.features.backup.archive:MANIFEST_BYTES_MAX",

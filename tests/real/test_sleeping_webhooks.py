@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks.endpoints.site import children_of
-from hooks.execution.service import HOST_STARTED_FROM_SHARING, HOST_STARTED_FROM_WEBHOOKS
+from hooks.execution.membership.on_demand import (
+    HOST_STARTED_FROM_SHARING,
+    HOST_STARTED_FROM_WEBHOOKS,
+)
 from tests.hooks.receiver import running_receiver
 from tests.real.endpoints import for_each
 from tests.real.previous_release import previous_release

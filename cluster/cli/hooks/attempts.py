@@ -6,8 +6,8 @@ from typing import Any
 
 from cluster.cli.console.output import Brief, cells_of
 from cluster.cli.console.times import show_time
+from cluster.cli.framework.all_nodes import request_all
 from cluster.cli.framework.session import Cli
-from cluster.cli.members.commands import request_all
 from tremula.errors import Rejected, TremulaError
 
 # The revision of a batch is that of its newest event.

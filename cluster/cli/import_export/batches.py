@@ -21,14 +21,14 @@ class FileRecord(Protocol):
         """Bytes that are equal for two records only if the records are equal."""
 
 
-Kind = TypeVar("Kind", bound=FileRecord)
+RecordT = TypeVar("RecordT", bound=FileRecord)
 
 
-class Batch(NamedTuple, Generic[Kind]):
+class Batch(NamedTuple, Generic[RecordT]):
     """Consecutive records. `first` is the index of the first one in the file."""
 
     first: int
-    records: list[Kind]
+    records: list[RecordT]
     digest: str = ""  # covers all records up to the end of this batch
 
     @property
@@ -37,15 +37,15 @@ class Batch(NamedTuple, Generic[Kind]):
 
 
 def batches(
-    records: Iterable[Kind], saved: ImportProgress, records_max: int
-) -> Iterator[Batch[Kind]]:
+    records: Iterable[RecordT], saved: ImportProgress, records_max: int
+) -> Iterator[Batch[RecordT]]:
     """Split records into batches, skipping those that `saved` marks as written.
 
     Raise ProgressMismatch if the skipped records do not match the saved digest. Records before a
     bad line are yielded before its BadRecord is raised.
     """
     digest = blake2b(digest_size=16)
-    batch = Batch[Kind](saved.written, [])
+    batch = Batch[RecordT](saved.written, [])
     size = number = 0
     try:
         for record in records:
@@ -55,7 +55,7 @@ def batches(
             full = len(batch.records) >= records_max or size + size_bytes > BATCH_BYTES_MAX
             if batch.records and full:
                 yield batch._replace(digest=digest.hexdigest())
-                batch, size = Batch[Kind](number, []), 0
+                batch, size = Batch[RecordT](number, []), 0
             digest.update(record.identity)
             number += 1
             if number > saved.written:

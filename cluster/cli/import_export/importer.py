@@ -123,7 +123,8 @@ class Importer:
         self._keys_in_flight.difference_update(record.key for record in batch.records)
         self._done[batch.first] = batch.end, batch.digest
         while (reached := self._done.pop(self.progress.written, None)) is not None:
-            self.progress = replace(self.progress, written=reached[0], digest=reached[1])
+            end, digest = reached
+            self.progress = replace(self.progress, written=end, digest=digest)
         self._notify(len(batch.records))
         self._slots.release()
         self._batch_finished.unpark_all()

@@ -88,7 +88,7 @@ class Table:
             return None
         for index, cell in enumerate(cells):
             stripped = cell.strip()
-            if stripped != cell and f'"{cell.replace(chr(34), 2 * chr(34))}"' not in self._row:
+            if stripped != cell and _quoted(cell) not in self._row:
                 cells[index] = stripped
         return TableRow(line, cells)
 
@@ -128,6 +128,11 @@ def _header(lines: Iterator[str], needed: str, separator: str | None) -> tuple[i
     known = ", ".join(columns) or "none"
     missing = f'there is no column "{needed}" (the header has {known})'
     raise BadRecord(1, f"{missing}; --key-column names the one that is the key")
+
+
+def _quoted(cell: str) -> str:
+    """Return a cell as CSV writes it in quotes."""
+    return '"' + cell.replace('"', '""') + '"'
 
 
 def _cells(line: str, separator: str) -> list[str]:

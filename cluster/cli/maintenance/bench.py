@@ -32,9 +32,9 @@ from cluster.bench.workload import (
 )
 from cluster.cli.console.outcome import Failure
 from cluster.cli.console.output import Output
+from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.session import Cli
 from cluster.cli.framework.stop_signals import until_signal
-from cluster.cli.members.commands import probe_all
 from tremula.client import Client
 from tremula.client.connection.connector import Endpoint
 from tremula.errors import NoLeader, Rejected

@@ -17,9 +17,9 @@ import trio
 import typer
 
 from cluster.cli.console.output import Output
+from cluster.cli.framework.all_nodes import probe_all, request_all
 from cluster.cli.framework.own_grants import has_action
 from cluster.cli.framework.session import Cli
-from cluster.cli.members.commands import probe_all, request_all
 from cluster.core.node.installation import conflicts
 from cluster.core.security.certs import read_info
 from cluster.core.security.credentials import expiry_finding

@@ -10,9 +10,9 @@ import typer
 
 from cluster.cli.console.outcome import Exit, Failure, failure_of, report
 from cluster.cli.console.output import Output
+from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.patterns import check_pattern
 from cluster.cli.framework.session import Cli
-from cluster.cli.members.commands import probe_all
 from tremula.client import Client, Endpoint
 from tremula.errors import Forbidden, TremulaError
 from tremula.events.topics import did_you_mean

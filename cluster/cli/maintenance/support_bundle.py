@@ -15,10 +15,10 @@ import trio
 import typer
 
 from cluster.cli.console.outcome import Exit, Failure
+from cluster.cli.framework.all_nodes import PROBE_TIMEOUT_S
 from cluster.cli.framework.files import output_path
 from cluster.cli.framework.session import Cli
 from cluster.cli.maintenance.doctor import check_handlers, check_installation
-from cluster.cli.members.commands import PROBE_TIMEOUT_S
 from cluster.core.config import ConfigError, load
 from cluster.core.system.findings import Finding
 from cluster.core.system.private_files import open_private

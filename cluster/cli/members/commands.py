@@ -1,22 +1,19 @@
 """`cluster status | member ... | leader transfer`: membership and leadership."""
 
-from collections.abc import Sequence
 from typing import Annotated, Any
 
-import trio
 import typer
 
 from cluster.cli.console.output import cells_of
 from cluster.cli.console.quantities import seconds_option
+from cluster.cli.framework.all_nodes import probe_all
 from cluster.cli.framework.session import BreakGlass, Cli, Yes
 from cluster.cli.members.joining import Joining, request_health
 from cluster.core.system.findings import PAUSED
-from tremula.client import Endpoint
-from tremula.errors import Malformed, Overloaded, TremulaError
-from tremula.net.address import Address, parse_address
+from tremula.errors import Malformed
+from tremula.net.address import parse_address
 
 VOTERS_SAFE = 3  # fewer voters cannot survive a failure
-PROBE_TIMEOUT_S = 2.0  # a node that does not respond in this time is shown as unreachable
 # Column titles that fit in 80 characters, and the status field of each.
 COLUMNS = {
     "node": "node",
@@ -39,48 +36,6 @@ WaitOption = Annotated[
     ),
 ]
 WAIT_S = 30.0
-
-
-async def request_all(
-    cli: Cli, request: str, args: Sequence[Any] = (), *, timeout_ms: int | None = None
-) -> list[Any]:
-    """Send a request to all endpoints at once. Return each response, or its TremulaError.
-
-    `timeout_ms` is for a long request. A node must still respond to a ping promptly.
-    """
-    found: dict[Endpoint, Any] = {}
-
-    async def query(endpoint: Endpoint) -> None:
-        try:
-            async with cli.client(
-                [endpoint], timeout_s=min(PROBE_TIMEOUT_S, cli.timeout_s)
-            ) as client:
-                if timeout_ms is not None:
-                    await client.request("ping")
-                found[endpoint] = await client.request(request, args, timeout_ms=timeout_ms)
-        except TremulaError as error:
-            found[endpoint] = error
-
-    async with trio.open_nursery() as nursery:
-        for endpoint in cli.endpoints:
-            nursery.start_soon(query, endpoint)
-    return [found[endpoint] for endpoint in cli.endpoints]
-
-
-async def probe_all(cli: Cli) -> list[dict[str, Any]]:
-    """Return each node's status, or the error under the key `unreachable`.
-
-    A node that runs but has no room for the request also has the key `overloaded`.
-    """
-    responses = await request_all(cli, "status")
-    return [
-        {
-            "endpoint": str(Address(*endpoint)),
-            **({"unreachable": a.message()} if isinstance(a, TremulaError) else a),
-            **({"overloaded": True} if isinstance(a, Overloaded) else {}),
-        }
-        for endpoint, a in zip(cli.endpoints, responses, strict=True)
-    ]
 
 
 async def _status(cli: Cli) -> None:
@@ -247,15 +202,15 @@ async def _remove(
     """Remove a node from the cluster. It can rejoin only by being added again."""
     async with cli.client() as client:
         rows = await client.members()
-    left = [row[0] for row in rows if row[3] == "voter" and row[0] != name]
-    was_voter = [name, "voter"] in [[row[0], row[3]] for row in rows]
+    left = [row.name for row in rows if row.role == "voter" and row.name != name]
+    was_voter = any(row.name == name and row.role == "voter" for row in rows)
     if was_voter and 0 < len(left) < VOTERS_SAFE and cli.out.is_interactive and not yes:
         then = f"Only {' and '.join(left)} will vote, and the cluster will stop if one fails"
         if len(left) == 1:
             then = f"{left[0]} will be the only voter, and the data will not be replicated"
         typer.confirm(f"{then}. Remove {name}?", abort=True)
     async with cli.client() as client:
-        seen = [row[0] for row in rows]
+        seen = [row.name for row in rows]
         try:
             result = await client.request("member.remove", [name, seen])
         except Malformed:  # older nodes do not accept the expected member list

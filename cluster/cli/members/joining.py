@@ -67,7 +67,7 @@ class Joining:
             failure = failure_of(error)
             is_outage = failure is not None and failure.code != Exit.DEFINITE_ERROR
             if error.code in _TEMPORARY or (is_outage and self._has_waited):
-                return _Wait(error.message(), error.code == "member_lags")
+                return _Wait(error.message(), is_progress=error.code == "member_lags")
             raise
 
     async def _health(self) -> dict[str, Any]:
@@ -116,9 +116,9 @@ class Joining:
         if member["state"] == "snapshot":
             percent = member["snapshot_percent"]
             text = "preparing a snapshot" if percent is None else f"snapshot {percent} % sent"
-            return _Wait(text, True)
+            return _Wait(text, is_progress=True)
         if member["state"] != "healthy":
-            return _Wait(f"{member['lag_entries']} entries behind", True)
+            return _Wait(f"{member['lag_entries']} entries behind", is_progress=True)
         await self.client.request("member.promote", [self.name])
         self.steps.append("member.promote")
         return None
@@ -131,14 +131,17 @@ class Joining:
             return True
         topic = "hooks.cluster.membership_changed"
         page = await self.client.query_events(pattern=topic, limit=1, descending=True)
-        return [[*event.data[2:4]] for event in page.events] == [[self.name, "promoted"]]
+        if not page.events:
+            return False
+        member, change = page.events[0].data[2:4]
+        return (member, change) == (self.name, "promoted")
 
     async def _change(self, request: str, arguments: list[object], sentence: str) -> _Wait:
         await self.client.request(request, [self.name, *arguments])
         self.steps.append(request)
         if not self.out.as_json:
             self.out.line(sentence)
-        return _Wait(sentence, True)
+        return _Wait(sentence, is_progress=True)
 
 
 class OlderRelease(Failure):

@@ -85,7 +85,7 @@ async def _gateway(
     from cluster.core.config.gateway import Settings, origin_warnings, problems
     from cluster.core.node.standard_input import stop_at_eof
     from cluster.gateway import server as gateway_server
-    from cluster.gateway.routes.nodes import Nodes
+    from cluster.gateway.backend.nodes import Nodes
 
     try:
         for host in hosts or ():

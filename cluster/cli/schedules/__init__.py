@@ -11,11 +11,11 @@ import typer
 from cluster.cli.console.quantities import duration_option
 from cluster.cli.console.times import parse_time
 from cluster.cli.events.publish import content_type_of
+from cluster.cli.framework.all_nodes import request_all
 from cluster.cli.framework.files import value_bytes
 from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli
-from cluster.cli.members.commands import request_all
 from cluster.cli.schedules.crontab import import_crontab
 from cluster.cli.schedules.zones import check_zone
 from hooks import zone_data

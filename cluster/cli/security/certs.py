@@ -14,8 +14,8 @@ from cluster.cli.console.outcome import Exit, Failure
 from cluster.cli.console.output import Output
 from cluster.cli.console.times import show_time, wall_ms_of
 from cluster.cli.deployment.files import read_certificate_role
+from cluster.cli.framework.all_nodes import PROBE_TIMEOUT_S, request_all
 from cluster.cli.framework.session import Cli
-from cluster.cli.members.commands import PROBE_TIMEOUT_S, request_all
 from cluster.core.security import rotation
 from cluster.core.security.ca_directory import CaDirectory, CertificateFile, find_ca
 from cluster.core.security.certs import (

@@ -83,7 +83,8 @@ class ClusterStore(Store):
         ranges = [[*_bounds(query), None, None, False, LINEARIZABLE] for query in queries]
         pages = await self._client._request_all("range", ranges)
         revisions = {revision for _, _, revision in pages}
-        limits = self._limits.rendered_keys_max, self._limits.rendered_bytes_max
+        keys_max = self._limits.rendered_keys_max
+        bytes_max = self._limits.rendered_bytes_max
         if len(revisions) > 1 or any(more for _, more, _ in pages):
             try:
                 reads = [["range", *_bounds(query)] for query in queries]
@@ -92,8 +93,9 @@ class ClusterStore(Store):
                 raise RenderError(f"the keys cannot be read at one revision: {error}") from error
         view = {query: _rows(page) for query, page in zip(queries, pages, strict=True)}
         sizes = [len(value) for rows in view.values() for _, value in rows]
-        if any(page[1] for page in pages) or len(sizes) > limits[0] or sum(sizes) > limits[1]:
-            raise TooMuchData(queries, *limits)
+        is_incomplete = any(more for _, more, *_ in pages)
+        if is_incomplete or len(sizes) > keys_max or sum(sizes) > bytes_max:
+            raise TooMuchData(queries, keys_max, bytes_max)
         return view, min(revisions)
 
     async def _read_members(self) -> Rows:
@@ -128,4 +130,5 @@ def _bounds(query: Query) -> tuple[str, str | None]:
 
 
 def _rows(page: list[Any]) -> Rows:
-    return [(row[0], row[1]) for row in page[0]]
+    rows, *_ = page
+    return [(key, value) for key, value, *_ in rows]

@@ -17,6 +17,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from cluster.core.node.refusals import Limit
 from cluster.features.etcd.view import ClusterView
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import errors, health, maintenance
@@ -36,7 +37,6 @@ from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.unsupported import unsupported
 from cluster.gateway.listener.serving import hosting_clients
 from cluster.gateway.protocol.headers import ENDS_AT_EOF
-from cluster.gateway.routes.nodes import Nodes
 from tremula.errors import TremulaError, Unauthorized
 
 PEER: Final = "peer"

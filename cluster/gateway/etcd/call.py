@@ -15,7 +15,7 @@ from cluster.gateway.backend.callers import CallerLease, Certificate, GatewayCal
 from cluster.gateway.backend.service import Service
 from cluster.gateway.backend.trio_guest import SameThreadClient
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.errors import DEADLINE_EXCEEDED, NO_LEADER, STOPPED, Code, EtcdError
+from cluster.gateway.etcd.errors import DEADLINE_EXCEEDED, NO_LEADER, STOPPED, EtcdError, GrpcStatus
 from tremula.client.connection.call import ClientCall
 from tremula.errors import TremulaError
 from tremula.protocol import LOCAL
@@ -37,7 +37,7 @@ class Peer:
     streams: set[EtcdCall] = field(default_factory=set)
     is_gone: bool = False
 
-    def end_streams(self, reason: tuple[Code, str]) -> None:
+    def end_streams(self, reason: GrpcStatus) -> None:
         """Fail the open streams. NO_LEADER affects only those that asked for a leader."""
         self.is_gone |= reason == STOPPED
         for call in self.streams:
@@ -51,7 +51,7 @@ class EtcdCall:
     caller: GatewayCaller
     client: SameThreadClient
     scope: asyncio.Timeout | None = None  # in which the handler of a stream runs
-    end_reason: tuple[Code, str] | None = None
+    end_reason: GrpcStatus | None = None
     requires_leader = False
     reserved_bytes = 0
     deadline = inf  # the caller's own, in `monotonic` time
@@ -91,7 +91,7 @@ class EtcdCall:
         finally:
             read.cancel()
 
-    def end(self, reason: tuple[Code, str] = STOPPED) -> None:
+    def end(self, reason: GrpcStatus = STOPPED) -> None:
         """Cancel the handler of a stream, and fail it. A unary call sends no more requests."""
         if self.end_reason is None:
             self.end_reason = reason

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from tremula.errors import LimitExceeded, OutcomeUnknown, TremulaError
 
@@ -37,8 +37,15 @@ class EtcdError(Exception):
     text: str
 
 
-def _error(code: Code, text: str) -> tuple[Code, str]:
-    return code, f"etcdserver: {text}"
+class GrpcStatus(NamedTuple):
+    """The arguments of an `EtcdError`, as a constant."""
+
+    code: Code
+    text: str
+
+
+def _error(code: Code, text: str) -> GrpcStatus:
+    return GrpcStatus(code, f"etcdserver: {text}")
 
 
 EMPTY_KEY: Final = _error(Code.INVALID_ARGUMENT, "key is not provided")
@@ -67,7 +74,7 @@ NO_LEADER: Final = _error(Code.UNAVAILABLE, "no leader")
 LEADER_CHANGED: Final = _error(Code.UNAVAILABLE, "leader changed")
 STOPPED: Final = _error(Code.UNAVAILABLE, "server stopped")
 TIMED_OUT: Final = _error(Code.UNAVAILABLE, "request timed out")
-DEADLINE_EXCEEDED: Final = Code.DEADLINE_EXCEEDED, "context deadline exceeded"
+DEADLINE_EXCEEDED: Final = GrpcStatus(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 _EQUIVALENTS: Final = {
     "empty_key": EMPTY_KEY,

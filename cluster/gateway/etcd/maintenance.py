@@ -41,7 +41,7 @@ async def member_list(call: EtcdCall, request: pb.Message) -> pb.Message:
 async def status(call: EtcdCall, request: pb.Message) -> pb.Message:
     state, view = await call.request("etcd.status", [LOCAL]), call.view
     leader = view.members.get(view.leader or "")
-    errors = [] if leader else [NO_LEADER[1]]
+    errors = [] if leader else [NO_LEADER.text]
     errors += [f"memberID:{each} alarm:NOSPACE " for each in _out_of_space(view)]
     roles = {member.id: member.role for member in view.members.values()}
     return pb.StatusResponse(

@@ -18,6 +18,7 @@ from jh2.hyperframe.frame import GoAwayFrame, SettingsFrame
 from cluster.core.config.etcd import EtcdSettings
 from cluster.features.etcd.view import ClusterView
 from cluster.gateway.backend.callers import Callers
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.etcd import errors
 from cluster.gateway.etcd.app import PEER, Application
@@ -32,7 +33,6 @@ from cluster.gateway.listener.connections import (
     protocols,
 )
 from cluster.gateway.listener.serving import Heartbeat, run_server
-from cluster.gateway.routes.nodes import Nodes
 from tremula.net.channel import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
 from tremula.net.identity import key_id_of
 from tremula.net.reloading import Reloader

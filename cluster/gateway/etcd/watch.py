@@ -36,7 +36,7 @@ _FIELD_BYTES, _HEADER_BYTES = 4, 64  # at most, around an event and around all e
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _TOO_SLOW: Final = "tremula: the watcher does not read its events; resume after the last one"
-_FORBIDDEN: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
+_FORBIDDEN: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED.text}"
 _BACKLOG: Final = WatchBacklog()
 
 
@@ -113,7 +113,7 @@ class _Session:
 
     async def _create(self, request: pb.Message) -> None:
         if request.start_revision < 0:
-            reason: str | None = COMPACTED[1]
+            reason: str | None = COMPACTED.text
         elif request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             reason = _EMPTY_RANGE
         elif request.watch_id and self._is_in_use(request.watch_id):

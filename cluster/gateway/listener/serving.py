@@ -18,11 +18,11 @@ from cluster.core.net import descriptors
 from cluster.core.net.network import listen
 from cluster.core.node.refusals import Limit
 from cluster.core.system.findings import Finding
+from cluster.gateway.backend.nodes import Nodes
 from cluster.gateway.backend.service import Service
 from cluster.gateway.backend.trio_guest import guest
 from cluster.gateway.listener.certificate import ReloadingCertificate
 from cluster.gateway.listener.connections import Loop
-from cluster.gateway.routes.nodes import Nodes
 
 Heartbeat: TypeAlias = Callable[[int, list[Finding]], None]
 """Takes the number of new faults, and the limits that were reached recently."""
@@ -86,8 +86,9 @@ async def run_server(
     with suppress(OSError, ValueError):  # each connection needs a file descriptor
         descriptors.raise_limit()
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # its info lines contain full URLs
+    http_protocol, websocket_protocol = protocols
     config = uvicorn.Config(
-        app, http=protocols[0], ws=protocols[1], lifespan="on", log_config=None,
+        app, http=http_protocol, ws=websocket_protocol, lifespan="on", log_config=None,
         access_log=False, server_header=False,
         timeout_keep_alive=settings.limits.idle_ms_max // 1000,
         timeout_graceful_shutdown=STOP_TIMEOUT_S,

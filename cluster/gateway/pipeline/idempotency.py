@@ -34,7 +34,7 @@ async def respond_once(
     """Handle a request whose header has the value `given`."""
     key, plain_client = _parse(given), call.client
     context = await call.decode(_context, route, call)
-    call.client, call.has_key = plain_client._with_key(key, context), True
+    call.client, call.has_idempotency_key = plain_client._with_key(key, context), True
     try:
         return await handle()
     except RetryRefused as error:
@@ -50,7 +50,7 @@ async def respond_once(
             "this route supports Idempotency-Key once all members of the cluster are upgraded; "
             "finish the upgrade, or remove the header"
         )
-    call.client, call.has_key = plain_client, False
+    call.client, call.has_idempotency_key = plain_client, False
     return await handle()
 
 

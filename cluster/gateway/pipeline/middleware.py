@@ -120,8 +120,9 @@ class Middleware:
         """
         if request.scope["path"] in self._webhook_paths:
             return None
-        host = (header(request, b"host") or "").rpartition(":")
-        name = (host[0] if host[1] and host[2].isdigit() else "".join(host)).strip("[]").lower()
+        host = header(request, b"host") or ""
+        without_port, colon, port = host.rpartition(":")
+        name = (without_port if colon and port.isdigit() else host).strip("[]").lower()
         if not self._settings.is_host(name):
             detail = f'this API is not served under the name "{name}"; see hosts'
             return problems.problem(HTTPStatus.MISDIRECTED_REQUEST, detail)

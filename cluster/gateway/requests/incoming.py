@@ -26,8 +26,8 @@ class IncomingRequest:
         """Wait for the complete body, and check it against its headers and the limits. Hot path."""
         scope = self.request.scope
         headers = headers_of(scope)
-        is_plain = content.CONTENT_HEADERS.isdisjoint(headers)
-        if not is_plain:
+        needs_checks = not content.CONTENT_HEADERS.isdisjoint(headers)
+        if needs_checks:
             content.check_headers(headers)
         if COMPLETE not in scope:
             body = await self._wait(headers)
@@ -35,7 +35,7 @@ class IncomingRequest:
             body = b""
         else:
             body = await self._receive()
-        if not is_plain:
+        if needs_checks:
             content.check_body(body, headers, scope.get(TRAILERS, ()))
         return body
 

@@ -43,7 +43,7 @@ class RouteCall(IncomingRequest):
         self.client = caller.client
         if reason := headers_of(request.scope).get(BREAK_GLASS):
             self.client = caller.client.breaking_glass(_text_of(reason))
-        self.has_key = False  # `client` sends mutations with an idempotency key
+        self.has_idempotency_key = False  # `client` sends mutations with an idempotency key
         self.path: Mapping[str, str] = request.path_params
         if "%" in request.scope["path"]:
             self.path = {name: unquote(value) for name, value in self.path.items()}
@@ -106,7 +106,7 @@ class RouteCall(IncomingRequest):
 
     async def keep_for_retries(self, value: Any) -> Any:
         """Store a part of the response that was read after the mutation. A retry gets the first."""
-        if self.has_key:
+        if self.has_idempotency_key:
             with suppress(TremulaError):  # the mutation is committed, so this must not refuse it
                 if first := await self.send_request("idempotency.attach", value):
                     return first[0]

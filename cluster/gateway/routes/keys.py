@@ -26,6 +26,8 @@ ETAGS_MAX: Final = 32
 """The revisions that a precondition of a write may list. Each can cost an attempt."""
 ABSENT: Final = 0
 """The revision of a key that does not exist."""
+_VALUE: Final = 1  # positions in the row of a key
+_MOD_REVISION: Final = 3
 _REVISION: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 
 
@@ -43,7 +45,7 @@ async def read(call: RouteCall) -> Response:
     row = await call.send_request("get", key, call.level)
     if row is None:
         return problem(HTTPStatus.NOT_FOUND, f'there is no key "{key}"', kind="unknown_key")
-    value, revision = row[1], row[3]
+    value, revision = row[_VALUE], row[_MOD_REVISION]
     headers = {"ETag": f'"{revision}"', "Vary": "Accept"}
     if (status := read_status(call.request, str(revision))) is not None:
         if status is HTTPStatus.NOT_MODIFIED:
@@ -83,7 +85,7 @@ async def increment(call: RouteCall) -> Response:
     key, amount = call.fields["key"], call.fields.get("amount")
     expiry = arguments_of("increment", call.fields)[2:]
     row = await call.send_request("increment", key, amount, *expiry)
-    return json_response({"value": int(row[1]), "revision": row[3]})
+    return json_response({"value": int(row[_VALUE]), "revision": row[_MOD_REVISION]})
 
 
 async def transact(call: RouteCall) -> Response:
@@ -91,7 +93,7 @@ async def transact(call: RouteCall) -> Response:
     compares, then, otherwise = await call.decode(_txn_arguments, call.fields)
     succeeded, results = await call.send_request("txn", compares, then, otherwise)
     results = [
-        int(result[1]) if item[0] == "increment" else result
+        int(result[_VALUE]) if item[0] == "increment" else result
         for item, result in zip(then if succeeded else otherwise, results, strict=True)
     ]
     return json_response({"succeeded": succeeded, "results": results})
@@ -169,7 +171,9 @@ async def _change(
         change = [name, key, *arguments, None, *last]
         # A failure must be a rejection, like that of a plain write, to leave an idempotency key
         # unused.
-        otherwise = [[name, key, *arguments, INTEGER_MAX, *last]] if call.has_key else []
+        otherwise = (
+            [[name, key, *arguments, INTEGER_MAX, *last]] if call.has_idempotency_key else []
+        )
         succeeded, results = await call.send_request("txn", compares, [change], otherwise)
         if not succeeded:
             raise _mismatch(key)
@@ -207,7 +211,7 @@ async def _explain_mismatch(call: RouteCall, key: str, error: Rejected) -> Respo
         row = await call.send_request("get", key, call.level)
     except TremulaError:  # the caller may not read the key, for example
         raise error from None
-    return _precondition_failed(error, ABSENT if row is None else row[3])
+    return _precondition_failed(error, ABSENT if row is None else row[_MOD_REVISION])
 
 
 def _precondition_failed(error: Rejected, revision: int) -> Response:

@@ -50,7 +50,10 @@ class KeyChanges:
             return _SUPERSEDED
         for item in partition.open.values():
             change = self._handled.get(item) or _change_of(item)
-            if change and change[1] == failed.key and change[2] > failed.original_revision:
+            if change is None:
+                continue
+            _, key, changed_at = change
+            if key == failed.key and changed_at > failed.original_revision:
                 return _SUPERSEDED
         return None
 
@@ -68,10 +71,11 @@ class KeyChanges:
         batched = {revision for item in items if item.effects for revision in item.others}
         reported: dict[int, list[HandledChange]] = {}
         for item, change in changes.items():
-            if change[1] in keys or item.key in failed:
+            _, key, _ = change
+            if key in keys or item.key in failed:
                 reported.setdefault(item.partition.number, []).append(change)
             if item.effects or item.revision in batched:
-                keys.add(change[1])
+                keys.add(key)
         return reported
 
 

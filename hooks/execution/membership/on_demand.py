@@ -38,6 +38,11 @@ BURST_CHECKPOINT_FACTOR: Final = 15
 deliveries get CPU time first."""
 SHARED_AFTER_EVENTS: Final = 32  # sharing a group costs about as much as this many deliveries
 SWEEPS_PER_IDLE_TIME: Final = 5
+HOST_STARTED_FROM_WEBHOOKS: Final = 5_000
+"""With so many webhooks, the handler host starts before the first event needs it. Its memory is
+then at most 7 kB per webhook, and a large fan-out does not wait for it."""
+HOST_STARTED_FROM_SHARING: Final = 500
+"""It also starts once so many webhooks repeat the pattern of another, and thus wake together."""
 
 
 @dataclass(slots=True)
@@ -245,6 +250,12 @@ class OnDemandLanes:
         node = NodeInfo(name=self._port.node, labels={}, is_leader=False)
         placed = placement_of(handler, ActiveConfig(registered=registered, publish_topics=()), node)
         return placed if placed.is_member and placed.group == group_name(webhook.id) else None
+
+
+def expects_large_fan_out(port: ClusterPort) -> bool:
+    """Return whether so many webhooks may wake together that their process should start early."""
+    count, patterns = sleeping.count(port.connection), sleeping.count_patterns(port.connection)
+    return count >= HOST_STARTED_FROM_WEBHOOKS or count - patterns >= HOST_STARTED_FROM_SHARING
 
 
 def _needs_member(status: SleepStatus | None, may_share: bool) -> bool:

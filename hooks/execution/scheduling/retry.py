@@ -62,7 +62,7 @@ def gives_up(
     now_ms: int,
 ) -> bool:
     """Return whether the attempt that has just failed was the event's last."""
-    if definition.keys is not None:  # the cluster retries its keys, but only with its own delays
+    if _is_hook_on_keys(definition):  # the cluster retries its keys, but only with its own delays
         return outcome.retry_in_ms is None
     failing_ms = 0 if retries.retry_for_ms is None else times.on_failure(item, now_ms)
     return retries.is_last(item.attempt, failing_ms)
@@ -70,16 +70,20 @@ def gives_up(
 
 def blocks(definition: HandlerDefinition) -> bool:
     """Return whether the service keeps retrying an event after its last attempt."""
-    return definition.on_failure is OnFailure.BLOCK and definition.keys is None
+    return definition.on_failure is OnFailure.BLOCK and not _is_hook_on_keys(definition)
 
 
 def record_failure(item: Item, definition: HandlerDefinition, error: str) -> None:
     """Prepare an event whose last attempt has failed for its checkpoint."""
     item.error = error
-    item.skipped = definition.on_failure is OnFailure.SKIP or definition.keys is not None
+    item.skipped = definition.on_failure is OnFailure.SKIP or _is_hook_on_keys(definition)
     item.skipped |= item.is_call  # its caller gets the error
-    if definition.keys is not None and not item.retry:
+    if _is_hook_on_keys(definition) and not item.retry:
         drop_later_changes(item)
+
+
+def _is_hook_on_keys(definition: HandlerDefinition) -> bool:
+    return definition.keys is not None
 
 
 def drop_later_changes(item: Item) -> None:

@@ -44,14 +44,14 @@ def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool)
     A key's later events come before further keys, which could run in other slots. `with_traces` is
     `Runner.reads_traceparents`.
     """
-    is_plain = partial(_is_plain, with_traces)
+    fits_series = partial(_fits_series, with_traces)
     by_key: list[list[Item]] = []
     events_left, bytes_left = count_max + 1, SERIES_BYTES_MAX
     first: Item | None = head
     while first is not None:
         taken = []
         queue = first.partition.queues[first.key]
-        for item in takewhile(is_plain, islice(queue, events_left)):
+        for item in takewhile(fits_series, islice(queue, events_left)):
             bytes_left -= item.size_bytes
             if bytes_left < 0:
                 break
@@ -73,7 +73,7 @@ def _next_ready(ready: deque[Item]) -> Item | None:
     return ready[0] if ready and not ready[0].was_returned else None
 
 
-def _is_plain(with_traces: bool, item: Item) -> bool:
+def _fits_series(with_traces: bool, item: Item) -> bool:
     """Return whether an attempt needs nothing but its event and its fencing token."""
     assert item.delivery is not None
     traceparent = item.delivery.event.traceparent

@@ -172,9 +172,9 @@ class StartQueue:
             heappop(self._timers)
         due_ms = self._timers[0][0] if self._timers else None
         if self.shaping is not None and self.ready:
-            closed = self.shaping.handler_hold(now_ms)
-            if closed is not None and closed[1] is not None:
-                due_ms = closed[1] if due_ms is None else min(due_ms, closed[1])
+            _, held_until_ms = self.shaping.handler_hold(now_ms) or (None, None)
+            if held_until_ms is not None:
+                due_ms = held_until_ms if due_ms is None else min(due_ms, held_until_ms)
         if self.recheck_ms > now_ms:
             due_ms = self.recheck_ms if due_ms is None else min(due_ms, self.recheck_ms)
         # One turn reads only one slice, and checks only some of the blocked events.
@@ -185,8 +185,8 @@ class StartQueue:
 
     def handler_hold(self, now_ms: int) -> HoldReason | None:
         """Return why the whole handler is held on this node, or None."""
-        closed = None if self.shaping is None else self.shaping.handler_hold(now_ms)
-        return None if closed is None else closed[0]
+        hold = None if self.shaping is None else self.shaping.handler_hold(now_ms)
+        return None if hold is None else hold[0]
 
     def take(self, now_ms: int, blocked: Blocked | None) -> Sequence[Item]:
         """Return the events for the next attempt, marked as running. Hot path."""
@@ -230,8 +230,8 @@ class StartQueue:
             if item.failure is not None:  # the handler will not run, so shaping does not apply
                 ready.popleft()
                 return self._start([item])
-            if shaped is not None and (closed := shaped.handler_hold(now_ms)) is not None:
-                self._count_wait(*closed)
+            if shaped is not None and (hold := shaped.handler_hold(now_ms)) is not None:
+                self._count_wait(*hold)
                 return ()
             ready.popleft()
             if self._is_held(item, now_ms, blocked):

@@ -34,7 +34,7 @@ class EtcdSource:
         try:
             response = await self._send("Auth/Authenticate", **self._credentials)
         except CallFailed as error:
-            if error.code != AUTH_NOT_ENABLED[0]:
+            if error.code != AUTH_NOT_ENABLED.code:
                 raise
         else:
             self._metadata = {"token": response.token}

@@ -408,8 +408,7 @@ class QueueMember(Consumer):
                 cancelling.set()
 
     async def learn_grace(self, job_id: int) -> None:
-        """Find out when the lease of a cancelled job ends, which the cancelling client has chosen.
-        """
+        """Find out when the lease of a cancelled job ends, which the cancelling client has chosen."""
         delivery = next((each for each in self.in_flight if each.revision == job_id), None)
         if delivery is None:
             return
