@@ -10,7 +10,8 @@ def main() -> None:
     """Run the command line. This is the entry point of both scripts."""
     handle_sigterm_as_init()
     for name in ("stdout", "stderr"):
-        if getattr(sys, name) is None:  # It is closed, and stays so for a command that we run.
+        # The stream is closed. Discard our own output; a child process still finds it closed.
+        if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115 - until the exit
     if not sys.stdout.isatty():  # files and pipes get UTF-8 in any locale
         sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]

@@ -109,7 +109,7 @@ def _report_alive(faults: int, findings: list[Finding]) -> None:
 
 
 def _write_output(**message: object) -> None:
-    """A pipe takes a line of up to 4 KiB whole or not at all."""
+    """Send one line to the node. A pipe takes a line of up to 4 KiB whole or not at all."""
     with suppress(OSError):  # a stopped node does not read, and a dead one never will
         os.write(_OUTPUT, f"{json.dumps(message)}\n".encode())
 

@@ -144,6 +144,7 @@ async def _respond(route: Route, validator: RouteValidator, call: RouteCall) -> 
 
 
 async def _handle(route: Route, call: RouteCall) -> Response:
+    """Call the route's function, or send the request that the route names."""
     if not isinstance(route.handler, str):
         return await route.handler(call)
     texts = {**call.query, **call.path}

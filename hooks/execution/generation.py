@@ -2,6 +2,9 @@
 
 A node runs one generation at a time, except that the old and the new one overlap during a reload
 (see `runtime`). This module only wires the components together.
+
+A *runner* executes the attempts of one type of handler. The *handler host* is the runner for Python
+functions and webhooks, which it runs in child processes.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -85,7 +88,7 @@ class Generation:
         self.runners: Mapping[HandlerType, Runner] = {}  # set by `serve`
         self.problems: tuple[LoadProblem, ...] = ()  # what this node could not load
         self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
-        self.queues: list[str] | None = None  # of its handlers, once all have loaded
+        self.queues: list[str] | None = None  # the job queues of its handlers, once all have loaded
         self._may_serve, self._serving = trio.Event(), trio.Event()
         self._is_last = False  # the node is stopping
         self._env = env

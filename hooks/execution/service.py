@@ -1,14 +1,17 @@
 """A node's hook service, which reads events, runs handlers and checkpoints their progress.
 
 Each handler has a *lane* on this node: its group membership, its checkpoint progress and its
-*work*, the events that it has read and not finished. Its *placement* says whether it runs here.
+*work*, the events that it has read and not finished. Its *placement* says whether it runs here. A
+lane is *resident*, unless it belongs to a webhook and exists only while that has events.
 
-The service does the I/O. The decisions are made by `roster` (placements), `work` (what to read and
-start), `progress` (checkpoints) and the replicated consumer groups (who owns each partition). It
-guarantees the following:
+One loop (`_serve`) drives everything. Each *turn* first applies the changes of the cluster. It then
+visits the lanes on the *agenda*, which are those that have something to do: it reads events for
+them, starts attempts, and sends checkpoints. The subfolders make the decisions (see README.md).
+
+The service guarantees the following:
 
 - A partition's events are handled on one node at a time, at least once, and in order per key.
-  Ownership is a lease (`session`) with a fencing token, and `work` keeps the order.
+  Ownership is a lease (`session`) with a fencing token, and the work keeps the order.
 - No event is dropped. At any limit, reading stops and events wait in the log on disk.
 - After a crash, the events that were running run again, plus at most `unsettled_events_max` per
   handler and node. After `stop`, a reload or a handover, nothing runs again.
@@ -85,15 +88,15 @@ class HookService:
         self.port = port
         self._own_handlers, own_names = tuple(handlers), {handler.name for handler in handlers}
         self.webhooks = StoredWebhookHandlers(port, limits, own_names, is_enabled=sends_webhooks)
-        self._name_problems: dict[str, str] = {}  # not keyed by name, which would mean the webhook
+        self._name_problems: dict[str, str] = {}  # for handlers whose name is already taken
         self.handlers = self._collect_handlers()  # without the webhooks that run on demand
         self.member = f"{port.node}/{boot_id}"
         self.runners = runners  # `hooks.test` uses them for dry runs
         self.limits = limits
         self.history: History = predecessor.history if predecessor else history or History(limits)
-        # Those of the node's workers (hooks/workers/service.py), which a reload does not affect.
+        # The services that run hooks in connected workers (hooks/workers/). They survive a reload.
         self.worker_services: list[HookService] = predecessor.worker_services if predecessor else []
-        self._flush_until_ms = 0
+        self._flush_until_ms = 0  # until then, checkpoints are sent at once (see `note_erasure`)
         problems = {**missing_types(self.handlers, runners), **(load_problems or {})}
         self.registrar = self._registrar_class(
             port,
@@ -129,15 +132,13 @@ class HookService:
         )  # fmt: skip
         self._after_rules = Predecessors(port.node, self._decide_awaited)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
-        self._blocked: dict[str, Blocked] = {}
-        self._placed_for: tuple[object, ...] | None = (
-            None  # the cluster state at the last placement
-        )
+        self._blocked: dict[str, Blocked] = {}  # by handler: whether `after` delays an event
+        self._placed_for: tuple[object, ...] | None = None  # the cluster state of the placements
         self._assignments_version = -1
         self._may_start = False  # whether the last turn could start attempts
         self._poll_due_ms = 0
         self._needs_poll = True  # an entry was applied since the last `_poll_cluster`
-        self._stopping = self._flushing = False
+        self._stopping = self._flushing = False  # flushing: the last checkpoints are being sent
         self.has_left = False  # stopped, and the cluster has confirmed that it left its groups
         self._idle = trio.Event()  # stopping, and no attempt is running
         self._checkpointed = trio.Event()  # idle, and everything is checkpointed
@@ -167,6 +168,7 @@ class HookService:
         return self._filters.decide(handler, delivery)
 
     def _decide_awaited(self, handler: HandlerDefinition, delivery: Delivery) -> Decision | None:
+        """Evaluate the filter of a handler that another one names in `after`."""
         shown = self.port.filter_view(handler.name, delivery)
         if shown is None:
             return Decision(RoutingVerdict.MATCH)
@@ -504,8 +506,11 @@ class HookService:
         }
 
     def note_erasure(self, revision: int) -> None:
-        """Stop using values that were erased up to `revision`. Checkpoint what may quote them at
-        once, because the erasure looks for that only once more."""
+        """Stop using values that an operator has erased, up to `revision`.
+
+        Errors in memory may quote them. The erasure scans the stored state once more after a pause,
+        so checkpoints are sent at once for a while, to arrive before that scan.
+        """
         for service in self.worker_services:
             service.note_erasure(revision)
         self.history.note_erasure(revision)

@@ -36,7 +36,8 @@ PassphraseFile = Annotated[
 def load_passphrase(file: Path | None, *, is_new: bool = False) -> bytes | None:
     """Return the passphrase from a file or the environment, or None if there is none.
 
-    For an existing backup it is unconverted, because `archive.verify` tries several readings.
+    For an existing backup, return the raw bytes: `archive.verify` tries several ways to decode
+    them.
     """
     if file is not None:
         content = archive.read_passphrase_file(file)

@@ -10,7 +10,7 @@ from typing import Any, Final
 import trio
 
 POLL_INTERVAL_S: Final = 0.1
-_FIELD: Final = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S+)')
+_FIELD: Final = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S+)')  # name=value or name="a value"
 _NOT_SHOWN: Final = ("at", "level", "node", "term", "host", "traceback")
 
 

@@ -224,7 +224,7 @@ def prepare(
 
 
 def _node_names(data: Path, *, single: bool, fresh: bool) -> tuple[str, ...]:
-    """An existing cluster keeps its size."""
+    """Return the names of the nodes to run. An existing cluster keeps its size."""
     existing = () if fresh else tuple(name for name in NAMES if (data / name).is_dir())
     if single and len(existing) > 1:
         hint = "Delete it with --fresh, or choose another directory with --data."

@@ -1,4 +1,9 @@
-"""The options and the error handling that commands share."""
+"""The options and the error handling that commands share.
+
+A command is a plain function, such as `async def _get(cli: Cli, key: Key)`. Typer builds flags from
+a function's signature, so `add_command` wraps it in one that also has the shared options. The
+wrapper turns those into a `Cli`, runs the function under trio, and converts errors to exit codes.
+"""
 
 import errno
 import inspect

@@ -1,4 +1,9 @@
-"""`cluster dlq ...`: inspect, edit, redrive and purge dead letters."""
+"""`cluster dlq ...`: inspect, edit, redrive and purge dead letters.
+
+A *dead letter* is an event that a consumer group has given up on. To *redrive* it is to deliver it
+again. The change of a key is *superseded* if the group has since handled a newer change of that
+key.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ COLUMNS = (
     "revision", "topic", "key", "original", "attempts", "redrives", "died", "error",
 )  # fmt: skip
 LIST_DEFAULT = 100
-_NUMBER = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
+_NUMBER = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")  # a decimal or hexadecimal number
 DEAD_LETTERS_PER_REQUEST = 100  # dead letters per redrive or purge request
 
 GroupArgument = Annotated[str, typer.Argument(help="Name of a consumer group, handler or queue.")]

@@ -139,7 +139,8 @@ async def check_retained(
         return
     first, last = position
     wanted = pattern or (await client.group(group).describe())["pattern"]
-    # A time may refer to the previous event; all that can be known is whether that one is gone.
+    # A time was resolved to the first event that is left. If retention has removed the event before
+    # that one, it may have been in the range too.
     requested = first if start.isdigit() else max(1, first - 1)
     try:
         kept = await client.request("events.kept", [requested, wanted])

@@ -134,7 +134,7 @@ async def _metrics(
     handlers = sum_metrics(reached)
     rare = [name for name in RARE_COLUMNS if any(handler[name] for handler in handlers)]
     columns = (*METRICS_COLUMNS, *rare)
-    # These are not part of `failures`, which must not be the only one that fits on a terminal.
+    # `failures` does not include these, so a narrow terminal must show them too.
     failed = [name for name in OTHER_FAILURES if any(handler[name] for handler in handlers)]
     cli.out.show_table(
         {"handlers": handlers, "nodes_asked": len(cli.endpoints), "nodes_answered": len(reached)},
@@ -216,6 +216,7 @@ def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_shared_names(settings: dict[str, Any]) -> dict[str, Any]:
+    """Rename settings to the names that hooks share with jobs, such as `max_attempts`."""
     shown = {shared_name(key): value for key, value in settings.items()}
     if "max_attempts" in shown:
         shown["max_attempts"] += MAX_ATTEMPTS.offset

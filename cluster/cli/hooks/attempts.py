@@ -15,7 +15,7 @@ ATTEMPT_COLUMNS = ("started", "node", "revision", "events", "attempt", "outcome"
 
 
 def function_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
-    """Return the further column of a table that has rows of a `HookGroup`."""
+    """Return the column `function` if a row belongs to a handler with several functions."""
     return ("function",) if any("function" in each for each in rows) else ()
 
 

@@ -4,6 +4,10 @@
     {"header": {...}, "kvs": [{"key": "L2E=", "value": "MQ==", "lease": 7}], "count": 1}
 
 Both can be of any size, and etcdctl writes a single line, so they are read one key at a time.
+
+Both encode values in base64, while our own records have plain values under the same field names.
+`detect` tells them apart by the start of the file, and `ExportReader` converts an export to
+records.
 """
 
 import base64
@@ -29,6 +33,7 @@ _AMBIGUOUS: Final = (
     "has a value that looks like base64; pass --format consul to decode the values, or "
     "--format ndjson to store them as they are"
 )
+# Fields that reveal the source of a file. None stands for our own `kv list --json`.
 _MARKERS: Final = {
     **dict.fromkeys(("flags", "namespace", "partition"), CONSUL),
     **dict.fromkeys(("header", "kvs"), ETCD),
@@ -79,8 +84,11 @@ def detect(chunks: Iterator[str], warn: Callable[[str], None]) -> tuple[str | No
 
 
 def _source(text: TextCursor) -> tuple[str | None, int | None]:
-    """Look for a field that our own records must not have, for as long as the values could be
-    base64. Return the source, or the line of an encoded value if the source remains ambiguous."""
+    """Return the source of a file, and the line of a value that leaves the source ambiguous.
+
+    This reads records until a field reveals the source, or a value is not base64. Both results are
+    None for our own records.
+    """
     encoded_line = None
     with suppress(BadRecord):  # the parser of the other formats reports it
         separate = islice(iter(text.peek, ""), _SAMPLE_RECORDS_MAX)
@@ -94,7 +102,7 @@ def _source(text: TextCursor) -> tuple[str | None, int | None]:
             if value is not None and _decoded(value) is None:
                 return None, None
             if "mod_revision" in fields and _looks_encoded(fields.get("key")):
-                return ETCD, None  # only its `kvs`
+                return ETCD, None  # the items of `kvs`, without the response around them
             if not fields.keys() <= _FIELDS[CONSUL]:
                 return None, None
             if encoded_line is None and _looks_encoded(value):
@@ -110,8 +118,10 @@ def _decoded(text: object) -> bytes | None:
 
 
 def _looks_encoded(text: Any) -> bool:
-    """Tell base64 from words such as "true", which also decode, but neither to text nor with
-    padding."""
+    """Return whether a string is base64 that has padding, or decodes to printable text.
+
+    That excludes words such as "true", which are valid base64 by chance.
+    """
     if not (data := _decoded(text)):
         return False
     words = "".join(data.decode(errors="surrogateescape").split())

@@ -1,4 +1,9 @@
-"""`cluster import etcd`: copy the keys and leases of a running etcd."""
+"""`cluster import etcd`: copy the keys and leases of a running etcd.
+
+The import reads etcd at one revision into a temporary snapshot (`_read`), checks that against the
+cluster's keys (`_compare`), and writes it (`_write`). It then checks that etcd has not changed
+meanwhile. A second run skips the keys that the first one has written.
+"""
 
 import os
 import ssl

@@ -3,6 +3,9 @@
 Each batch is one request with one (client_id, request_seq), so the client can safely retry it.
 Batches that share a key are never in flight together, so the last record for a key in the file
 wins.
+
+Two positions let an interrupted import resume (`progress.py`). All records before `written` are
+stored. Those from there to `sent` may be stored, so the next run compares them with the cluster.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -1,4 +1,9 @@
-"""Progress tracking and error handling shared by `kv import` and `event import`."""
+"""Progress tracking and error handling shared by `kv import` and `event import`.
+
+`Import.run` opens the file, loads the progress of an earlier run (`progress.py`), and calls the
+command's importer. A file that was imported completely is skipped if it is unchanged, continued if
+it has grown, and imported again if its first records have changed. A pipe cannot be resumed.
+"""
 
 import tempfile
 import time
@@ -45,7 +50,7 @@ class ImportContext(NamedTuple):
     text: Iterator[str]
     progress: state.ImportProgress
     save: Callable[[state.ImportProgress], None]
-    notify: Callable[[int], None]
+    notify: Callable[[int], None]  # advances the progress bar by a number of records
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -88,6 +88,7 @@ class Table:
             return None
         for index, cell in enumerate(cells):
             stripped = cell.strip()
+            # The reader does not say whether a cell was quoted, so look for it in the row's text.
             if stripped != cell and _quoted(cell) not in self._row:
                 cells[index] = stripped
         return TableRow(line, cells)
@@ -98,6 +99,7 @@ class Table:
         # Atomic groups, because Python 3.11.2 (Debian 12) matches possessive groups incorrectly.
         quoted = ' *+"(?>(?:[^"]+|"")*)"'
         cell = f'(?:{quoted}| *+(?!")[^{separator}]*+)'
+        # Skip the valid cells, and capture the text between a quoted cell and its separator.
         found = re.match(f"(?>(?:{cell}{separator})*){quoted}([^{separator}\r\n]+)", self._row)
         if found is None:
             return str(error)

@@ -243,6 +243,7 @@ def _reader(
     value_column: str | None,
     separator: str | None,
 ) -> Callable[[Iterator[str]], Iterator[Record]]:
+    """Return the parser that the options or the file's suffix select."""
     if separator is not None:
         separator = SEPARATORS.get(separator, separator)
         if len(separator) != 1 or separator in '"\r\n':

@@ -390,7 +390,8 @@ def _with_filters(command: Command, **switches: object) -> Command:
 
 def _row(job: dict[str, Any]) -> list[object]:
     starts = job["due_ms"]
-    state = "waiting" if job["state"] == "scheduled" and starts is None else job["state"]  # a run
+    # A scheduled job without a due time is a workflow run that waits for something.
+    state = "waiting" if job["state"] == "scheduled" and starts is None else job["state"]
     return [
         job["id"], job["name"], "cancelling" if job["is_cancelling"] else state,
         job["attempt"], job["priority"], show_time(job["submitted_ms"]),

@@ -1,4 +1,8 @@
-"""The flags of `cluster job submit` that derive from the declaration of job options."""
+"""The flags of `cluster job submit` that derive from the declaration of job options.
+
+Typer builds a command's flags from the signature of its function. So `with_job_options` wraps the
+function, and gives the wrapper a parameter for each option in `tremula/jobs/declaration.py`.
+"""
 
 import inspect
 import re
@@ -56,4 +60,5 @@ def _flag_of(name: str) -> str:
 
 
 def _unquote(code: re.Match[str]) -> str:
+    """Convert `code` in an option's description to help text: an option's name becomes its flag."""
     return _flag_of(code[1]) if code[1] in DECLARED else code[1]

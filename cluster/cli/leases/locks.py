@@ -1,4 +1,8 @@
-"""`cluster lock`, `cluster elect` and `cluster locks`."""
+"""`cluster lock`, `cluster elect` and `cluster locks`.
+
+A lock is held through a lease. If that cannot be renewed, the lock counts as lost a safety *margin*
+before the lease expires. The command is stopped within that margin, before the next holder starts.
+"""
 
 import os
 import socket

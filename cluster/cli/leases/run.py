@@ -123,7 +123,7 @@ class _Registration:
                 await renew_until_gone(client, lease_id, partial(self._report_renewal, lease_id))
                 self._report("lost", "the lease has expired or was revoked")
             except TremulaError as error:
-                # A service that was registered before is worth more running than stopped.
+                # Only an error before the first registration stops the command.
                 if is_permanent(error) and error.code != UNKNOWN_LEASE and not self._has_registered:
                     raise
                 self._report("retrying", str(error))

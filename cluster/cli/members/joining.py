@@ -1,7 +1,8 @@
 """Take a node to the role of a voter, for `cluster member add --promote` and `member replace`.
 
-The next step always follows from the cluster's membership, so an interrupted command continues when
-it is run again.
+The steps are: remove the old member (only for `replace`), add the node as a learner, wait until it
+has caught up, and promote it. The next step always follows from the cluster's membership, so an
+interrupted command continues when it is run again.
 """
 
 from dataclasses import dataclass, field
@@ -81,7 +82,10 @@ class Joining:
         return {"members": rows, "waiting": []}
 
     async def _step(self, health: dict[str, Any]) -> _Wait | None:
+        """Take the next step. Return what to wait for, or None once the node is a voter."""
         name, members = self.name, {each["name"]: each for each in health["members"]}
+        # `waiting` names the nodes that have contacted the leader, to be added or to replace a
+        # member.
         member, is_replaced = members.get(name), name in health["waiting"]
         if member is None and self.replaces and not is_replaced:
             return _Wait("it is not a member, and no node of this name has contacted the leader")

@@ -42,7 +42,8 @@ def dying_from_signals() -> Iterator[None]:
         cause = unwrap_error(error)
         if isinstance(cause, KeyboardInterrupt | Signalled):
             number = cause.number if isinstance(cause, Signalled) else signal.SIGINT
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # it would replace the command's
+            # Write no core dump, which would replace that of the command.
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
         raise  # PID 1 survives its own signal.

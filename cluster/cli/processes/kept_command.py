@@ -1,4 +1,14 @@
-"""Run a command under a lease, through a keeper (see `tremula.runtime.processes.keeper_main`)."""
+"""Run a command that must not outlive a lease, even if this process is paused or killed.
+
+A small process, the *keeper* (`tremula.runtime.processes.keeper_main`), starts the command and
+enforces the deadline. The two processes exchange lines on a socket pair:
+
+    to the keeper     lease TERM_AT KILL_AT, signal NUMBER, stop KILL_AT
+    from the keeper   started PID, failed ERRNO, exited STATUS, expired, ended
+
+`exited` concerns the command, and `ended` all of its descendants. If the keeper itself is killed,
+this process kills them.
+"""
 
 import errno
 import os
@@ -28,7 +38,8 @@ _KEEPER: Final = (
     f"package.__path__ = [{str(Path(keeper_main.__file__).parents[2])!r}]; "
     f"from {keeper_main.__name__} import main; main()",
 )  # fmt: skip
-# Shares of the margin before a lease's deadline. A running wrapper acts first, at the full margin.
+# The keeper sends SIGTERM and SIGKILL when these shares of the safety margin are left before the
+# lease's deadline. If this process is running, it stops the command earlier, at the full margin.
 _TERM_SHARE: Final = 0.7
 _KILL_SHARE: Final = 0.25
 _READ_BYTES: Final = 4096
@@ -71,7 +82,7 @@ class KeptCommand(Command):
         """A foreground command shares this process's group, and so its terminal."""
         environment = {**keeper_main.initial_environment(), **variables}
         super().__init__(arguments, environment)
-        self._marks = variables if is_foreground else {}
+        self._marks = variables if is_foreground else {}  # see `_is_root`
         self._program = find_program(arguments[0])
         self._group = os.getpgrp() if is_foreground else -1
         self._ignored = [
@@ -79,7 +90,7 @@ class KeptCommand(Command):
         ]
         self._control, self._keepers_end = socket.socketpair()
         self._control.setblocking(False)
-        self._reports: dict[str, int] = {}
+        self._reports: dict[str, int] = {}  # the keeper's lines: the number after each word
         self._input = b""
         self._reading = trio.Lock()
         self._deadline = -inf

@@ -1,4 +1,7 @@
-"""`cluster schedule ...`: manage schedules."""
+"""`cluster schedule ...`: manage schedules.
+
+A *slot* is a time at which a schedule is due.
+"""
 
 from __future__ import annotations
 

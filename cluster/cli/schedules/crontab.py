@@ -1,4 +1,9 @@
-"""`cluster schedule import`: convert a crontab to schedules and command handlers."""
+"""`cluster schedule import`: convert a crontab to schedules and command handlers.
+
+Each line becomes a schedule that submits a job, and `--handlers` writes a file with a handler for
+each job. A second import of the same file updates its schedules, and removes those of deleted
+lines. `hooks/crontabs/` parses the file and plans the changes; this module applies and prints them.
+"""
 
 from __future__ import annotations
 
@@ -233,10 +238,10 @@ async def _add(client: Client, step: ImportStep, source: str, writes_handlers: b
 
 
 async def _has_verified_old_handler(client: Client, step: ImportStep) -> bool:
-    """Return whether a job name without a digest, from an earlier release, is safe to keep.
+    """Return whether a line can keep the job name that an earlier release gave it.
 
-    It is if the node's handler for it runs this very line. An unchanged crontab then keeps running
-    without new handlers.
+    Job names now include a digest of the line. The old name is safe if the node's handler for it
+    runs exactly this line. An unchanged crontab then keeps running without new handlers.
     """
     entry, previous = step.entry, step.previous
     if previous is None or (previous.job, previous.payload) != (entry.label, entry.payload):

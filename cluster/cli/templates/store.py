@@ -1,6 +1,9 @@
 """The data source of a template on a machine that is not a node.
 
 It needs only the grant `keys.read` for the keys that the template reads, and `observe` for members.
+
+A *query* is one thing that a template reads: a key, a prefix or the members. A *view* maps queries
+to their results. After a read, each query is watched or polled, so that a change causes a render.
 """
 
 from collections.abc import Collection

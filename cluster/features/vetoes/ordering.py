@@ -1,7 +1,7 @@
 """Keep a session's writes to one key, topic or queue in order while veto rules delay one of them.
 
 Evaluating rules can take a while, and a later write must not overtake an earlier one to the same
-target (`item.about`). So each delayed request gets a `OrderTicket`, and waits for the previous
+target (`item.about`). So each delayed request gets an `OrderTicket`, and waits for the previous
 ticket of each of its targets.
 
 Writes to other targets do not wait, because all anonymous HTTP callers share one session. A retry

@@ -3,6 +3,9 @@
 The gateway has no permissions of its own. Each request reaches the nodes on a connection that was
 opened with the caller's token, and the nodes authorize it. A token is verified before its client is
 cached, so an invalid one fails fast and evicts no other client. Tokens are sent only to the nodes.
+
+A request holds its client through a `CallerLease`, so an evicted client is closed only after its
+last request. A *ticket* is a short-lived token for event streams, which may appear in a URL.
 """
 
 from __future__ import annotations
@@ -129,17 +132,18 @@ class Callers:
     def __init__(
         self, open_client: Callable[..., AsyncioClient], callers_max: int, tickets_max: int
     ) -> None:
-        self.on_full: Callable[[str], None] = lambda key: None
+        self.on_full: Callable[[str], None] = lambda key: None  # gets the name of the limit
         self._open = open_client
         self._callers_max = callers_max
         self._tickets_max = tickets_max
         self._callers: OrderedDict[bytes, GatewayCaller] = OrderedDict()  # by the hash of the token
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
+        # Limits the concurrent verifications, separately for JWTs and for other tokens.
         self._turns = {is_jwt: asyncio.Semaphore(VERIFICATIONS_MAX) for is_jwt in (False, True)}
         self._jwt_verifications: set[bytes] = set()  # a subset of those keys
         self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
-        self._renewals = 0
+        self._renewals = 0  # counts the calls of `renew`
         self._released = asyncio.Event()
 
     def is_known(self, token: str, certificate: Certificate = None) -> bool:

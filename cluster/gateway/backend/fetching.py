@@ -1,4 +1,8 @@
-"""Long-polling fetches for the callers that share a client."""
+"""Long-polling fetches for the callers that share a client.
+
+A fetch is a mutation, so it belongs to a *session*, in which the cluster recognizes a retry by its
+sequence number. A fetch may wait a long time for events, so each running one has its own session.
+"""
 
 from __future__ import annotations
 

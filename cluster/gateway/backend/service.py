@@ -50,6 +50,7 @@ class Service:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._long_tokens = RateLimitedCounters[None]()
         self._body_bytes = 0  # of the bodies in memory
+        # The start time and the task of the last ping (see `problem`).
         self._probe: tuple[float, asyncio.Task[str | None]] | None = None
 
     def started(self) -> None:

@@ -1,7 +1,9 @@
 """Run trio as a guest of the HTTP event loop.
 
-The clients of the cluster then live in its thread, so a request needs neither a trio task nor a
-thread switch.
+The gateway serves requests under asyncio, but its clients of the cluster run under trio. Normally a
+client's *portal* starts a thread for that. In trio's guest mode, the asyncio loop drives trio
+instead. The clients then live in its thread, so a request needs neither a trio task nor a thread
+switch.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from tremula.values.units import Duration
 class SameThreadClient(AsyncioClient):
     """A client whose portal lives in the thread of the loop that uses it."""
 
-    _link: Link | None = None  # the one that was used last
+    _link: Link | None = None  # the connection to a node that was used last
 
     @property
     def dispatcher(self) -> Dispatcher:
@@ -39,6 +41,7 @@ class SameThreadClient(AsyncioClient):
         return self._client().dispatcher
 
     def _client(self) -> Client:
+        """Return the trio client, and let asyncio flush the writes of a new connection."""
         client: Client = self._resolve()[1]
         link = client.dispatcher.link
         if link is not None and link is not self._link:

@@ -1,4 +1,9 @@
-"""Find the method of a call, authenticate it, run it and report its errors."""
+"""Find the method of a call, authenticate it, run it and report its errors.
+
+A call arrives as gRPC on HTTP/2 (`start_http2`), or as JSON on either version of HTTP. An
+`Exchange` hides that difference, so all calls continue in `_serve`. Other paths, such as `/health`,
+are plain pages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A call as its handler sees it."""
+"""One call of etcd's API, as the function of its method sees it.
+
+The function sends native requests to the cluster through `EtcdCall.request`, with the caller's
+credentials and within the caller's deadline. `view` is what the node last reported to this process
+about the cluster: its members, leader and term.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ LONG_READ_MS_MAX: Final = 600_000
 """The timeout of a scan whose caller has no earlier deadline."""
 PROBE_INTERVAL_S: Final = 1.0
 TIMEOUT_STEP_MS: Final = 50
-"""Timeouts are rounded up to this, because only puts with the same timeout form a series."""
+"""Timeouts are rounded up to this, because the client batches only puts with the same timeout."""
 
 
 @dataclass(eq=False, slots=True)
@@ -50,12 +55,12 @@ class EtcdCall:
 
     caller: GatewayCaller
     client: SameThreadClient
-    scope: asyncio.Timeout | None = None  # in which the handler of a stream runs
+    scope: asyncio.Timeout | None = None  # `end` expires it to cancel the handler of a stream
     end_reason: GrpcStatus | None = None
     requires_leader = False
     reserved_bytes = 0
     deadline = inf  # the caller's own, in `monotonic` time
-    _request: ClientCall | None = None  # the newest
+    _request: ClientCall | None = None  # the last request that was sent to the cluster
 
     def __init__(self, service: Service, view: ClusterView, peer: Peer) -> None:
         self.service = service
@@ -80,8 +85,11 @@ class EtcdCall:
         return result
 
     async def read_long(self, name: str, arguments: list[Any], level: str) -> Any:
-        """Send a read whose cost grows with the store. It may take until the caller's deadline,
-        as long as a short read at the same consistency level succeeds in the usual time."""
+        """Send a read whose cost grows with the store, and wait up to the caller's deadline.
+
+        Meanwhile, a short read every second checks that the cluster is available. So an outage
+        fails the call after the usual timeout.
+        """
         is_available = level == LOCAL or self.view.leader is not None
         read = self.request(name, [*arguments, level], LONG_READ_MS_MAX if is_available else 0)
         try:

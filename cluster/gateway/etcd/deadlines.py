@@ -21,7 +21,7 @@ class Deadlines:
         self._earliest = inf
 
     def add(self, expire: Callable[[], None], deadline: float) -> None:
-        """Hot path."""
+        """Call `expire` at the deadline. Hot path."""
         self._due[expire] = deadline
         if deadline < self._earliest:
             self._schedule(deadline)

@@ -1,4 +1,9 @@
-"""The two encodings of a call: gRPC, and etcd's JSON gateway."""
+"""The two encodings of a call: gRPC, and etcd's JSON gateway.
+
+An *exchange* reads the requests of one call and writes its responses, so that the methods see only
+protobuf messages. A *unary* call has one of each (`read`, `respond`), and a stream has many
+(`read_stream`, `send`, `end`). An argument named `kind` is the class of the request message.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +68,9 @@ class Exchange:
     body_bytes_max: int
     is_stream = False
     _is_started = False
-    _is_inside_message = False  # at the end: the client did not read, and the call was cancelled
+    # True while a message is being sent. If the call is cancelled then, no status can follow the
+    # partial message, so the call is reset.
+    _is_inside_message = False
 
     def __init__(self, call: EtcdCall, receive: Receive) -> None:
         self.call = call
@@ -333,6 +340,7 @@ async def send_page(
 
 
 def _framed(message: pb.Message) -> bytes:
+    """Add gRPC's prefix. Its first byte, the flag for compression, is always 0."""
     data: bytes = message.SerializeToString()
     return len(data).to_bytes(_PREFIX_BYTES) + data
 

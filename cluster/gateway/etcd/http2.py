@@ -6,6 +6,9 @@ one client can make the process hold or do:
 - A call counts until its task ends, even if the client resets it (CVE-2023-44487).
 - Input is parsed in turns, and not at all while the client does not read the output.
 - The receive window reopens only for data that a call has consumed.
+
+The frames of an ordinary unary call take a *shortcut* (`_take_shortcut`). All others go through
+jh2, whose events reach `_handle`.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class Stream:
         self._connection = connection
         self._waiter: asyncio.Future[None] | None = None
         self.id = stream_id
-        self.arrived_at = connection.received_at  # or earlier
+        self.arrived_at = connection.received_at  # the call may have arrived earlier
         self.chunks = bytearray()  # received, and not yet consumed
         self.is_ended = False  # the client has sent everything
         self.is_reset = False
@@ -182,7 +185,7 @@ class Http2Connection:
         self._is_parse_due = self._is_flush_due = self._is_stopping = False
         self._is_reading = True
         self._output_bytes = 0
-        self._consumed_bytes = 0  # that the connection's window has not been reopened for
+        self._consumed_bytes = 0  # consumed input that the connection's window has not regained yet
         self._has_preface = False
         self._greeting_timer = self._loop.call_later(limits.head_ms_max / 1000, transport.abort)
 

@@ -48,7 +48,8 @@ _STREAM_WINDOW_BYTES: Final = WINDOW_BYTES // 2
 _INITIAL_WINDOW_BYTES: Final = 65_535
 _INITIAL_TABLE_BYTES: Final = 4_096
 _KNOWN_SETTINGS: Final = frozenset(SettingCodes)
-FRAME: Final = struct.Struct(">IBI")  # the length with the type, the flags, and the stream
+# The header of a frame: `length << 8 | type`, the flags, and the stream id.
+FRAME: Final = struct.Struct(">IBI")
 _UNRESERVED_BITS: Final = 2**31 - 1
 DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8  # types of frames
 END_STREAM, END_HEADERS = 1, 4  # flags
@@ -114,7 +115,8 @@ class _LazyStream(H2Stream):  # type: ignore[misc]
 class StateMachine(H2Connection):  # type: ignore[misc]
     """jh2's connection, without a cost per call that grows with the number of open streams."""
 
-    MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX  # that are remembered; by default, megabytes of them
+    # How many closed streams jh2 remembers. Its default would take megabytes.
+    MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX
     highest_inbound_stream_id: int
     initial_send_window = _INITIAL_WINDOW_BYTES  # of a stream
     _count_again_at = 0
@@ -235,7 +237,10 @@ class StateMachine(H2Connection):  # type: ignore[misc]
     _terminate_connection = go_away
 
     def _forget_closed_streams(self) -> None:
-        """Have jh2 scan for them, but only now and then."""
+        """Have jh2 drop its closed streams, which it does when it counts the open ones.
+
+        That visits all streams, so it is done only when their number has doubled.
+        """
         if len(self.streams) >= self._count_again_at:
             self._count_again_at = 2 * super().open_inbound_streams + 64
 

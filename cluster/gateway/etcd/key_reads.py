@@ -43,7 +43,10 @@ class KeyReads:
 
 
 def _distribute(batch: _Batch, response: Any) -> None:
-    if isinstance(response, Forbidden | UnknownRequest):  # for one key, or by a node of 0.5
+    """Resolve each read of a batch from the response, which is `(revision, term, rows)`."""
+    # One of the keys is forbidden, or the node runs 0.5. Without rows, each read is sent
+    # separately.
+    if isinstance(response, Forbidden | UnknownRequest):
         response = 0, 0, []
     is_error = isinstance(response, TremulaError)
     for position, (_, result) in enumerate(batch):

@@ -1,4 +1,15 @@
-"""etcd's KV service. The node validates and executes requests; this module only translates them."""
+"""etcd's KV service. The node validates and executes requests; this module only translates them.
+
+The node takes the operations of a transaction as lists, and returns a list for each:
+
+    ["put", key, value, lease, prev_kv]      -> [revision, previous row]
+    ["delete", key, range_end, prev_kv]      -> [revision, number deleted, previous rows]
+    ["range", key, range_end, options]       -> [revision, rows, more, count]
+    ["txn", compares, success, failure]      -> [revision, succeeded, results]
+
+A *row* is `[key, value, create_revision, mod_revision, version, lease]`. In a put, None keeps the
+current value or lease.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +32,7 @@ RANGE_ATTEMPTS_MAX: Final = 3
 """A range of several pages starts again if its revision is compacted in the meantime."""
 _SORT_TARGETS: Final = dict(enumerate(("key", "version", "create", "mod", "value")))
 _OPERATORS: Final = dict(enumerate(("=", ">", "<", "!=")))
+# By etcd's enum value: our name for the target, and the field of `Compare` that has the operand.
 _COMPARE_TARGETS: Final = {
     0: ("version", "version"), 1: ("create", "create_revision"), 2: ("mod", "mod_revision"),
     3: ("value", "value"), 4: ("lease", "lease"),
@@ -58,6 +70,7 @@ def _key_response(call: EtcdCall, found: Found) -> pb.Message:
 
 
 async def _read_pages(call: EtcdCall, request: pb.Message) -> pb.Message:
+    """Read a range page by page. With each page, the node returns the options for the next."""
     options, attempts = _range_options(request), 0
     while True:
         revision, term, rows, more, count, following = await _read_page(call, request, options)
@@ -87,7 +100,8 @@ async def put(call: EtcdCall, request: pb.Message) -> pb.Message:
     """
     _, key, value, lease, prev_kv = item = _put(request)
     is_plain = value is not None and lease is not None and lease >= 0 and not prev_kv
-    if is_plain and call.view.problem is None and (name := as_text(key)):  # else it may be off
+    # While the node reports a problem, the etcd API may be off, which a native put would ignore.
+    if is_plain and call.view.problem is None and (name := as_text(key)):
         revision = await _write(call, request, "put", [name, value, None, None, lease or None])
         return pb.PutResponse(header=call.header_fields(revision))
     revision, term, _, ((_, previous),) = await _write(call, request, "etcd.txn", [[], [item]])

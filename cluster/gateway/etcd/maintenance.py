@@ -54,7 +54,7 @@ async def status(call: EtcdCall, request: pb.Message) -> pb.Message:
 
 
 async def alarm(call: EtcdCall, request: pb.Message) -> pb.Message:
-    """List, set or clear alarms. That of a full disk clears only itself."""
+    """List, set or clear alarms. The alarm of a full disk ends only when the disk has space."""
     member_id, is_space = request.memberID, request.alarm == _NOSPACE
     state = await call.request("etcd.status", [])
     if request.action == _GET:

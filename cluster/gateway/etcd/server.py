@@ -76,7 +76,10 @@ async def serve(
 def _load_context(
     client_ca: Path | None, certificate: Path, key: Path, app: Application, trusted: set[bytes]
 ) -> ssl.SSLContext:
-    """Load the TLS files. If a CA of `trusted` is gone, clients must verify again."""
+    """Load the TLS files. `trusted` has the CAs of the previous load, and is updated.
+
+    If one of them is gone, clients with certificates are disconnected, so that they verify again.
+    """
     context = server_context(client_ca or certificate, certificate, key, for_probes=True)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # the most that etcd's clients offer until 3.4
     context.options |= ssl.OP_NO_TICKET
@@ -126,7 +129,7 @@ class _SharedConnection(GatewayConnection):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Hot path."""
+        """Choose the protocol by the first bytes, and pass all data on to it. Hot path."""
         if self._first_bytes is not None and not self.transport.is_closing():
             data = self._first_bytes = self._first_bytes + data
             if len(data) < len(_PREFACE):

@@ -19,7 +19,7 @@ _VARINT_BYTES_MAX: Final = 10
 
 
 def is_json_excessive(body: bytes) -> bool:
-    """Keys and values are in Base64, so the count need not skip strings."""
+    """Return whether JSON has too many values. Base64 strings contain no commas or brackets."""
     return sum(map(body.count, b",[{")) > REQUEST_VALUES_MAX
 
 
@@ -33,6 +33,7 @@ def is_protobuf_excessive(kind: Any, data: bytes) -> bool:
             enclosing.pop()
             if not enclosing:
                 return False
+        # A field starts with a tag, which is `field number << 3 | wire type`.
         tag, at = _varint(data, at)
         if (wire_type := tag & 7) == _VARINT:
             _, at = _varint(data, at)

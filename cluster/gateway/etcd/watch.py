@@ -1,7 +1,12 @@
 """etcd's Watch service.
 
-The node decides what each watch gets, and sends one window ahead
+One call carries many watches. The node decides what each watch gets
 (cluster/features/etcd/watch_stream.py). This module assigns watch ids, and converts the messages.
+
+Each call has two tasks. `read` creates and cancels watches. `write` sends the responses, which the
+`on_*` callbacks put into an outbox. The node sends only a limited *window* of bytes ahead. A
+function that follows the events in the outbox reopens it, so a slow client slows down its own
+stream.
 """
 
 from __future__ import annotations
@@ -32,7 +37,8 @@ NOTIFY_S: Final = 5.0
 COMPACTED_IDS_MAX: Final = 1_000
 _FILTERS: Final = {0: "no_put", 1: "no_delete"}
 _DELETE: Final = 1
-_FIELD_BYTES, _HEADER_BYTES = 4, 64  # at most, around an event and around all events
+# The most that protobuf adds to each event, and to a whole response.
+_FIELD_BYTES, _HEADER_BYTES = 4, 64
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _TOO_SLOW: Final = "tremula: the watcher does not read its events; resume after the last one"
@@ -201,6 +207,7 @@ class _Session:
         self._respond(NO_WATCH, revision)
 
     def on_bookmark(self, revision: int) -> None:
+        """Note how far the node has read, and notify idle watches with `progress_notify`."""
         self._revision = max(self._revision, revision)
         if not self._outbox.empty():
             return

@@ -62,6 +62,7 @@ class WatchBacklog:
             asyncio.get_running_loop().call_later(CHECK_S, self._check)
 
     def _check(self) -> None:
+        """Close stalled streams while memory is short, then resume the paused ones that fit."""
         self._is_check_due, wanted = False, sum(self._paused.values())
         for holder, (_, since) in list(self._held.items()):
             if self._total + wanted > WATCH_BACKLOG_BYTES_MAX and monotonic() > since + STALLED_S:

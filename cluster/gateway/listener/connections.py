@@ -1,4 +1,8 @@
-"""Limit the gateway's connections, in total and per address."""
+"""Limit the gateway's connections, in total and per address.
+
+The protocol classes here extend uvicorn's: each connection takes a slot when it opens, and releases
+it when it closes. A connection that gets no slot receives 429 or 503.
+"""
 
 from __future__ import annotations
 

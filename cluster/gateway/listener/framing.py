@@ -4,6 +4,10 @@ This corrects uvicorn's httptools protocol where it loses or mixes up data (docs
 the body of a request that offers an upgrade, merges trailers into the headers, and reports a parse
 error ahead of the responses to earlier requests. It also has no limits for request heads or for
 pipelining.
+
+A *head* is a request line with its headers. uvicorn calls a request with its response a *cycle*,
+and keeps in `pipeline` those that wait for an earlier response. Parsing pauses while any waits.
+Every refusal ends in `_finish`, which sends it after the earlier responses and then closes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Run an application with uvicorn, under asyncio in its own thread. Both gateways use this."""
+"""Run an application with uvicorn. The HTTP API and the etcd port both use this.
+
+A gateway process has two event loops:
+
+- The main thread runs trio. In `run_server`, it binds the port and waits for the signal to stop.
+- A second thread runs uvicorn under asyncio, and serves all requests.
+
+The clients of the cluster need trio too. `hosting_clients` runs them in the second thread, with
+trio as a guest of the asyncio loop, so that a request never switches threads.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +45,7 @@ COLLECTOR_THRESHOLDS: Final = (10_000, 10, 10)
 With the default thresholds, garbage collection takes a tenth of a request's time, and more under
 load.
 """
-MESSAGE_BYTES_MAX: Final = 64 * 1024
+MESSAGE_BYTES_MAX: Final = 64 * 1024  # the largest WebSocket message from a client
 
 
 @asynccontextmanager
@@ -46,6 +55,7 @@ async def hosting_clients(service: Service, nodes: Nodes) -> AsyncIterator[None]
     loop = asyncio.get_running_loop()
     nodes.on_changed = lambda: loop.call_soon_threadsafe(service.callers.renew)
     cleanup = asyncio.create_task(service.callers.run_cleanup())
+    # `nodes` starts each new client through the function that `guest` yields.
     async with guest() as nodes.host:
         try:
             yield
@@ -78,7 +88,9 @@ async def run_server(
     async def notify() -> None:
         if certificate is not None:
             certificate.reload_if_changed()
-        if descriptors.are_scarce(0):  # TLS handshakes have taken the reserve, and libuv is silent
+        # Connections that are still in their TLS handshake can use up all file descriptors. libuv
+        # then drops new ones without an error, so this check reports it.
+        if descriptors.are_scarce(0):
             service.refusals.record(Limit.of_descriptors())
         send_heartbeat()
 

@@ -1,4 +1,8 @@
-"""Describe the grants that a request needs, for the API references."""
+"""Describe the grants that a request needs, for the API references.
+
+In the request table, a permission is either an action with the argument that it applies to, or the
+name of a function, such as `txn()`, that derives the grants from the request's content.
+"""
 
 from __future__ import annotations
 

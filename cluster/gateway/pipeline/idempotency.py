@@ -25,7 +25,7 @@ from tremula.protocol import IDEMPOTENT, encode
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 _ESCAPE: Final = re.compile(r"\\(.)")
 _WITH_MESSAGE_ID: Final = ("publish", "emit")
-"""Their routes with a raw body also send the key as a message id, which older clusters know."""
+"""Routes that publish a raw body also send the key as a message id, which older clusters know."""
 
 
 async def respond_once(
@@ -64,7 +64,10 @@ def _parse(given: str) -> str:
 
 
 def _context(route: Route, call: RouteCall) -> bytes:
-    """Digest what a retry must repeat. Other headers count where they become arguments."""
+    """Hash the parts of a request that must be the same in a retry.
+
+    Other headers matter only if they become arguments, which the cluster compares itself.
+    """
     conditions = [header(call.request, name) for name in (b"if-match", b"if-none-match")]
     head = route.method, route.path, sorted(call.path.items()), sorted(call.query.items())
     digest = sha256(encode([*head, *conditions]))

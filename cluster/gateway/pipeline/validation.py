@@ -24,7 +24,7 @@ _SAFEGUARDS: Final = {
     "DELETE": _OF_WRITES,
     "POST": _OF_WRITES,
 }
-"""By method, the headers that a client relies on. A route that does not list one refuses it."""
+"""By method, the headers that protect a request. A route refuses those that it would ignore."""
 
 
 class RouteValidator:

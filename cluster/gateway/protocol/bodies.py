@@ -45,6 +45,7 @@ def dumps_field(value: object) -> bytes:
 def loads(text: str) -> Any:
     """Decode JSON so that `dumps` writes the same values again, or raise a DefiniteError."""
     is_long = 2 * len(text) > JSON_VALUES_MAX
+    # Doubling each bracket makes arrays count twice.
     values = exact_json.count_values(text.replace("[", "[[")) if is_long else 0
     if values > JSON_VALUES_MAX:
         raise LimitExceeded("json_values_max", values, JSON_VALUES_MAX)
@@ -104,7 +105,8 @@ def _data_of(event: Event) -> dict[str, Any]:
             encoded = dumps_field(data["payload"])
         except RecursionError:
             encoded = dumps(data["payload"])  # it takes half as many frames
-        data["payload"] = exact_json.Number(encoded.decode())  # written as it is
+        # The encoder copies the text of a `Number` unchanged, so this embeds the finished JSON.
+        data["payload"] = exact_json.Number(encoded.decode())
     return data
 
 

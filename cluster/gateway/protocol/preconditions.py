@@ -14,6 +14,7 @@ from cluster.gateway.protocol.problems import problem
 from tremula.errors import Malformed
 
 ANY: Final = "*"
+# An ETag, such as "7" or the weak W/"7", and a comma-separated list of them.
 _TAG: Final = r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"'
 _LIST: Final = re.compile(rf"[ \t,]*+(?:{_TAG}[ \t]*+(?:,[ \t,]*+|\Z))*+")
 

@@ -1,4 +1,8 @@
-"""Receive the body of a request within the gateway's limits."""
+"""Receive the body of a request within the gateway's limits.
+
+A small body usually arrives together with its headers. The connection then marks the request as
+`COMPLETE` in its ASGI scope, and the body is read without the cost of a timeout.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ class IncomingRequest:
     def __init__(self, request: Request, service: Service) -> None:
         self.request = request
         self.service = service
-        self._body_bytes = 0  # bytes of the body
+        self._body_bytes = 0  # received so far, and counted toward the shared limit
 
     async def read_body(self) -> bytes:
         """Wait for the complete body, and check it against its headers and the limits. Hot path."""
@@ -40,6 +44,7 @@ class IncomingRequest:
         return body
 
     async def _wait(self, headers: dict[bytes, bytes]) -> bytes:
+        """Receive a body that is still arriving, unless it is too large or takes too long."""
         size_max = self.service.settings.limits.body_bytes_max
         # The parser has checked the number, but it allows any number of leading zeros.
         size = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)

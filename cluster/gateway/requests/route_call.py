@@ -81,7 +81,10 @@ class RouteCall(IncomingRequest):
         return await self.convert(len(self.body), function, *arguments)
 
     async def convert(self, size: int, function: Callable[..., T], *arguments: Any) -> T:
-        """Like `decode_body`, but queue only one call of each caller for the thread."""
+        """Call a function that processes `size` bytes: in the decoder thread if that is large.
+
+        Each caller queues only one call for that thread at a time, so that callers take turns.
+        """
         if size <= INLINE_BODY_BYTES_MAX:
             return function(*arguments)
         async with self.caller.decoder_turn:
@@ -96,7 +99,11 @@ class RouteCall(IncomingRequest):
         return await self.client.request(name, list(arguments))
 
     async def poll(self, name: str, *arguments: Any) -> Any:
-        """Repeat a request that ends with a timeout until it has a result, for `wait` seconds."""
+        """Long-poll for as many seconds as the query's `wait` gives. Return the result, or None.
+
+        The request `name` must take a timeout as its last argument, and return None when it
+        expires.
+        """
         deadline = monotonic() + (self.count("wait") or 0)
         while True:
             left_ms = max(1, int((deadline - monotonic()) * 1_000))
@@ -105,7 +112,10 @@ class RouteCall(IncomingRequest):
                 return result
 
     async def keep_for_retries(self, value: Any) -> Any:
-        """Store a part of the response that was read after the mutation. A retry gets the first."""
+        """Return `value`, or for a retry with an idempotency key, the value of the first response.
+
+        The cluster stores only the result of a mutation. Use this for data that is read afterwards.
+        """
         if self.has_idempotency_key:
             with suppress(TremulaError):  # the mutation is committed, so this must not refuse it
                 if first := await self.send_request("idempotency.attach", value):

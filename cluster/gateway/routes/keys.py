@@ -1,4 +1,11 @@
-"""Routes for keys. Values are raw bytes, and the ETag is the revision."""
+"""Routes for keys. Values are raw bytes, and the ETag is the revision.
+
+A native write accepts one expected revision, but `If-Match` and `If-None-Match` may list several.
+`_change` bridges that: it tries each allowed revision in turn, or uses a transaction if the headers
+only exclude revisions. Expecting `INTEGER_MAX`, which no key has, makes a write fail on purpose.
+
+Nodes return a key as a *row*, whose fields are the parameters of `_key_fields`.
+"""
 
 from __future__ import annotations
 

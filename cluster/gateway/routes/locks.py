@@ -23,7 +23,7 @@ from tremula.values.lease_ids import format_lease_id
 
 
 async def acquire(call: RouteCall) -> Response:
-    """`POST /locks/NAME`: the gateway renews the lease during the wait, and then the caller."""
+    """`POST /locks/NAME`. The gateway renews the lease while it waits; then the caller must."""
     name, fields = call.path["name"], call.fields
     value = bytes_of(fields, "value") if "value" in fields else b""
     options = LockOptions(

@@ -31,6 +31,8 @@ from tremula.errors import (
 )
 from tremula.protocol import INTEGER_MAX, LOCAL, prefix_range
 
+# (kind, revision, content). The kind is "event", "bookmark", "error" or "closing". A *bookmark* has
+# only a revision, up to which all matching events were sent.
 Messages = AsyncIterator[tuple[str, int | None, object]]
 
 HEARTBEAT_S: Final = 15.0
@@ -45,7 +47,8 @@ RETRY_MS: Final = (500, 3_000)
 HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 _GONE: Final = (Compacted.kind, HistoryChanged.kind)
 _MARKED_ID: Final = re.compile(r"0[0-9]")
-"""The id of such an error event. With a leading zero it is still the same number to any client."""
+"""Matches the id of an error event for history that is gone. A leading zero marks that id, and
+leaves it the same number for any client."""
 
 
 async def stream(call: RouteCall) -> Response:

@@ -5,6 +5,8 @@
 
 A member joins with its first fetch. Events that it does not settle within the lease are
 redelivered.
+
+A *receipt* is `REVISION.TOKEN`: the event, and the fencing token of the fetch that leased it.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ async def fetch(call: RouteCall) -> Response:
             raise
         await call.send_request("group.join", group, member, SESSION_MS)
         lease = Lease(*await call.caller.fetch_sessions.fetch(arguments, timeout_ms))
+    # Each item is `[attempt, event]`, followed by the original event if this one redelivers it.
     items: list[Any] = lease.events
     events = [_event(*item[1:]) for item in items]
     size = parsed_bytes(filter(None, events))
@@ -129,6 +132,7 @@ def _receipt(receipt: str) -> tuple[int, int]:
 
 
 def _argument(given: dict[str, Any]) -> Any:
+    """Return the one argument that `group.settle` takes with a verdict."""
     verdict = given.get("verdict", "ack")
     if verdict == "ack":
         return _result(given) if given.get("result") is not None else None

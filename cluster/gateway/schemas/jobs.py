@@ -1,4 +1,8 @@
-"""The bodies of the requests that define a queue, submit a job or start a run."""
+"""The bodies of the requests that define a queue, submit a job or start a run.
+
+The fields for job options are generated from `tremula/jobs/declaration.py`. `_JSON_TYPES` maps an
+option's Python type to the type that it has in JSON.
+"""
 
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, Required

@@ -61,6 +61,7 @@ async def publish_once(
     found = await client.txn(is_new, new, otherwise, timeout_ms=timeout_ms)
     if found.succeeded:
         return Published(int(found.results[1]), record_key, None)
+    # The record of this delivery, and that of its idempotency key if it has one.
     known, *bound = found.results
     if known is None or any(each and each.value != body_digest for each in bound):
         raise Rejected(KEY_REUSED, "this idempotency key was used for a different delivery")

@@ -1,7 +1,10 @@
 """The service's part of calls and timers (docs/adr/0098-calls-and-timers.md).
 
-Such an event has a *guard*: a row in the cluster, without which nothing of its outcome commits.
-Apply decides that. The service only avoids running a function whose outcome would be discarded.
+A *call* (`client.call`) and a fired *timer* are events that are addressed to one handler. A call
+can expire, and a timer can be cancelled or replaced, while its event waits or runs.
+
+So each has a *guard*: a row in the cluster, without which nothing of its outcome commits. The state
+machine enforces that. The service only avoids running a function whose outcome would be discarded.
 """
 
 from collections.abc import Sequence
@@ -37,6 +40,7 @@ class Guard:
     def of(cls, port: ClusterPort, notice: Event) -> "Guard | None":
         """Return the guard of an addressed event, if it has one."""
         if notice.topic == CALLED:
+            # The data of a call is (group, topic, content, timeout_ms).
             return cls(port, notice.revision, True, port.monotonic_ms() + notice.data[3])
         fired = fired_revision(notice)
         return None if fired is None else cls(port, fired, False)
@@ -57,7 +61,11 @@ class Guard:
         return _check_timer(definition, topic)
 
     def protect(self, effects: Sequence[Effect]) -> tuple[Effect, ...]:
-        """Put the operation that ends it before the writes, which may set the same timer again."""
+        """Return the effects, with the operation that finishes this call or timer.
+
+        The order is: the read set, that operation, and then the writes, which may set the same
+        timer again. A call's result arrives as the last effect, and moves into that operation.
+        """
         reads = effects[:1] if effects and effects[0].name == CHECK else ()
         writes = effects[len(reads) :]
         if not self.is_call:
@@ -70,10 +78,11 @@ class Guard:
 
 
 def is_poll_urgent(port: ClusterPort, seen: Sequence[object] | None) -> bool:
-    """Return whether a service must apply the registrations before it reads on. Hot path.
+    """Return whether a service must load the changed handlers before it reads more. Hot path.
 
-    From a deploy on, calls and timers are addressed to the new handler. The old one would pass over
-    them, and the new one would inherit that position. `seen` begins with the last change count.
+    After a deploy, calls and timers are addressed to the new handler. The old one would skip them,
+    and the new one would continue after them. `seen[0]` is the `registrations.change_count` at
+    which the service last loaded the handlers.
     """
     if seen is not None and seen[0] == registrations.change_count(port.connection):
         return False
@@ -82,6 +91,7 @@ def is_poll_urgent(port: ClusterPort, seen: Sequence[object] | None) -> bool:
 
 
 def refusal(reason: str) -> Failed:
+    """Return a failure that is not retried, and does not block the event's key."""
     return Failed(reason, kind=FailureKind.FILTER, final=True, never_blocks=True)
 
 

@@ -1,7 +1,10 @@
 """Keep a redriven key change from overwriting a newer one that the handler has got.
 
+Suppose that the event for `k = 1` becomes a dead letter, and the handler then handles `k = 2`. To
+*redrive* (deliver again) the first event would undo the second, so it counts as *superseded*.
+
 The cluster knows the changes that were checkpointed (`pubsub/group_state/failed_changes.py`). This
-module supplies them, and knows those that are still in flight on this node.
+module reports them to it, and checks those that are still in flight on this node.
 """
 
 from collections.abc import Callable, Iterable, Sequence

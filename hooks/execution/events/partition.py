@@ -1,10 +1,12 @@
-"""An owned partition and its in-flight events. This is the bookkeeping for `work`.
+"""A partition that this node owns, and its in-flight events. `HandlerWork` drives both.
 
-The states of an in-flight event:
+A handler's events are divided into partitions by their keys. An event is *in flight* from when it
+is read until a *checkpoint* commits its outcome to the cluster. A partition's *floor* is the
+revision up to which all of its events are committed. An in-flight event has one of these states:
 
     QUEUED    an earlier event of its key is unfinished      -> READY
     READY     first of its key, waiting for a free slot      -> RUNNING, HELD
-    HELD      may not start yet (`HoldReason` has the reason)      -> READY
+    HELD      may not start yet (see `HoldReason`)           -> READY
     RUNNING   an attempt is running, or sent in a series     -> FINISHED, WAITING, READY, QUEUED
     WAITING   failed, to be retried after a backoff          -> READY
     FINISHED  completed or finally failed, no checkpoint     -> GONE, QUEUED (a conflict)
@@ -12,6 +14,9 @@ The states of an in-flight event:
 
 A coalesced event goes from QUEUED, READY or HELD to FINISHED. The newer event of its key takes over
 its position in the queue and all of its state (see `supersede`).
+
+A key is *snoozed* while its first event is postponed or makes no progress. Its events then count
+toward a separate limit (`work/buffer.py`). `work/folding.py` explains *folds*.
 """
 
 from collections import deque
@@ -74,7 +79,7 @@ class Item:
         "stop",
     )
 
-    guard: Guard | None = None  # of a call or a timer
+    guard: Guard | None = None  # set if the event is a call or a timer
     error: str | None = None  # set if the event failed permanently
     failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
     first_failure_ms: int | None = None  # with `retry_for`: when its first attempt failed
@@ -93,18 +98,18 @@ class Item:
     was_snoozed = False
     was_returned = False  # a slow or failed attempt ended its series
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
-    failed_probes = 0  # of an open breaker; they use no attempts
+    failed_probes = 0  # how often it failed as the probe of a breaker, which uses no attempt
     epoch = 0  # the breaker's epoch when its attempt started
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
-    # of its successful attempt, if the cluster accepts it with effects
+    # The trace context of its successful attempt, if the cluster accepts that with effects.
     traceparent: str | None = None
-    # Of a hook on keys:
+    # For a hook on keys (see `work/key_hooks.py`):
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
     resumed_at = 0  # the events of its key before this were obsolete when it was read
     key_flags = 0  # see `Succeeded.key_flags`
     is_filtered = False  # it is completed without an attempt
-    # See `transactions`:
-    kept: Delivery | None = None  # of a finished event that may have to run again
+    # For a transaction (see `transactions/conflicts.py`):
+    kept: Delivery | None = None  # the delivery of a finished event that may have to run again
     is_stale = False  # it is running, but an earlier event of its key must run again
     conflict: str | None = None  # why it last had to run again
     conflicts = 0  # how often its reads were changed
@@ -168,9 +173,11 @@ class Item:
         self.delivery = None
 
     def execution_row(self) -> list[object]:
+        """Return `[revision, attempt, duration in ms, size of its batch]` for a checkpoint."""
         return [self.revision, self.attempt, self.took_ms or 0, 1 + len(self.others)]
 
     def dead_letter(self, bytes_max: int, now_ms: int) -> list[object]:
+        """Return `[revision, attempt, error]` for a checkpoint, followed by any stored failures."""
         dead_letter: list[object] = [
             self.revision,
             self.attempt,
@@ -187,7 +194,7 @@ _UNSTARTED = frozenset((ItemState.QUEUED, ItemState.READY, ItemState.HELD))
 class PendingRecord(NamedTuple):
     """A webhook attempt that no confirmed checkpoint has stored yet."""
 
-    revision: int  # of its `Item`; for a resent event, not the one in `fields`
+    revision: int  # that of its `Item`; for a resent event, `fields` has the original one
     size_bytes: int
     fields: list[object]
 
@@ -221,15 +228,17 @@ class PartitionWork(OwnedPartition):
         self.paused = False  # an operator paused the whole group
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order
         self.batch_head: Item | None = None  # held until its batch is full or times out
-        self.open: dict[int, Item] = {}  # by revision
+        self.open: dict[int, Item] = {}  # all in-flight events, by revision
         self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
-        self.failed_keys: dict[str, Item] = {}  # of a hook on keys, until their checkpoint
+        # For a hook on keys: the failed event of each key, until it is checkpointed.
+        self.failed_keys: dict[str, Item] = {}
         self.unfinished = 0  # how many of `open` are unfinished
         self.snoozed_keys: set[str] = set()  # until their first event is finished
         self.snoozed = 0  # how many of the unfinished events have those keys
         self.is_folded = False  # no event was completed since its last fold
         self.folded_to = 0  # the mark of that fold
-        # A former owner's completions beyond that fold. Only reading on can fold them.
+        # How many completions a former owner has left above that mark. They count toward no limit,
+        # because they can be folded only after this node has read past them.
         self.unreached = 0
         self.attempt_records: dict[attempt_log.AttemptKey, PendingRecord] = {}  # oldest first
         self.bytes = 0  # the size of the unfinished events
@@ -287,9 +296,10 @@ class PartitionWork(OwnedPartition):
         return older
 
     def add_filtered(self, delivery: Delivery) -> Item:
-        """Add a change that a filter has excluded, finished.
+        """Add a key change that the filter has excluded, as a finished event.
 
-        Without a completion, retention would take it for unhandled, and take its key back to it.
+        The cluster must see it completed. Otherwise retention would treat it as unhandled when it
+        removes the event, and the key would be retried from this change.
         """
         item = self.open[delivery.revision] = Item(delivery, self, delivery.order_key)
         item.is_filtered = True
@@ -328,13 +338,14 @@ class PartitionWork(OwnedPartition):
         self.bytes += item.size_bytes
 
     def empty_row(self) -> list[object]:
-        """Return a checkpoint row that completes nothing."""
+        """Return a checkpoint row that completes nothing. `work/progress.py` lists the fields."""
         return [self.number, self.token, self.floor, [], False, 0, []]
 
     def drop_unstarted(self) -> None:
         """Drop the events that are neither running nor finished. They will be read again."""
         for key, queue in list(self.queues.items()):
-            if any(item.is_stale for item in queue):  # it must not get ahead of those before it
+            # This key has a running event that must be repeated after the earlier ones. Keep those.
+            if any(item.is_stale for item in queue):
                 continue
             self._end_snooze(key)
             for item in list(queue):
@@ -367,7 +378,8 @@ class PartitionWork(OwnedPartition):
         if floor > self.floor:
             self.unreached = 0
             self.is_folded = False
-        self.record(floor, (each for each in included if each > self.floor))  # unlike most retries
+        # The retry of a failed key keeps its old revision, which is usually below the floor.
+        self.record(floor, (each for each in included if each > self.floor))
         if included:
             self.is_folded = False
         if self.failed_keys:

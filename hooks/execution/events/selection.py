@@ -1,4 +1,13 @@
-"""Decide whether a handler gets an event that matches its pattern. This module does no I/O."""
+"""Decide whether a handler gets an event that matches its pattern. This module does no I/O.
+
+The checks, in order:
+
+1. The event's key must be below a prefix that the handler may read.
+2. A deploy must not have made the event obsolete (`former_events.py`).
+3. A call or a timer must still fit the handler's definition (`guards.py`).
+4. The handler's filter must match. A timer bypasses it. An excluded call fails instead of being
+   skipped, because its caller waits for a result.
+"""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -43,8 +52,9 @@ class Selection:
         guard: guards.Guard | None,
         metrics: HandlerMetrics,
     ) -> Selected | None:
-        """Return None if the filter has no decision yet. Hot path."""
-        if definition.keys is not None:  # its events are addressed to it
+        """Decide about an event, or return None if its filter has no result yet. Hot path."""
+        # The cluster selects the events for a hook on keys, so only the filter is left to check.
+        if definition.keys is not None:
             is_filtered = definition.filter is not None and delivery.is_change
             return self.apply_filter(definition, delivery, metrics) if is_filtered else _WANTED
         if definition.key_prefixes and not definition.covers_key(delivery.event.key):

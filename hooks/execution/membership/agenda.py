@@ -1,8 +1,9 @@
 """Choose the lanes that the service visits in a turn, so that all others cost nothing.
 
-A lane leaves the agenda when it is visited. It returns when something happens to it: an event
-matches, an attempt or a checkpoint ends, its group or policy changes, or its timer expires. This
-module does no I/O.
+A *lane* is one handler on this node, and a *turn* is one round of the service's main loop. A lane
+leaves the agenda when it is visited. It returns when something happens to it: an event matches, an
+attempt or a checkpoint ends, its group or policy changes, or its timer expires. This module does no
+I/O.
 """
 
 from heapq import heapify, heappop, heappush
@@ -19,11 +20,13 @@ class Agenda:
     """The lanes of one service that need a visit, now or later."""
 
     def __init__(self) -> None:
+        # These three are ordered sets. See `add`, `add_polled` and `add_starved`.
         self._ready: dict[Lane, None] = {}
         self._polled: dict[Lane, None] = {}
         self._starved: dict[Lane, None] = {}
         self._due_ms: dict[Lane, int] = {}
-        self._timers: list[tuple[int, int, Lane]] = []  # a heap; valid if it agrees with `_due_ms`
+        # A heap of (due time, tie-breaker, lane). An entry that differs from `_due_ms` is outdated.
+        self._timers: list[tuple[int, int, Lane]] = []
         self._timers_made = 0
 
     @property

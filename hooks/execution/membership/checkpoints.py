@@ -1,4 +1,16 @@
-"""Send checkpoints, retry them until there is a definite result, and handle rejections."""
+"""Send checkpoints, retry them until there is a definite result, and handle rejections.
+
+A *checkpoint* is the write that commits a handler's finished events together with their effects.
+`work/progress.py` builds it and describes its format. It has one of these results:
+
+- No response: the same checkpoint is sent again.
+- Rejected as a whole: its events wait for the next one, which is smaller if this one was too large.
+- Accepted: the result lists the events whose effects were rejected. Those that lost a transaction
+  conflict run again, and the others have failed permanently.
+
+A *lane* is one handler on this node. A *hook on keys* is a handler with `definition.keys`, whose
+failed keys the cluster retries instead of storing dead letters (`work/key_hooks.py`).
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -59,6 +71,7 @@ class Checkpoints:
         return None
 
     async def _report_failing(self, group: str, revisions: list[int]) -> None:
+        """Record in the cluster that events are failing, so `retry_for` survives a handover."""
         with suppress(Unavailable):  # their next failures report them again
             await self._port.submit(first_failures.OPERATION, [group, revisions])
 
@@ -99,7 +112,10 @@ class Checkpoints:
         self.on_response(lane.name)
 
     def _key_notes(self, lane: Lane, checkpoint: Checkpoint) -> list[list[int]]:
-        """Return the retries of a hook on keys, and the flags that the cluster does not know."""
+        """Return `[revision, retry number, flags]` for the events of a hook on keys that need it.
+
+        Those are the retries, and the events with `key_flags` that the cluster has not stored yet.
+        """
         feed = key_feeds.find(self._port.connection, lane.placement.group)
         if feed is None or not feed.is_exact:
             return []
@@ -125,7 +141,7 @@ class Checkpoints:
         found: list[tuple[int, str]] = []
         unit: Any
         for unit in checkpoint.effects:
-            # and the rest of its batch
+            # A unit is `[partition, revision, effects]`, then any other revisions of its batch.
             for revision in (unit[1], *(unit[3] if len(unit) > 3 else ())):
                 for dead_letter in groups.dead_letters(
                     self._port.connection, group, revision - 1, 1
@@ -140,6 +156,10 @@ class Checkpoints:
     def _confirm(
         self, progress: HandlerProgress, checkpoint: Checkpoint, refused: Sequence[tuple[int, str]]
     ) -> None:
+        """Report the failed events of an accepted checkpoint, and release all of its events.
+
+        `refused` has the revision and the reason for each event whose effects were rejected.
+        """
         handler = progress.work.definition.name
         retried = KEY_RETRIED if progress.work.definition.keys is not None else None
         calls = {item.revision for item in checkpoint.items if item.is_call} if refused else ()

@@ -35,7 +35,11 @@ class Membership(Enum):
 
 
 class Lane:
-    """One handler on one node."""
+    """One handler on one node.
+
+    `placement` says whether it should run here, `work` holds its in-flight events, and `progress`
+    builds its checkpoints.
+    """
 
     def __init__(self, placement: Placement, work: HandlerWork, progress: HandlerProgress) -> None:
         self.placement = placement
@@ -44,14 +48,15 @@ class Lane:
         self.membership = Membership.OUT
         self.has_checked_group = False  # see `Placement.needs_group`
         self.refusal: str | None = None  # why it could not join
-        self.obstacle: str | None = None  # what a transition waits for before the lane can join
+        self.obstacle: str | None = None  # what a deploy waits for before the lane can join
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_yielding = False  # this node is slow, and the group has a member that is not
         self.is_flushed = False  # while draining: everything is checkpointed
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
         self.is_stale = True  # its assignments must be read again
-        self.may_have_rivals = False  # leader scope: the group's members must be read again
+        # A handler with the scope `leader` must have one member. Any others are its *rivals*.
+        self.may_have_rivals = False
         self.draining_since_ms = 0
         self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
 

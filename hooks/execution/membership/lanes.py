@@ -1,4 +1,15 @@
-"""Join and leave the consumer groups for the handlers of one hook service."""
+"""Join and leave the consumer groups for the handlers of one hook service.
+
+A *lane* is one handler on this node (`lane.py` has its states). It is *resident* if it stays open,
+and *on demand* if it belongs to a webhook that has a lane only while it has events. The service
+keeps the lanes in line with the cluster in three steps:
+
+1. `apply_placements` gives each resident lane its *placement*: whether it should run on this node.
+2. `refresh` passes the partitions that the cluster has assigned to a lane on to its work.
+3. `reconcile` joins the lane's group, or finishes its attempts and leaves the group.
+
+A lane on a slow node *yields*: it leaves its group if that has a member on a node that is not slow.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -41,7 +52,7 @@ the lane joins again with the current definition."""
 
 
 def has_member_outside(port: ClusterPort, group: str, nodes: set[str]) -> bool:
-    """Return whether a handler's group has a member on a node that is not one of `nodes`."""
+    """Return whether a group has a member, named NODE/BOOT_ID, whose node is not in `nodes`."""
     members = groups.members_of(port.connection, group)
     return any(member.rpartition("/")[0] not in nodes for member in members)
 
@@ -100,8 +111,11 @@ class Lanes:
             self.drop(lane)
 
     def _in_join_order(self) -> Sequence[HandlerDefinition]:
-        """Return the handlers, from a different one on for each node if they cannot all join at
-        once. When the nodes start together, every group then gets its first member sooner."""
+        """Return the handlers in the order in which they join their groups.
+
+        If they cannot all join at once, each node starts at a different point of the list. When the
+        nodes start together, every group then gets its first member sooner.
+        """
         handlers = self.handlers
         if len(handlers) <= RESIDENT_JOINS_MAX:
             return handlers
@@ -221,7 +235,7 @@ class Lanes:
     def drop(self, lane: Lane) -> None:
         """Make a lane finish its attempts, checkpoint them and leave its group."""
         lane.is_dropped = True
-        lane.work.unfollow()  # as in `_update`
+        lane.work.unfollow()  # it must read nothing until its next visit
         self.mark_stale([lane])
 
     def close(self, lane: Lane) -> None:
@@ -308,7 +322,9 @@ class Lanes:
                 self._to_redefine.append(lane.definition)
         elif refusal.code == "deploy_waiting":
             lane.obstacle = refusal.detail
-            self._changed(lane)  # a reload must go on, because it may wait for the old service
+            # The obstacle may be this node's old service, which stops only when the reload sees
+            # that this lane is settled.
+            self._changed(lane)
             await trio.sleep(self._limits.assignments_poll_ms / 1000)
             lane.membership = Membership.OUT
         elif refusal.code in _OUTDATED_CODES:
@@ -335,6 +351,7 @@ class Lanes:
         nursery: trio.Nursery,
         stop: Callable[[Iterable[Item]], None],
     ) -> int | None:
+        """Leave the group once everything is checkpointed. Return when to call again."""
         if lane.is_wanted and not self.is_retired:
             lane.membership = Membership.MEMBER
             self._changed(lane)

@@ -1,8 +1,12 @@
 """Open a lane for a stored webhook when its group has work, and close it when it is idle.
 
+A cluster may store thousands of webhooks. The consumer group of an idle one *sleeps*: it has no
+members, and no node keeps a *lane* (a handler's state in memory) for it. A matching event wakes it.
+
 A woken group is joined only by its *home* node, which a hash of its name chooses among the
-connected nodes that are not slow. The others join if it turns out to be busy, or if its home node
-does not join. A slow node leaves a group once the new home node has joined it.
+connected nodes that are not slow. The other nodes check the awake groups in a periodic *sweep*.
+They join a group if it is busy, or if its home node does not join. A slow node leaves a group once
+the new home node has joined it.
 
 These choices affect only speed: the group's fencing tokens keep any number of members correct, and
 the cluster decides whether a group may sleep (`pubsub.consumer_groups.sleeping`). This module only
@@ -51,7 +55,7 @@ class _Opened:
 
     group_id: int
     webhook: StoredWebhook
-    activity: tuple[int, int] | None = None
+    activity: tuple[int, int] | None = None  # (newest revision, completed events) at the last check
     check_ms: int = 0
 
 
@@ -73,7 +77,9 @@ class OnDemandLanes:
         self._opened: dict[str, _Opened] = {}  # by handler
         self._joining: list[Lane] = []
         self._absent: set[str] = set()  # nodes that have not joined their groups
-        self._watched: dict[str, tuple[int, int]] = {}  # group -> (completed, sweeps unserved)
+        # For each awake group without a lane here: its count of completed events when it was first
+        # seen, and for how many sweeps in a row it has had no member.
+        self._watched: dict[str, tuple[int, int]] = {}
         self._membership_counts: dict[str, int] = {}  # by member, at the last sweep
         self._sweep_ms: int | None = None
         self._is_burst = False  # many groups woke together, and not all have a lane yet
@@ -190,6 +196,7 @@ class OnDemandLanes:
             if self._should_share(each, each.completed - completed, nodes):
                 self._shared[each.name] = None
             elif unserved > 1 and each.name not in self._wanted:
+                # The home node has not joined. Try the next node, and one sweep later any node.
                 home, own = _home(each.name, nodes), self._port.node
                 if home != own and home not in joining:
                     self._absent.add(home)

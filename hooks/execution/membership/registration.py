@@ -3,6 +3,9 @@
 A service registers before it joins any group. It registers again when the list changes or the
 cluster has forgotten it, as happens when the node is removed and added again. A service that is
 being replaced stops registering, because its successor now represents the node.
+
+The list has `[policy, enabled, problem]` for each handler, where the *policy* is the part of its
+definition that the cluster stores. An item without a usable policy has its name there instead.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -108,6 +111,7 @@ class Registrar:
         self._policies = policies
 
     def _is_due(self) -> bool:
+        """Return whether the list must be sent, because it has changed or the cluster lacks it."""
         rows, node = self._list(), self._port.node
         if self._rows is not None and self._rows != rows:
             return True
@@ -133,7 +137,7 @@ class Registrar:
         if self.is_settled:  # before that, this node may not know the cluster's version
             rows += [[name, True, GROUPS_TOO_OLD] for name in withheld]
         known = self._policies
-        # Problems with items that are not handlers and loaded before, such as a failed reread.
+        # Problems that were found at run time and concern no handler, such as a failed reload.
         noted = {
             name: problem
             for name, problem in self.problems.items()

@@ -27,7 +27,11 @@ from tremula.events.topics import Pattern
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveConfig:
-    """The cluster's active handlers and settings."""
+    """The cluster's handlers and settings.
+
+    A *policy* is the part of a handler's definition that the cluster stores. Nodes may declare
+    different ones during a deploy, and each registration has the one that is *active*.
+    """
 
     registered: Mapping[str, Registration]
     publish_topics: tuple[str, ...]  # the topics that reach handlers; empty means all
@@ -35,7 +39,10 @@ class ActiveConfig:
 
     @classmethod
     def load(cls, connection: apsw.Connection) -> "ActiveConfig":
-        """Read the resident handlers, those that they wait for, and the settings."""
+        """Read the settings, and all handlers except the webhooks that run on demand.
+
+        Such a webhook is included if another handler names it in `after`.
+        """
         registered = registrations.load_resident(connection)
         awaited = {name for each in registered.values() for name in _after(each)}
         return cls(
@@ -59,7 +66,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """A handler's placement on one node."""
+    """Whether and how a handler runs on one node."""
 
     definition: HandlerDefinition
     group: str

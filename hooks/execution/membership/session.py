@@ -22,7 +22,7 @@ from pubsub.group_state.group_tables import Group, load_group
 from tremula.groups.lease import MemberLease
 from tremula.values.rejection import Rejection
 
-RESIDENT_JOINS_MAX: Final = 32  # in flight: an entry takes 0.5 ms for each
+RESIDENT_JOINS_MAX: Final = 32  # joins in flight at once; applying each takes 0.5 ms
 
 
 @dataclass(eq=False, repr=False)
@@ -156,12 +156,13 @@ class MemberSession:
         return has_pattern and self._group_in_transition(definition) is None
 
     def _group_in_transition(self, definition: HandlerDefinition) -> Group | None:
+        """Return the handler's group if a deploy must still convert it, as to new partitions."""
         connection = self._port.connection
         row = load_group(connection, definition.group_of(self._port.node))
         return row if row and transitions.is_due(connection, row, definition.partitions) else None
 
     def _find_obstacle(self, definition: HandlerDefinition) -> Rejection | None:
-        """Check the local state, so that a long wait writes nothing to the log."""
+        """Return what such a conversion waits for. This reads locally, to spare the log a write."""
         row = self._group_in_transition(definition) if self._port.has_deploys else None
         return None if row is None else transitions.find_obstacle(self._port.connection, row)
 

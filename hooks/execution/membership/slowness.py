@@ -1,4 +1,7 @@
-"""Decide from the write latencies of a node and its peers whether it is slow. This does no I/O."""
+"""Decide from the write latencies of a node and its peers whether it is slow. This does no I/O.
+
+A slow node leaves its partitions to the other nodes (docs/adr/0089-hooks-keep-up.md).
+"""
 
 from collections.abc import Collection
 from math import inf
@@ -8,7 +11,7 @@ from typing import Final
 SLOW_FROM_S: Final = 0.5
 """A node whose writes take less time than this, until it has applied them, is never slow."""
 SLOW_FACTOR: Final = 4
-"""Nor one within this factor of its peers. A follower needs twice the round trips of a leader."""
+"""A node within this factor of its peers is not slow: a follower needs two round trips."""
 RECOVERY_S_FIRST: Final = 10.0
 RECOVERY_S_MAX: Final = 600.0
 

@@ -1,4 +1,9 @@
-"""Evaluate the filters of handlers without blocking the event loop."""
+"""Evaluate the filters of handlers without blocking the event loop.
+
+A filter is a user's expression, and may be slow. Cheap ones run on the event loop, within a *time
+slice* that is renewed for each turn of the service's loop. One that raises `TooCostly` is sent to
+the evaluation worker, a separate process. Its handler stops reading until the result is cached.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Final

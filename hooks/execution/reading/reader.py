@@ -1,8 +1,16 @@
 """Route the events of the log to the handlers of one node.
 
-The log is read once for all handlers, and each event goes only to those that match it. A handler
-that has caught up is a *follower* (not in Raft's sense): it shares one position with all others,
-and costs nothing until an event matches it.
+The log is read once for all handlers, in bounded *slices*. A *pass* reads one slice, from the
+lowest position of the handlers that have free capacity. It offers each event to the *work* (the
+in-flight events) of the handlers that match it.
+
+A handler that has caught up is a *follower* (not in Raft's sense): it shares one position with all
+others, and costs nothing until an event matches it.
+
+Most events are routed by their topic. An *addressed* event, or *notice*, names one consumer group
+instead: a replay, a redrive, a call, a timer, or a change for a hook on keys (`key_hooks.py`).
+After a deploy has renamed or split a handler, such events also go to its *heirs*, the groups that
+continue its group.
 """
 
 from collections.abc import Sequence
@@ -52,9 +60,10 @@ class EventReader:
         self._works: dict[str, tuple[HandlerWork, list[str]]] = {}  # by name, with its patterns
         self._index: PatternIndex[HandlerWork] = PatternIndex()
         self._publish_topics: Sequence[str] = ()
-        self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
-        self._addressed: dict[str, list[HandlerWork]] = {}  # `_addressees`, during one pass
-        self._fed: dict[str, list[KeyFeed]] = {}  # the same for the changes of keys
+        self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}  # a cache of `_route_of`
+        # The recipients of addressed events and of key changes, by group. Each pass clears both.
+        self._addressed: dict[str, list[HandlerWork]] = {}
+        self._fed: dict[str, list[KeyFeed]] = {}  # see `_offer_change`
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
         self._shared = SharedPosition()
         self._pace = ReadPace(port.revision)
@@ -133,7 +142,8 @@ class EventReader:
         extra_events = self._pace.extra_events(self._port.revision)
         readers, last = self._read_pass(works, extra_events)
         if extra_events and last is not None and last.revision < self._port.revision:
-            # The handlers of a busy topic may never catch up, so the others pass them.
+            # The handlers of a busy topic may never catch up. A second pass without them keeps the
+            # other handlers from waiting.
             busy = {w for w in self._route_of(last.topic, False) if w.position <= last.revision}
             self._filters.time_slice.renew()
             self._read_pass([w for w in (*readers, *self._woken) if w not in busy], extra_events)
@@ -142,7 +152,7 @@ class EventReader:
     def _read_pass(
         self, works: Sequence[HandlerWork], extra_events: int
     ) -> tuple[list[HandlerWork], Event | None]:
-        """Read on from the earliest position. Return who has read, and the last event."""
+        """Read one slice of the log. Return the works that have read, and the last event."""
         revision, shared = self._port.revision, self._shared
         readers = [work for work in works if work.can_read(revision, self._is_waiting(work))]
         positions = [work.position for work in readers]
@@ -327,7 +337,8 @@ class EventReader:
         route = [
             work for work in indexed if work.selection.former or work.definition.matches(topic)
         ]
-        if not triggered and not is_published(topic, self._publish_topics):  # triggers bypass it
+        # `publish_topics` hides this topic, except from handlers that copy the cluster's state.
+        if not triggered and not is_published(topic, self._publish_topics):
             route = [work for work in route if work.definition.copies_state]
         if len(self._routes) >= self._limits.topics_cached_max:
             self._routes.clear()

@@ -1,4 +1,16 @@
-"""Start, limit and stop the attempts that run on a node."""
+"""Start, limit and stop the attempts that run on a node.
+
+An *attempt* is one call of a handler, for one event or one batch. Each goes through these steps:
+
+1. `start` takes the next events from the handler's *work*, which holds its unfinished events.
+2. `_begin` occupies a slot, and passes the attempt to the runner for the handler's type. A quick
+   handler gets a *series* instead: several attempts that share one slot and one round trip.
+3. `_record` adds the outcome to the history and the metrics. It then returns the outcome to the
+   work, which finishes or retries the events.
+
+An operator may erase a value (`cluster erase`) while its event is in memory here. So an event up to
+the revision `History.erased_to` is read again from the log, before and after its attempt.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -95,9 +107,11 @@ class Attempts:
         self.stop(list(self._slots.running))
 
     def _take_following(self, work: HandlerWork, head: Item) -> Sequence[Item]:
+        """Return the events that run after `head` in the same series, if any."""
         if work.definition.keys is not None and (erased_to := self._history.erased_to):
             in_flight = (revision for each in work.partitions.values() for revision in each.open)
-            if min(in_flight) <= erased_to:  # only `_begin` can hand an erased change back
+            # A change with an erased value must not run, and only `_begin` checks for that.
+            if min(in_flight) <= erased_to:
                 return ()
         runner = self._runners.get(work.definition.type)  # job mode needs none
         return work.take_following(head, with_traces=bool(runner and runner.reads_traceparents))
@@ -127,7 +141,8 @@ class Attempts:
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if is_erased and attempt.delivery.is_change:
             outcome = key_hooks.HANDED_BACK
-        if outcome is None and newest.is_obsolete:  # it was ready behind an event that is held
+        # A call that has ended, or a cancelled timer, is completed without running.
+        if outcome is None and newest.is_obsolete:
             outcome = Succeeded()
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
             outcome = _outside_pattern(attempt)
@@ -168,7 +183,8 @@ class Attempts:
             self._slots.remove(slot, work, self._port.monotonic_ms() - now_ms)
             own_stop, slot.stop = slot.stop, None
             for item in items:
-                if item.stop is own_stop:  # otherwise it was returned, and may be running again
+                # An event that the series has put back may already belong to another attempt.
+                if item.stop is own_stop:
                     item.stop = None
             series.end(outcome)
 
@@ -273,7 +289,8 @@ class Attempts:
                 continue
             is_addressed = item.delivery.replayed or item.guard is not None
             fresh = to_redelivery(event, read_event) if is_addressed else to_delivery(event)
-            may_quote = item.alone  # its failed batch had other events
+            # After a failed batch, its errors may quote the values of the batch's other events.
+            may_quote = item.alone
             if fresh is not None and fresh.event.data != item.delivery.event.data:
                 item.delivery, is_any, may_quote = fresh, True, True
             if may_quote:

@@ -1,4 +1,10 @@
-"""Follow a runner's progress through a series, and pass each outcome to the handler's work."""
+"""Follow a runner's progress through a series, and pass each outcome to the handler's work.
+
+A *series* is a list of attempts that a runner gets at once and runs one by one
+(`scheduling/series.py`). The runner calls `advance` as attempts succeed, and `cut` if the series
+takes too long. `end` gets the outcome of the last attempt that has started. Events that have not
+started return to their queues.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -35,10 +41,11 @@ class RunningSeries:
         # The node may refuse the effects of an attempt after the runner has continued. That event
         # is retried after the series, and the later attempts of its key do not count.
         self._refused: dict[str, tuple[Item, Outcome | None]] = {}
-        self._overtakers: list[Item] = []
+        self._overtakers: list[Item] = []  # those later attempts
 
     @property
     def following(self) -> list[Follower]:
+        """The events after the current one, in the form that the runner needs (see `Follower`)."""
         following = []
         unreported = {self._current.key}
         previous = {self._current.key: self._current.revision}
@@ -55,7 +62,7 @@ class RunningSeries:
         return following
 
     def advance(self, outcomes: Sequence[Outcome | None]) -> None:
-        """Hot path."""
+        """Record the outcomes of the next attempts in order. Hot path."""
         outcomes = outcomes[: len(self._waiting)]
         self._work.begin_following(len(outcomes))
         is_unavailable = self._work.transactions.is_unavailable
@@ -71,10 +78,13 @@ class RunningSeries:
             else:
                 item.stop = None  # it has ended, so `hooks.flush` does not wait for it
                 self._refused[item.key] = item, outcome
-        if not self._waiting:  # no cut will follow, however long the last attempt takes
+        # The service must checkpoint these outcomes now. No `cut` will wake it during the last
+        # attempt, however long that takes.
+        if not self._waiting:
             self._on_cut()
 
     def cut(self) -> Attempt:
+        """Put back the events that have not started, and return the current attempt."""
         self._return_waiting(were_held=True)
         self._on_cut()
         return self._attempt_of(self._current)

@@ -1,8 +1,9 @@
-"""Decide whether a handler may start another attempt under the node's limit.
+"""Decide whether a handler may start another attempt under the node's limit. No I/O.
 
-Every handler may run one attempt. Further ones need a free slot. A webhook's attempts can hang on
-a remote server, so those that are slow count only against the webhooks that are slow. This
-module does no I/O.
+Every handler may run one attempt. Further ones need one of the node's *slots*.
+
+A webhook's attempts can hang on a remote server and fill all slots. So when the slots are full, a
+handler that is not slow may still start an attempt, as if the slow attempts did not exist.
 """
 
 from collections import Counter, OrderedDict
@@ -18,7 +19,7 @@ SLOW_MS: Final = 1_000
 
 
 class Slot:
-    """A running attempt or series. An event cannot stand for a series, which may outlast it."""
+    """A running attempt, or a series of attempts that run one after another."""
 
     stop: Callable[[], None] | None = None
 
@@ -29,7 +30,8 @@ class Slots:
     def __init__(self, count_max: int) -> None:
         self.running: dict[Slot, None] = {}
         self._count_max = count_max
-        self._young: OrderedDict[Slot, tuple[HandlerWork, int]] = OrderedDict()  # of webhooks
+        # The webhook attempts that are not slow yet, with their start times, oldest first.
+        self._young: OrderedDict[Slot, tuple[HandlerWork, int]] = OrderedDict()
         self._slow: set[Slot] = set()
         self._slow_counts: Counter[HandlerWork] = Counter()
         self._was_slow: WeakSet[HandlerWork] = WeakSet()

@@ -4,9 +4,9 @@
     OPEN        starts nothing                  -> HALF_OPEN after the open period
     HALF_OPEN   starts one attempt, the probe   -> CLOSED if it succeeds, else OPEN
 
-A probe tests the handler and not its event, so `work` does not count it as one of the event's
-attempts, unless a webhook's receiver blames the event. A pause that a receiver requests opens the
-breaker before the threshold, and until that is reached, attempts count as usual.
+A probe tests the handler and not its event, so `HandlerWork` does not count it as one of the
+event's attempts, unless a webhook's receiver blames the event. A pause that a receiver requests
+opens the breaker before the threshold, and until that is reached, attempts count as usual.
 
 Outcomes of attempts that started before the last state change are ignored. For this, the caller
 keeps the epoch that `start` returns and passes it to `end`.

@@ -6,7 +6,8 @@
   this long ago.
 
 When a newer event of the same key is read, an event that has not started is finished without being
-handled (see `work`). Times are local to this node, so a partition's new owner restarts the wait.
+handled (see `HandlerWork`). Times are local to this node, so a partition's new owner restarts the
+wait.
 """
 
 from hooks.configuration.definition import HandlerDefinition

@@ -1,6 +1,11 @@
-"""Decide whether and when to retry a failed attempt.
+"""Decide whether and when to retry a failed attempt. This module does no I/O.
 
-Pure code, no I/O.
+An ordinary handler retries an event from memory, with a backoff. After the last attempt, its
+`on_failure` decides: the event becomes a dead letter, is skipped, or *blocks* its key and is
+retried further.
+
+A *hook on keys* (`@hook(keys=...)`) normally gives up at the first failure, and reports the event
+as skipped. The cluster then schedules the retries of that key (`work/key_hooks.py`).
 """
 
 from collections.abc import Callable
@@ -39,7 +44,8 @@ class RetryTimes:
     """How long the events of a handler with `retry_for` have been failing."""
 
     def __init__(self) -> None:
-        # By the cluster's record, which includes earlier owners of the partition.
+        # Returns for how long an event has been failing according to the cluster, which includes
+        # earlier owners of the partition. None means that the cluster has no record of it.
         self.recorded_age_ms: Callable[[int], int | None] = lambda revision: 0
         self.unrecorded: dict[int, None] = {}  # the revisions to report to the cluster
 
@@ -62,7 +68,8 @@ def gives_up(
     now_ms: int,
 ) -> bool:
     """Return whether the attempt that has just failed was the event's last."""
-    if _is_hook_on_keys(definition):  # the cluster retries its keys, but only with its own delays
+    # The cluster knows only its own backoff, so a retry with a requested delay stays on this node.
+    if _is_hook_on_keys(definition):
         return outcome.retry_in_ms is None
     failing_ms = 0 if retries.retry_for_ms is None else times.on_failure(item, now_ms)
     return retries.is_last(item.attempt, failing_ms)
@@ -87,7 +94,10 @@ def _is_hook_on_keys(definition: HandlerDefinition) -> bool:
 
 
 def drop_later_changes(item: Item) -> None:
-    """Drop the events that follow a failed change of their key, until its checkpoint is applied."""
+    """Drop the queued changes of a key whose change has failed: its retry makes them obsolete.
+
+    `failed_keys` keeps further ones from being queued until the failure is checkpointed.
+    """
     assert item.delivery is not None
     key, partition = item.delivery.order_key, item.partition
     for later in list(partition.queues[item.key])[1:]:
@@ -95,6 +105,8 @@ def drop_later_changes(item: Item) -> None:
         if later.delivery.order_key != key:
             continue
         if later.retry or later.resumed_at > item.revision:
-            return  # the cluster has held the key for another reason, and has resumed it already
+            # From here on, the events belong to a retry or restart of the key, and are not
+            # obsolete.
+            return
         partition.discard(later)
     partition.failed_keys[key] = item

@@ -21,14 +21,14 @@ SAMPLES: Final = 32  # the number of attempts that the average mostly depends on
 
 
 class Pace:
-    """The moving average of a handler's durations. It is slow until it has proved to be quick."""
+    """The moving average of a handler's durations. It starts high, so a new one gets no series."""
 
     def __init__(self) -> None:
         self._mean_us = 2.0 * _PLANNED_US
 
     def record(self, took_us: int) -> None:
         """Add the duration of a successful attempt. Hot path."""
-        if took_us > _PLANNED_US:  # perhaps it has only waited for a processor
+        if took_us > _PLANNED_US:  # limit the weight of an attempt that only waited for the CPU
             took_us = _PLANNED_US
         self._mean_us += (took_us - self._mean_us) / SAMPLES
 
@@ -67,7 +67,7 @@ def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool)
 
 
 def _next_ready(ready: deque[Item]) -> Item | None:
-    """Return the next ready event, unless it has already waited in vain behind another key."""
+    """Return the next ready event, unless a slow or failed series has already put it back."""
     while ready and ready[0].state is not ItemState.READY:
         ready.popleft()
     return ready[0] if ready and not ready[0].was_returned else None

@@ -8,7 +8,7 @@ of its key and a slot is free:
     event     debounce, throttle, rate_limit_per_key   it is held, and other keys pass it
     batch     batch_max, batch_wait_ms                 it waits for more events
 
-This module does no I/O. `work` keeps the events and acts on these decisions.
+This module does no I/O. `HandlerWork` keeps the events and acts on these decisions.
 """
 
 from typing import Final

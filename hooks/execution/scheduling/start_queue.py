@@ -1,8 +1,16 @@
 """Decide when each event of a handler may start on this node, and in which order.
 
-This is the time-dependent half of `work`, and it does no I/O. An event is in only one of these
-collections: the ready queue, the timer heap, the events waiting for another handler or for a
-commit, or the batches that are filling.
+This is the time-dependent half of `HandlerWork`, and it does no I/O. The first unfinished event of
+each key waits in one of these collections:
+
+    ready          for a free slot; `take` then checks the shaping (rates, debounce, breaker)
+    _timers        for the end of a backoff, a snooze or a delay of the shaping
+    _blocked       for another handler, which this one names in `after`
+    _uncommitted   for the checkpoint of an earlier event of its key
+    _filling       for more events of its batch to be read
+
+`wake` and `release_committed` move events back to `ready`. An event that is dropped or rescheduled
+leaves a stale entry behind. So every reader checks the event's state, and `sweep` removes them.
 """
 
 from collections import deque
@@ -33,15 +41,15 @@ class StartQueue:
         self.is_full = False  # reading has stopped until an event finishes
         self.backlog_to = 0  # reading continues at once, up to this revision; 0 if it does not
         self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
-        self.has_snoozed = False  # at any time; the key of a stuck event counts too
-        self.recheck_ms = 0  # when the handler stops waiting for its starving events
+        self.has_snoozed = False  # whether `snooze` was ever called
+        self.recheck_ms = 0  # when the handler stops waiting for events that conflict (`Reruns`)
         self._uncommitted: list[Item] = []  # waiting for the next checkpoint
-        self._filling: dict[PartitionWork, list[Item]] = {}  # their ready events
+        self._filling: dict[PartitionWork, list[Item]] = {}  # the ready events of each batch
         self._limits = limits
         self._partitions = definition.partitions
-        self._timers: list[tuple[int, int, Item]] = []  # heap of (due time, ticket, event)
+        self._timers: list[tuple[int, int, Item]] = []  # heap of (due time, timer id, event)
         self._last_timer_id = 0
-        self._timers_kept = 0  # by the last sweep
+        self._timers_kept = 0  # the size of the heap after the last `sweep`
         self._blocked: deque[Item] = deque()  # waiting for another handler
         self._arrived: list[Item] = []  # their arrival time is not recorded yet
         self._rate_counted_ms: int | None = None  # the last rate-limit wait counted in the metrics
@@ -105,7 +113,8 @@ class StartQueue:
         """Delay an event until `due_ms`."""
         self._last_timer_id += 1
         item.state, item.due_ms, item.timer_id = state, due_ms, self._last_timer_id
-        is_cancellable = item.guard is not None and not item.is_call  # `wake` checks it meanwhile
+        # The event of a hook's timer may be cancelled while it waits, so `wake` polls it.
+        is_cancellable = item.guard is not None and not item.is_call
         heappush(self._timers, (0 if is_cancellable else due_ms, self._last_timer_id, item))
         if len(self._timers) > 2 * max(self._limits.handler_events_max, self._timers_kept):
             self.sweep()
@@ -121,7 +130,8 @@ class StartQueue:
                 item.failed_probes += 1
             else:
                 item.attempt += 1
-                if self.definition.keys is not None:  # it has no last attempt
+                # A hook on keys retries forever, so the key must not use up the buffer.
+                if self.definition.keys is not None:
                     self.snooze(item)
         self.wait(items, due_ms)
 
@@ -161,7 +171,8 @@ class StartQueue:
         for item in reversed(woken) if is_first else woken:
             if item.failure is None and not item.was_snoozed:
                 self.make_ready(item, first=is_first)
-        for item in woken:  # there may be so many that no other event would get a turn
+        # Snoozed events go last, because there may be so many that no other would get a turn.
+        for item in woken:
             if item.failure is None and item.was_snoozed:
                 self.make_ready(item)
         return [item for item in woken if item.failure is not None]
@@ -220,6 +231,7 @@ class StartQueue:
         self._arrived.clear()
 
     def _take_shaped(self, now_ms: int, blocked: Blocked | None) -> Sequence[Item]:
+        """Like `take`, but set aside each ready event that something still delays."""
         shaped, ready = self.shaping, self.ready
         self._note_arrivals(now_ms)
         while ready:

@@ -1,4 +1,8 @@
-"""Events that may have killed their workers (docs/adr/0096). This module does no I/O."""
+"""Events that may have killed their workers (docs/adr/0096). This module does no I/O.
+
+When a worker is lost, any event that it was running may be the cause, so it becomes a *suspect*. A
+suspect runs with no other event beside it. If `ALONE_MAX` workers are lost that way, it fails.
+"""
 
 from hooks.execution.events.partition import Item
 from pubsub.group_state.worker_losses import ALONE_MAX
@@ -6,7 +10,7 @@ from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome
 
 
 def isolate(item: Item, losses: int) -> None:
-    """Let an event run alone, or fail it. `losses` are the workers that it has lost while alone."""
+    """Let an event run alone, or fail it. `losses` counts the workers lost while it ran alone."""
     item.is_suspect = True
     item.alone = True
     if losses < ALONE_MAX:

@@ -1,4 +1,12 @@
-"""Treat the `expected_revision` of an effect as a read, so that a lost race runs again."""
+"""Treat the `expected_revision` of an effect as a read, so that a lost race runs again.
+
+A handler may return `put("k", value, expected_revision=7)`. If another writer changes the key
+first, the event should run again instead of becoming a dead letter.
+
+Transactions already work like that. Their first effect is a *read set*: a list of `[key, expected]`
+that the cluster checks at the commit. This module adds `["k", 7]` to it. Such a *condition* differs
+from a real read in that its `expected` is an integer.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -28,7 +36,8 @@ def with_conditions(effects: tuple[Effect, ...], took_ms: int) -> tuple[Effect, 
             conditions.append([key, arguments[position]])
     if not conditions:
         return effects
-    # The conditions alone must not make the effects need a newer cluster.
+    # Older clusters accept fewer reads. If the handler's own reads suit such a cluster, the
+    # conditions must stay within its limit too.
     is_older = read_sets.are_reads(reads or (), read_sets.SINCE)
     reads_max = read_sets.reads_max(read_sets.SINCE if is_older else read_sets.RANGES_SINCE)
     if len(conditions) + len(reads or ()) > reads_max:
@@ -58,9 +67,10 @@ def failed_conditions(effects: Sequence[Effect], keys: Keys) -> dict[str, int]:
 def can_never_hold(
     failed: dict[str, int], previous: dict[str, int], since: int, keys: Keys
 ) -> bool:
-    """Return whether a condition has failed although no other writer came first.
+    """Return whether an expected revision is simply wrong, so that another run would not help.
 
-    The attempt began after the revision `since`, and `previous` failed for the one before it.
+    That is the case if no other writer came first. `failed` has the conditions of the last attempt,
+    which began after the revision `since`. `previous` has those of the attempt before it.
     """
     for key, expected in failed.items():
         stored = keys.read_key(key)

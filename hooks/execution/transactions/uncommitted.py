@@ -1,7 +1,17 @@
 """The effects that a handler has returned on this node, and that are not committed yet.
 
-Later events run on top of them: they get their values, and are committed after them. This module
-does no I/O.
+The next event of a key starts before the effects of the previous one are committed, but must see
+them. If event 1 returns `put("total", 5)`, event 2 must read 5. So this module keeps:
+
+- A *chain* for each event key: its finished events, in order. They are *tentative* from the first
+  one that has a *read set* (the keys and ranges that it read), because a conflict repeats them.
+- The values that those events write. `changed_key` compares an attempt's reads with them, which
+  finds a conflict before the cluster does.
+- The last reads for each event key. `earlier` sends those values with the next attempt, which will
+  probably read the same keys.
+
+A read is `[key, expected]`, where `expected` is the fingerprint of a value, a `Range`, or an
+integer revision (`conditional_writes.py`). This module does no I/O.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,12 +25,12 @@ from tremula.values import read_sets
 from tremula.values.read_sets import Range, Read
 
 _REMEMBERED_KEYS_MAX: Final = 8_192  # event keys whose last reads are remembered
-_PREDICTED_MAX: Final = 16  # of those reads
-_COMPARED_RANGES_MAX: Final = 16  # of an attempt; the commit finds the other conflicts
-_PREDICTED_LENGTH_MAX: Final = 256  # of one such key, which a worker may have made up
+_PREDICTED_MAX: Final = 16  # reads that are remembered for each event key
+_COMPARED_RANGES_MAX: Final = 16  # ranges per attempt; the commit finds the other conflicts
+_PREDICTED_LENGTH_MAX: Final = 256  # the longest key that is remembered; a worker may send any
 _VALUES_BYTES_MAX: Final = 128 * 1024  # sent with one attempt or series
 
-_Bounds = tuple[str, str | None]
+_Bounds = tuple[str, str | None]  # the start and end of a range, or a key and None
 
 
 class Chain:
@@ -31,7 +41,7 @@ class Chain:
     def __init__(self) -> None:
         self.newest = 0  # the last event with effects
         self.tentative: list[Item] = []  # from the first that may conflict
-        self.written: set[str] | None = set()  # None if their values are unknown
+        self.written: set[str] | None = set()  # the keys written; None if their values are unknown
 
 
 class Uncommitted:
@@ -142,12 +152,12 @@ class Uncommitted:
             del self._last_reads[next(iter(self._last_reads))]
 
     def follows(self, item: Item) -> int:
-        """See `Earlier.follows`. Hot path."""
+        """Return the newest revision in an event's chain that has effects, or 0. Hot path."""
         chain = self.chain_of(item) if self.chains else None
         return 0 if chain is None else chain.newest
 
     def earlier(self, items: Sequence[Item]) -> Earlier:
-        """Describe what precedes an attempt or a series. Hot path."""
+        """Return the uncommitted and predicted values to send with these events. Hot path."""
         follows = self.follows(items[0])
         if not self.has_values or items[0].is_isolated:
             return Earlier(follows) if follows else NOTHING_EARLIER

@@ -1,4 +1,13 @@
-"""The limits on the events that one handler holds on one node. This module does no I/O."""
+"""The limits on the events that one handler holds on one node. This module does no I/O.
+
+- When the handler reaches its limit of events or bytes, all of its partitions stop reading.
+- When one partition reaches a limit, only that partition stops reading: it is *parked*. One such
+  limit counts the finished events above its *floor*, the revision up to which all are completed.
+- A key is *snoozed* while its first event is postponed. The events of such keys have a separate
+  limit, so that they do not keep other keys from being read.
+
+Reading resumes at half of a limit.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -18,7 +27,7 @@ class Buffer:
         bytes_max: int,
     ) -> None:
         self.limits = limits
-        self.events_left = 0  # for the current pass
+        self.events_left = 0  # how many more events the current read of the log may add
         self.bytes_left = 0
         self._partitions = partitions
         self._transactions = transactions
@@ -27,7 +36,7 @@ class Buffer:
         self._snoozed_max = min(SNOOZED_EVENTS_MAX, bytes_max // SNOOZED_EVENT_BYTES)
 
     def measure(self, reading: Sequence[PartitionWork], batch_max: int) -> bool:
-        """Set what the partitions that are reading have left. Return whether a pass fits."""
+        """Compute `events_left` and `bytes_left`. Return whether there is enough space to read."""
         events_max = self.limits.handler_events_max
         if batch_max > 1:  # the batches of all partitions fill at the same time
             events_max = max(events_max, 2 * len(self._partitions) * batch_max)
@@ -59,11 +68,11 @@ class Buffer:
         )
 
     def waits(self, partition: PartitionWork) -> bool:
-        """Return whether an event that it has read may keep a partition's floor from advancing."""
+        """Return whether a partition has an event that is unfinished, or may have to run again."""
         return partition.unfinished > 0 or self._transactions.may_reopen(partition)
 
     def has_room_for_retry(self) -> bool:
-        """Return whether a hook on keys may take a retry, which may be snoozed in turn."""
+        """Return whether the retry of a failed key fits, even if it gets snoozed (`key_hooks`)."""
         used = sum(each.bytes for each in self._partitions.values() if each.snoozed)
         return not used or (used < self._bytes_max and self._can_hold_snoozed())
 
@@ -72,5 +81,6 @@ class Buffer:
         return sum(each.snoozed for each in self._partitions.values()) < self._snoozed_max
 
     def _load_of(self, partition: PartitionWork) -> int:
+        """Return the number of events that count toward a partition's limit."""
         is_exempt = partition.snoozed and self._can_hold_snoozed()
         return partition.unfinished - (partition.snoozed if is_exempt else 0)

@@ -72,12 +72,12 @@ class HandlerWork:
         """
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
-        self.inherited = inheritance.NOTHING  # what was completed before a transition
+        self.inherited = inheritance.NOTHING  # what was completed before a deploy or a fold
         self.selection = Selection(decide_filter, limits)
-        self.suspects: dict[int, int] = {}  # see `worker_losses.suspects`
+        self.suspects: dict[int, int] = {}  # by revision: the workers lost (see `suspects`)
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
-        self.round_end = 0  # of a hook on keys in a pass: the last event of the latest round
+        self.round_end = 0  # the last event of the latest round of keys (see `key_hooks`)
         self.running = 0
         self.pace = series.Pace()
         self.key_changes = KeyChanges()

@@ -1,8 +1,16 @@
-"""Turn the events and the offered retries of a hook on keys into its work on one node.
+"""Turn the events and retries of a hook on keys into its work on one node (docs/adr/0102).
 
-A failed event is not retried from memory. It is reported in the next checkpoint, and the cluster
-holds its key (hooks/replicated/failing_keys.py). A retry that the cluster offers is read from that
-row. It keeps the revision of the failed event, which the group's floor may have passed long ago.
+A *hook on keys* (`@hook(keys=...)`) follows the values below a key prefix. The cluster sends it a
+KEY_CHANGED event for each change. It also sends one for each existing key, in a *pass* that
+consists of several *rounds*. The *feed* is the cluster's record of the prefix and of that pass.
+
+A failed event is not retried from memory:
+
+1. The next checkpoint reports it, and the cluster *holds* its key: it stores a row for the key,
+   whose other events become obsolete (hooks/replicated/failing_keys.py).
+2. After a backoff, the cluster *offers* a retry. `KeyFeed.poll` builds an event from the row, with
+   the revision of the failed event. The group's position may have passed that long ago.
+3. If the key is written during the backoff, the cluster *resumes* it with a new event instead.
 """
 
 from collections import deque
@@ -41,14 +49,15 @@ class KeyFeed:
         self.stored = Feed(work.definition.group_of(port.node), 0, "")
         self.addressees = {self.stored.group: 0}  # see `key_feeds.addressees`
         self._port = port
-        self._has_held = False
-        self._revision_min = 0
-        self._offers: deque[Any] = deque()
+        self._has_held = False  # whether the cluster holds any key of this hook
+        self._revision_min = 0  # after a restore: the lowest revision that a change may show
+        self._offers: deque[Any] = deque()  # (revision, partition) of the retries to take next
         self._list_ms: int | None = None  # when to look for offers; None if there are none
         self._retries: list[Item] = []  # those that occupy a slot, or wait for one
-        self._failures = 0  # of retries, in a row
+        self._failures = 0  # how many retries have failed in a row
         self._paused_until_ms = 0
-        self._first_events: set[Item] = set()  # of each key, at the last check for slow ones
+        # The first event of each key, as of the last call of `_snooze_slow_keys`.
+        self._first_events: set[Item] = set()
         self._slow_check_ms = 0
 
     def reload(self) -> None:
@@ -87,7 +96,7 @@ class KeyFeed:
         if not key.startswith(feed.prefix) and not self._port.may_read_key(key):
             return  # its worker has lost the grant for a former prefix
         if feed.is_resetting:
-            work.buffer.events_left = 0  # so the work stops before this event
+            work.buffer.events_left = 0  # the work then stops reading before this event
         delivery, failure = self._to_delivery(event, change)
         if failure is None or feed.is_exact:
             work.offer(delivery, failure=failure)
@@ -138,11 +147,11 @@ class KeyFeed:
 
     @property
     def _has_slot(self) -> bool:
-        """Retries get half of the slots, because they may all run into their timeouts."""
+        """Whether another retry may start. Retries get half of the slots, as all may time out."""
         return len(self._retries) < max(1, self.work.definition.concurrency // 2)
 
     def _count_finished(self, now_ms: int) -> None:
-        """Slow down while all retries fail, which means an outage."""
+        """Count the retries that have ended. Pause if many fail in a row, as in an outage."""
         for item in self._retries:
             if item.state in (ItemState.FINISHED, ItemState.GONE):
                 self._failures = self._failures + 1 if item.error else 0
@@ -161,7 +170,8 @@ class KeyFeed:
         offers = failing_keys.list_offers(
             self._port.connection, self.stored.group_id, owned, work.partition_count, limit
         )
-        is_paused = now_ms < self._paused_until_ms  # but not for new changes and first retries
+        # A pause spares the priorities 0 (the key has changed) and 1 (its first retry).
+        is_paused = now_ms < self._paused_until_ms
         for event, number, priority in offers:
             partition = owned[number]
             if not (partition.is_quiet or event in partition.open or (is_paused and priority > 1)):
@@ -190,6 +200,7 @@ class KeyFeed:
         return True
 
     def _to_retry(self, offer: Offer) -> tuple[Delivery, Failed | None]:
+        """Like `_to_delivery`, for a retry, whose event is built from the row of its key."""
         held, feed = offer.held, self.stored
         change = held.to_change(feed.group, None)
         event = Event(
@@ -210,7 +221,10 @@ class KeyFeed:
         return delivery, failure if offer.next_event is None else HANDED_BACK
 
     def _snooze_slow_keys(self) -> None:
-        """A snoozed key holds neither its partition nor the next round of a pass."""
+        """Mark the keys that have not advanced since the last check as snoozed.
+
+        A snoozed key delays neither the other keys of its partition nor the next round of a pass.
+        """
         if self.work.definition.order_by is OrderBy.HANDLER:
             return
         before, self._first_events = self._first_events, set()

@@ -1,15 +1,21 @@
 """Decide when a handler's checkpoint is due, what it contains, and how to apply its result.
 
-Only one checkpoint is pending at a time. For each partition that advanced, it has the floor (every
-event up to it is done), the events done above the floor, the dead letters, and the effects of the
-events that it completes. Those events stay in flight until the result arrives. A rejection puts
-them all back, and a checkpoint without a response is resent unchanged. This module does no I/O.
+A *checkpoint* is the write that commits finished events together with their effects. Only one is
+pending at a time, and its events stay in flight until the result arrives. A rejection puts them all
+back, and a checkpoint without a response is resent unchanged. This module does no I/O.
 
-A checkpoint that anything may wait for leaves as soon as the previous one has returned, so the load
-forms the batches. Only the others wait for a timer, which spares the log an entry for each event.
+A checkpoint has one *row* for each partition that advanced. Every event up to the *floor* is done:
 
-A webhook's checkpoint also has the records of its attempts. No event is completed, and no partition
-released, ahead of its records, because the next owner could not supply them.
+    [partition, fencing token, floor, revisions done above the floor, whether it is released,
+     number of completed events, dead letters]
+
+The skipped events, the reported executions and the records of webhook attempts may follow.
+
+If a client or another handler may be waiting for a checkpoint, it is sent as soon as the previous
+one has returned. Other checkpoints wait for a timer, which spares the log an entry for each event.
+
+A webhook's event is not completed, and its partition is not released, before the records of its
+attempts are sent, because the next owner could not supply them.
 """
 
 from collections.abc import Mapping
@@ -29,7 +35,7 @@ from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, 
 from tremula.values.rejection import Rejection
 
 _DONE: Final = 3  # the position of the completed events in the row of a partition
-_COMPLETED: Final = 5  # and of their count
+_COMPLETED: Final = 5  # the position of their count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,11 +44,13 @@ class Checkpoint:
 
     rows: list[list[object]]
     effects: list[list[object]]
-    chains: list[list[int]]  # see pubsub/consumer_groups/conflicts.py
+    # `[partition, revision, ...]` for the events of each key that may conflict, in the order in
+    # which they ran (pubsub/consumer_groups/conflicts.py).
+    chains: list[list[int]]
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
-    folds: dict[PartitionWork, Fold]
+    folds: dict[PartitionWork, Fold]  # see `folding.py`
 
 
 class HandlerProgress:
@@ -53,7 +61,9 @@ class HandlerProgress:
         self.work = work
         self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
         self.awaited_to = 0  # the newest event that a client has waited for
-        self.idles = False  # the service advances the floors after `work.matched_to`
+        # If set, floors need no checkpoint past the last matching event: `idle_floors.py` moves
+        # them.
+        self.idles = False
         self._limits = limits
         self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
         self._costly_max = inf  # events per checkpoint; finite after one that was too costly
@@ -118,7 +128,8 @@ class HandlerProgress:
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
                 row.append(attempts)
                 record_counts.append((partition, len(attempts)))
-            if row is not None and partition in may_conflict:  # its floor may be lowered
+            # A conflict lowers the floor, so the row must also list the events below the floor.
+            if row is not None and partition in may_conflict:
                 row[_DONE] = [item.revision for item in included]
             if row is not None:
                 rows.append(row)
@@ -145,7 +156,8 @@ class HandlerProgress:
             if (rejection := rejected.get(item.revision)) is None:
                 continue
             lowest[item.partition] = min(lowest.get(item.partition, item.revision), item.revision)
-            if rejection.detail:  # the others only follow it
+            # Only the event that conflicted has a detail. The rest are later events of its key.
+            if rejection.detail:
                 self.work.transactions.on_rejected(item, rejection.code, rejection.detail, now_ms)
         self.in_flight = replace(
             sent,
@@ -231,7 +243,10 @@ class HandlerProgress:
         return sent
 
     def _select_records(self) -> tuple[dict[int, list[object]], set[int]]:
-        """Return the attempts that fit into one command by partition, and the others' events."""
+        """Choose the records of webhook attempts that fit into one checkpoint.
+
+        Return them by partition, and the revisions of the events whose records do not all fit.
+        """
         selected: dict[int, list[object]] = {}
         unrecorded: set[int] = set()
         size, count = 0, 0
@@ -306,7 +321,10 @@ class HandlerProgress:
         return row
 
     def _encode_effects(self, item: Item) -> list[object]:
-        """Encode the effects of an event. A batch's effects go under its newest event."""
+        """Return `[partition, revision, effects]`. A batch's effects go under its newest event.
+
+        The batch's other revisions and the trace context follow, if there are any.
+        """
         operations = [effect.to_wire() for effect in item.effects]
         unit: list[object] = [item.partition.number, item.revision, operations]
         if item.traceparent is not None:
@@ -316,6 +334,7 @@ class HandlerProgress:
         return unit
 
     def _releasable(self) -> bool:
+        """Return whether a partition that must go to another member has finished all events."""
         return any(
             partition.releasing
             and all(item.state is ItemState.FINISHED for item in partition.open.values())

@@ -1,4 +1,9 @@
-"""Detect that snoozed events keep a handler from reading others. This module does no I/O."""
+"""Detect that snoozed events keep a handler from reading others. This module does no I/O.
+
+A handler *snoozes* an event to run it again later. The event stays in memory, so enough of them
+fill the handler's buffer. That is a *stall* if nothing in the buffer can run before a timer
+expires. The service reports it as a problem of the handler.
+"""
 
 from typing import Final
 
