@@ -20,9 +20,8 @@ import logging
 from pathlib import Path
 from cluster.client.asyncio import AsyncioClient
 from cluster.errors import Overloaded
-from cluster.gateway.requests import route_call as call
-from cluster.gateway.routes import keys
-from cluster.gateway.routes import streams
+from cluster.gateway.requests.route_call import RouteCall
+from cluster.gateway.routes import keys, streams
 
 def bug(*arguments):
     raise ZeroDivisionError("planted")
@@ -30,8 +29,8 @@ def bug(*arguments):
 async def refuse(*arguments, **options):
     raise Overloaded("planted")
 
-ask = call.Call.send_request
-call.Call.send_request = lambda self, name, *rest: (
+ask = RouteCall.send_request
+RouteCall.send_request = lambda self, name, *rest: (
     refuse() if name in ("queue.show", "get") else ask(self, name, *rest)
 )
 AsyncioClient.reply = refuse
