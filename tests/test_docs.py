@@ -22,6 +22,7 @@ from cluster import __version__
 from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
 from tests.cluster.cli_node import run
+from tests.runbooks.runbook import parse_steps
 from tests.waiting import TIMEOUT_S
 
 ROOT = Path(__file__).parents[1]
@@ -223,7 +224,7 @@ def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
 def test_the_tutorial_works(tmp_path: Path) -> None:
     """Every `cluster` command succeeds, first without hooks and then with them."""
     _write_example(TUTORIAL, tmp_path)
-    commands = [line for block in _commands(TUTORIAL) for line in block]
+    commands = [shlex.split(step.command) for step in parse_steps(TUTORIAL.read_text())]
     restart = next(index for index, line in enumerate(commands) if "--wait-for" in line)
     assert "hello" in _dev(tmp_path, commands[:restart])
     output = _dev(tmp_path, commands[restart:], "--hooks", "hooks.toml")

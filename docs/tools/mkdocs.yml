@@ -27,6 +27,8 @@ nav:
   - Guides:
       - Hooks:
           - guides/hooks.md
+          - guides/hook-transactions.md
+          - guides/hook-failures.md
           - guides/key-hooks.md
           - guides/hook-groups.md
           - guides/calls.md
@@ -144,8 +146,12 @@ nav:
           - reference/etcd.md
           - reference/from-etcd-or-consul.md
       - Rules for hooks:
+          - reference/hook-semantics.md
+          - reference/hook-operation.md
           - reference/key-hooks.md
           - reference/calls-and-timers.md
+          - reference/templates.md
+          - reference/veto-rules.md
           - reference/conditions.md
           - reference/webhooks.md
           - reference/views.md
@@ -168,6 +174,7 @@ nav:
           - reference/workers.md
           - reference/processes.md
           - reference/guessed-runtime.md
+          - reference/simulated-cluster.md
           - reference/fake-cluster.md
       - Operations:
           - reference/nodes.md

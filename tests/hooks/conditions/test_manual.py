@@ -10,7 +10,6 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from uuid import uuid4
 
 import pytest
 
@@ -152,12 +151,12 @@ def load(function: str, folder: Path) -> list[Any]:
     return found
 
 
-DEPOSIT = str(uuid4())
 RECIPES = {
     "add_deposit": ("deposits.made", 5, "totals/7"),
-    "record": ("deposits.made", {"id": DEPOSIT, "cents": 5}, f"deposits/{DEPOSIT}"),
+    "record": ("orders.created", {"id": 7, "cents": 5}, "orders/7"),
     "invoice": ("orders.created", {"id": 7, "cents": 5}, "billing/invoices/7"),
     "record_order": ("orders.created", {}, None),
+    "note_order": ("orders.created", {}, None),
     "audit": ("refunds.made", {}, None),
 }
 """By function: the topic and payload of an event, and the key that the hook writes for it."""
@@ -192,6 +191,8 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
     here |= {"pay_interest", "migrate_accounts", "overdrawn"}
     elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
+    # tests/test_guides.py
+    elsewhere |= {"count_large", "print_label", "book_courier", "preview", "count_views"}
     elsewhere |= {"spend"}  # tests/hooks/calls/
     elsewhere |= {"admit", "assign"}  # tests/hooks/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
@@ -266,8 +267,8 @@ def test_the_hooks_on_keys_follow_the_store(
     bank = program(
         "docs/guides/key-hooks.md",
         tmp_path,
-        "def mirror",
         "def total",
+        "def mirror",
         "def overdrawn",
         "def test_",
     )
@@ -299,12 +300,11 @@ def test_the_hooks_on_keys_follow_the_store(
 
 def test_the_test_of_the_testing_guide_passes(tmp_path: Path) -> None:
     """It uses the hook of the hooks guide."""
-    names = program("docs/guides/hooks.md", tmp_path, "def record(")
-    (block,) = (each for each in blocks("python") if "def test_a_deposit_is_recorded" in each)
+    names = program("docs/guides/hooks.md", tmp_path, "def add_deposit(")
+    (block,) = (each for each in blocks("python") if "def test_deposits_add_up" in each)
     (tmp_path / "test.py").write_text(block)
-    names |= {"uuid4": uuid4, "put": put, "FakeCluster": FakeCluster}
     with FakeCluster() as cluster:
-        runpy.run_path(str(tmp_path / "test.py"), names)["test_a_deposit_is_recorded"](cluster)
+        runpy.run_path(str(tmp_path / "test.py"), names)["test_deposits_add_up"](cluster)
 
 
 def test_the_filter_for_every_write_selects_its_prefix() -> None:
@@ -430,6 +430,8 @@ def test_the_veto_rules_reject_what_the_guide_says(tmp_path: Path) -> None:
     """They run on a node, with the settings of the guide."""
     guide = (ROOT / "docs/guides/veto.md").read_text()
     rules = "".join(re.findall(r"```toml\n(.*?)```", guide, re.DOTALL))
+    (function,) = (each for each in blocks("python") if "def in_lower_case(" in each)
+    (tmp_path / "rules.py").write_text(function)
     (write_once,) = (each for each in settings_in(guide) if "is_create" in each)
     with running_node(tmp_path, rules) as endpoint, open_client(endpoint) as client:
         client.vetoes.set("once", write_once, keys="once/")

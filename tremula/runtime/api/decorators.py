@@ -116,7 +116,7 @@ class JobSettings(JobOptions, total=False):
     isolation: Isolation | None  # "process", "shared" or "none": whose globals it shares
     injected: Sequence[str] | None  # the parameters that other decorators supply
     version: int | None  # on nodes: the version of the handler's policy
-    scope: Scope | None  # on nodes: which of them run it (docs/guides/hooks.md)
+    scope: Scope | None  # on nodes: which of them run it (docs/guides/operating-hooks.md)
     selector: Mapping[str, str] | None  # with `scope="selector"`: the labels that a node needs
     enabled: bool | None  # on nodes: whether the handler is enabled initially
     required: bool | None  # on nodes: do not start if the function cannot load

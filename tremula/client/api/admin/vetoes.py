@@ -2,7 +2,7 @@
 
     await client.vetoes.set("totals", "json.total > 0", keys="orders/")
 
-docs/guides/veto.md describes the settings.
+docs/reference/configuration.md describes the settings.
 """
 
 from __future__ import annotations
