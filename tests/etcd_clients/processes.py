@@ -15,6 +15,7 @@ from typing import Any, Final
 import httpx
 import trio
 
+from tests.cleanup import kill_at_exit
 from tests.waiting import TIMEOUT_S, until
 
 TAIL_LINES: Final = 40
@@ -62,6 +63,7 @@ async def background(
             start_new_session=True,
             **options,
         )
+    kill_at_exit(process.pid)
     running = Background(process, log)
     try:
         yield running
