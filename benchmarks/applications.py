@@ -15,8 +15,8 @@ import typer
 
 from benchmarks.hooks import BATCH, wait_handled
 from benchmarks.workers import ON_NODES, compare, open_cluster
-from tests.cleanup import scratch_folder
-from tests.waiting import until
+from tests.harness.cleanup import scratch_folder
+from tests.harness.waiting import until
 from tremula import Effect, TrioClient, publish, put
 
 PER_EVENT = 100  # the timers that an event sets, or the keys that it reads

@@ -48,9 +48,9 @@ async def rate(client: TrioClient, name: str, events: int) -> float:
 
 
 async def measure(events: int = 20_000, rounds: int = 5) -> None:
-    from tests.cleanup import scratch_folder
-    from tests.real.processes import RealCluster
-    from tests.waiting import until
+    from tests.harness.cleanup import scratch_folder
+    from tests.harness.processes import RealCluster
+    from tests.harness.waiting import until
 
     async def are_registered() -> bool:
         return len(await client.hooks.metrics()) == len(WORK) * len(SLEEP)

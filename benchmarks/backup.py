@@ -22,8 +22,8 @@ from benchmarks.peers.etcd_cluster import EtcdCluster, find_etcd
 from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
 from benchmarks.peers.targets import at_least, at_most
-from tests.cleanup import scratch_folder
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 
 BATCH_KEYS = 100

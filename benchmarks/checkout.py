@@ -32,10 +32,10 @@ from benchmarks.peers import etcd_workloads
 from benchmarks.peers.grpc_wire import GrpcConnection
 from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.rows import describe_fsync_cost
-from tests.cleanup import scratch_folder
-from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
-from tests.real.processes import ROOT, RealCluster
-from tests.waiting import until_sync
+from tests.harness.cleanup import scratch_folder
+from tests.harness.etcd.ports import JsonClient, add_etcd_ports
+from tests.harness.processes import ROOT, RealCluster
+from tests.harness.waiting import until_sync
 from tremula.client import Client
 
 

@@ -15,7 +15,7 @@ from time import process_time
 from typing import Any
 
 from cluster.core.machine import operations
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 JOBS_PER_TENANT = 100
 BATCH = 10

@@ -7,8 +7,8 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from tests.cluster.cli_node import running_node
-from tests.real.previous_release import previous_release
+from tests.harness.cli_node import running_node
+from tests.harness.previous_release import previous_release
 
 ROUNDS = 41
 FIRST_REQUEST = "from tremula import open_client\nwith open_client() as client: client.get('k')"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tests.cleanup import run_program, scratch_folder
+from tests.harness.cleanup import run_program, scratch_folder
 
 
 def main(arguments: list[str]) -> int:

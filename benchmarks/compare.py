@@ -33,8 +33,8 @@ from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.queues.systems import SYSTEMS
 from benchmarks.peers.rows import Row, describe_fsync_cost
 from benchmarks.peers.targets import Target, at_least, at_most
-from tests.cleanup import run_program, scratch_folder
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import run_program, scratch_folder
+from tests.harness.processes import RealCluster
 from tremula.client import ClientOptions, open_client
 
 KEYS = 10_000

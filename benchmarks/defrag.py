@@ -10,8 +10,8 @@ from pathlib import Path
 
 import trio
 
-from tests.cluster.space.test_defrag import fill_and_free
-from tests.real.processes import RealCluster
+from tests.cluster.features.space.test_defrag import fill_and_free
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 
 

@@ -20,8 +20,8 @@ from typing import Any
 import django
 from django.db import connection
 
-from tests.cleanup import kill_at_exit
-from tests.databases import Postgres
+from tests.harness.cleanup import kill_at_exit
+from tests.harness.servers.databases import Postgres
 
 WORKERS = {
     "default": ["db_worker", "--no-startup-delay"],
@@ -70,7 +70,7 @@ def main() -> None:
         os.environ["DJANGO_SETTINGS_MODULE"] = "benchmarks.peers.django_settings"
         subprocess.run([sys.executable, "-m", "django", "migrate", "--verbosity=0"], check=True)
         django.setup()
-        from tests.django.project.tasks import echo, select
+        from tests.harness.django_project.tasks import echo, select
 
         task = select if options.query else echo
         rounds = [

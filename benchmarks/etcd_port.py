@@ -25,10 +25,10 @@ from benchmarks.peers.grpc_wire import GrpcConnection
 from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
 from benchmarks.peers.targets import Target, at_least, at_most
-from tests.cleanup import scratch_folder
-from tests.gateway.etcd.ports import JsonClient, add_etcd_ports
-from tests.real.processes import RealCluster
-from tests.waiting import until_sync
+from tests.harness.cleanup import scratch_folder
+from tests.harness.etcd.ports import JsonClient, add_etcd_ports
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until_sync
 
 KEYS = 1_000
 IN_FLIGHT = 64

@@ -17,9 +17,9 @@ import typer
 
 from benchmarks.peers.peer_cluster import resident_mib
 from benchmarks.workers import ON_NODES, compare, open_cluster
-from tests.cleanup import scratch_folder
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula import TrioClient, put
 
 HOOK = """

@@ -18,10 +18,10 @@ import trio
 import typer
 
 from benchmarks.workers import ON_NODES, compare, open_cluster, report, take_turns
-from tests.cleanup import scratch_folder
-from tests.real.previous_release import previous_release
-from tests.waiting import until
-from tests.worker.processes import SUPERVISED
+from tests.harness.cleanup import scratch_folder
+from tests.harness.previous_release import previous_release
+from tests.harness.waiting import until
+from tests.harness.worker_processes import SUPERVISED
 from tremula import TrioClient, publish
 
 HOOKS = """

@@ -31,9 +31,9 @@ from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.rows import Measured, describe_fsync_cost
 from benchmarks.peers.targets import Target, at_least, at_most
 from cluster.gateway.requests.route_call import PREFIX
-from tests.cleanup import scratch_folder
-from tests.gateway.gateways import gateway_process
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import scratch_folder
+from tests.harness.gateways import gateway_process
+from tests.harness.processes import RealCluster
 
 KEYS = 1_000
 VALUE = b"x" * 100

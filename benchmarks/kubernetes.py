@@ -10,10 +10,10 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from tests.etcd_clients.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
-from tests.etcd_clients.programs import ensure_installed
-from tests.etcd_clients.stores import open_etcd, open_tremula
-from tests.real.processes import RealCluster
+from tests.harness.etcd.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
+from tests.harness.etcd.programs import ensure_installed
+from tests.harness.etcd.stores import open_etcd, open_tremula
+from tests.harness.processes import RealCluster
 
 STORES: Final = ("etcd", "Tremula")
 VALUE: Final = "x" * 1_000

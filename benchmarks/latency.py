@@ -22,7 +22,7 @@ import trio
 import typer
 
 from benchmarks.workers import ON_NODES, open_cluster
-from tests.worker.processes import SUPERVISED
+from tests.harness.worker_processes import SUPERVISED
 from tremula import TrioClient, put, submit
 from tremula.errors import JobFailed
 

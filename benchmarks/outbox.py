@@ -19,10 +19,10 @@ from statistics import median
 
 import psycopg
 
-from tests.cleanup import kill_at_exit, scratch_folder
-from tests.databases import Postgres
-from tests.outbox.support import running_cluster
-from tests.real.processes import NAMES
+from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.outbox import running_cluster
+from tests.harness.processes import NAMES
+from tests.harness.servers.databases import Postgres
 from tremula import Client, open_client, outbox, publish
 from tremula.effects import emit
 from tremula.limits.keys import OUTBOX_BATCH_ROWS_MAX

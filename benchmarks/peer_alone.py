@@ -20,7 +20,7 @@ from benchmarks.peers.nats_cluster import NatsCluster, find_nats
 from benchmarks.peers.nats_wire import NatsFailed
 from benchmarks.peers.peer_cluster import PeerCluster, PeerNotInstalled
 from benchmarks.peers.rows import Row, describe_fsync_cost, table
-from tests.cleanup import scratch_folder
+from tests.harness.cleanup import scratch_folder
 
 PEERS = ("etcd", "nats")
 Bench = EtcdBench | NatsBench

@@ -25,9 +25,9 @@ import typer
 
 from benchmarks.peers.peer_cluster import HOST, free_ports
 from benchmarks.workers import ON_NODES, compare
-from tests.cleanup import kill_at_exit, scratch_folder
-from tests.real.processes import RealCluster
-from tests.waiting import until, until_sync
+from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until, until_sync
 from tremula import TrioClient, open_asyncio_client
 
 HOOK = """

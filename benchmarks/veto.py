@@ -15,14 +15,14 @@ from statistics import median
 
 import trio
 
-from tests.cleanup import scratch_folder
-from tests.real.processes import RealCluster
-from tests.real.test_veto_real import hosts_of
+from tests.cluster.features.vetoes.test_veto_real import hosts_of
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 
 RULES = """
 [hooks]
-modules = ["tests.real.veto_rules"]
+modules = ["tests.harness.programs.veto_rules"]
 
 [[hooks.veto]]
 name = "python"

@@ -23,10 +23,10 @@ import typer
 from benchmarks.peers.queues.processes import Programs
 from benchmarks.peers.queues.servers import RedisServer
 from benchmarks.peers.queues.systems import SYSTEMS
-from tests.real.previous_release import previous_release
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker.processes import SUPERVISED, WorkerProcess
+from tests.harness.previous_release import previous_release
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import TrioClient, start_workflow, submit
 from tremula.effects import Effect
 

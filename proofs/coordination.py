@@ -31,10 +31,10 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.cleanup import kill_at_exit
-from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import ROOT, RealCluster
-from tests.waiting import until
+from tests.harness.cleanup import kill_at_exit
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.processes import ROOT, RealCluster
+from tests.harness.waiting import until
 from tremula.errors import TremulaError
 
 NGINX: Final = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")

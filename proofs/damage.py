@@ -26,9 +26,9 @@ import trio
 
 from cluster.core.machine.state import PAGE_BYTES
 from cluster.core.storage.repairs import HISTORY
-from tests.cleanup import scratch_folder
-from tests.real.load import Load, open_load
-from tests.real.processes import NAMES, RealCluster, RealNode
+from tests.harness.cleanup import scratch_folder
+from tests.harness.load import Load, open_load
+from tests.harness.processes import NAMES, RealCluster, RealNode
 from tremula.client import Client
 from tremula.errors import TremulaError
 

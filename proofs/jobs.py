@@ -24,10 +24,10 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.job_runner import BEGUN, HASHED, QUEUE, REFUSED
-from tests.real.job_workers import Relay, WorkerRecord, Workers, open_relay
-from tests.real.processes import RealCluster
-from tests.waiting import TIMEOUT_S, until
+from tests.harness.job_workers import Relay, WorkerRecord, Workers, open_relay
+from tests.harness.processes import RealCluster
+from tests.harness.programs.job_runner import BEGUN, HASHED, QUEUE, REFUSED
+from tests.harness.waiting import TIMEOUT_S, until
 from tremula.client import Client
 from tremula.client.api.jobs import JobHandle
 from tremula.client.effects import submit

@@ -22,13 +22,13 @@ import typer
 from proofs.reporting.bars import Bar, Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
-from tests.etcd_clients.programs import ensure_installed
-from tests.etcd_clients.stores import Tremula, open_tremula
-from tests.real.partitions import Network, open_network
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.etcd.etcdctl import Etcdctl
+from tests.harness.etcd.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
+from tests.harness.etcd.programs import ensure_installed
+from tests.harness.etcd.stores import Tremula, open_tremula
+from tests.harness.faults.partitions import Network, open_network
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 
 WRITERS: Final = 4
 NAMES: Final = 200

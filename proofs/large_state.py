@@ -22,9 +22,9 @@ from typing import Final
 import trio
 
 from cluster.bench.latency import Latencies
-from tests.cleanup import scratch_folder
-from tests.real.ports import HOST
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import scratch_folder
+from tests.harness.ports import HOST
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 from tremula.errors import Overloaded, TremulaError
 

@@ -22,11 +22,11 @@ from pathlib import Path
 import psycopg
 import trio
 
-from tests.cleanup import kill_at_exit, scratch_folder
-from tests.databases import Postgres
-from tests.outbox.support import contents, execute, status
-from tests.real.processes import NAMES, RealCluster
-from tests.waiting import until
+from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.outbox import contents, execute, status
+from tests.harness.processes import NAMES, RealCluster
+from tests.harness.servers.databases import Postgres
+from tests.harness.waiting import until
 from tremula import open_client, outbox
 from tremula.limits.events import MESSAGE_ID_WINDOW_MS
 from tremula.limits.keys import SESSION_IDLE_MS, SESSION_TOUCH_MS
@@ -212,7 +212,7 @@ class Proof:
             await client.put("canary", "", ttl="24h")  # on the same clock as idempotency keys
         await self.cluster.kill(*NAMES)
         for node in self.cluster.nodes.values():
-            node.program = ("tests.real.wrong_clock", str(25 * 3600))
+            node.program = ("tests.harness.faults.wrong_clock", str(25 * 3600))
         await self.cluster.start(*NAMES)
         await trio.sleep(self.options.outage)
         async with self.cluster.client() as client:

@@ -19,7 +19,7 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import RealCluster
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 from tremula.effects import publish
 from tremula.events.event import Event

@@ -21,9 +21,9 @@ import typer
 from proofs.reporting.bars import Bar, Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import ROOT, RealCluster
-from tests.waiting import until
-from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
+from tests.harness.processes import ROOT, RealCluster
+from tests.harness.waiting import until
+from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import (
     CallExpired,
     ClientOptions,

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 
 import trio
 
-from tests.cleanup import scratch_folder
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula.client import Client
 
 WRITERS: Final = 4

@@ -22,8 +22,8 @@ from proofs.groups.memory import MIB, MemoryMonitor
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula.client import Client
 from tremula.client.effects import publish
 

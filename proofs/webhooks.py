@@ -21,8 +21,8 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
-from tests.real.processes import RealCluster
+from tests.harness.processes import RealCluster
+from tests.harness.servers.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tremula.client import Client
 from tremula.client.effects import publish
 

@@ -19,10 +19,10 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker import harmful_jobs
-from tests.worker.processes import SUPERVISED, WorkerProcess
+from tests.harness.processes import RealCluster
+from tests.harness.programs import harmful_jobs
+from tests.harness.waiting import until
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import TrioClient, submit
 from tremula.runtime.processes.resources import resident_bytes
 

@@ -15,9 +15,9 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
     "tests.clocks",
-    "tests.databases",
+    "tests.harness.servers.databases",
     "tests.quick",
-    "tests.real.forking",
+    "tests.harness.forking",
     "tests.timeouts",
 ]
 

@@ -13,7 +13,7 @@ import pytest
 ROOT: Final = Path(__file__).parents[1]
 EXPENSIVE_IMPORT: Final = re.compile(
     r"^(import|from) (subprocess|simulation\.(node|testing)|cluster\.cli\.daemon"
-    r"|hooks\.handlers\.(host|runners|shell)|hooks\.execution\.runtime|tests\.hooks\.process_state)\b",
+    r"|hooks\.handlers\.(host|runners|shell)|hooks\.execution\.runtime|tests\.harness\.process_state)\b",
     re.MULTILINE,
 )
 HELPER_IMPORT: Final = re.compile(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_node import running_node
+from tests.harness.cli_node import running_node
 
 ROOT = Path(__file__).parents[1]
 PROGRAMS = re.findall(

@@ -21,9 +21,9 @@ import tremula.testing
 from cluster import __version__
 from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
-from tests.cluster.cli_node import run
+from tests.harness.cli_node import run
+from tests.harness.waiting import TIMEOUT_S
 from tests.runbooks.runbook import parse_steps
-from tests.waiting import TIMEOUT_S
 
 ROOT = Path(__file__).parents[1]
 README, ARCHITECTURE = ROOT / "README.md", ROOT / "ARCHITECTURE.md"

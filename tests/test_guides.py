@@ -37,10 +37,10 @@ from typer.core import TyperGroup
 from cluster.cli.app import app
 from cluster.cli.console.output import Output
 from cluster.cli.console.quantities import with_units
-from tests.cluster.cli_node import run, running_node
+from tests.harness.cli_node import run, running_node
+from tests.harness.waiting import TIMEOUT_S, until_sync
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tests.runbooks.runbook import Step, matches, parse_steps
-from tests.waiting import TIMEOUT_S, until_sync
-from tests.worker.processes import SUPERVISED, WorkerProcess
 from tremula import open_client
 
 ROOT = Path(__file__).parents[1]

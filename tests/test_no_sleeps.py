@@ -1,8 +1,8 @@
 """Tests do not sleep or measure elapsed time on the real clock: both fail on a busy machine.
 
-Wait with `tests.waiting.until`, or use a clock from tests/clocks.py. A sleep that is part of the
-workload, such as a slow handler or a pause between writes, needs a `# sleep: REASON` comment on its
-line. A lower bound on elapsed time is allowed, because load cannot break it.
+Wait with `tests.harness.waiting.until`, or use a clock from tests/clocks.py. A sleep that is part
+of the workload, such as a slow handler or a pause between writes, needs a `# sleep: REASON` comment
+on its line. A lower bound on elapsed time is allowed, because load cannot break it.
 """
 
 from __future__ import annotations

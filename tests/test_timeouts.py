@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import TIMEOUT_S
+from tests.harness.waiting import TIMEOUT_S
 
 HUNG_TESTS = """
 import signal, subprocess, sys, pytest, trio

@@ -18,9 +18,9 @@ from benchmarks.peers.nats_cluster import NatsCluster, find_nats
 from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.queues.servers import RedisServer
 from benchmarks.peers.rows import describe_fsync_cost
-from tests.cleanup import kill_at_exit, scratch_folder
-from tests.real.previous_release import previous_release
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.previous_release import previous_release
+from tests.harness.processes import RealCluster
 
 # A workload is "CLIENT OPERATION CALLERS".
 SEQUENTIAL = [f"{kind} {name} 1" for name in ("put", "get") for kind in ("blocking", "asyncio")]

@@ -18,7 +18,7 @@ from benchmarks.conditions.systems import start_etcd, start_tremula
 from benchmarks.peers.etcd_cluster import find_etcd
 from benchmarks.peers.peer_cluster import PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
-from tests.cleanup import scratch_folder
+from tests.harness.cleanup import scratch_folder
 
 LINE = "{:17} {:31} {:>9} {:>9} {:>6}  {}"
 

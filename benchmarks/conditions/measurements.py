@@ -13,7 +13,7 @@ import trio
 from benchmarks.conditions.clients import FAILURES, TIMEOUT_S, AnyClient, TremulaClient
 from benchmarks.conditions.load import BulkLoad, Load, connect_many
 from benchmarks.conditions.systems import System
-from tests.waiting import until
+from tests.harness.waiting import until
 
 Figures = dict[str, float]
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.cleanup import kill_at_exit
+from tests.harness.cleanup import kill_at_exit
 
 MTU = 9000  # as inside a cloud's network
 _CLONE_NEWNET = 0x40000000

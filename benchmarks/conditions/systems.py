@@ -13,9 +13,9 @@ import trio
 from benchmarks.conditions.clients import AnyClient, EtcdClient, TremulaClient
 from benchmarks.conditions.network import Host, distant_hosts
 from benchmarks.peers.etcd_cluster import EtcdCluster
-from tests.real.ports import HOST
-from tests.real.processes import NAMES, RealCluster
-from tests.real.slow_disk import SlowDisk
+from tests.harness.faults.slow_disk import SlowDisk
+from tests.harness.ports import HOST
+from tests.harness.processes import NAMES, RealCluster
 from tremula.net.address import Address
 
 

@@ -22,7 +22,7 @@ from benchmarks.endpoints.scenarios import (
 )
 from benchmarks.endpoints.site import Population, open_site
 from hooks.limits import HOOKS_MAX
-from tests.cleanup import scratch_folder
+from tests.harness.cleanup import scratch_folder
 from tremula.limits.events import GROUPS_MAX
 
 NONE: Final = Population()

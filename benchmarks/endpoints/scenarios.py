@@ -22,10 +22,10 @@ import trio
 
 from benchmarks.endpoints.site import TIMEOUT_S, Site, children_of
 from cluster.gateway.requests.route_call import PREFIX
-from tests.cleanup import kill_at_exit
-from tests.gateway.gateways import gateway_process
-from tests.real.endpoints import for_each, loopback_socket
-from tests.real.ports import HOST, free_port_numbers
+from tests.harness.cleanup import kill_at_exit
+from tests.harness.gateways import gateway_process
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.servers.endpoints import for_each, loopback_socket
 
 PUTS: Final = 200
 PUT_ROUNDS: Final = 15

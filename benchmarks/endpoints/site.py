@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 import trio
 
 from benchmarks.peers.queues.servers import tree_cpu_seconds
-from tests.real.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.processes import RealCluster
+from tests.harness.servers.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
+from tests.harness.waiting import until
 from tremula.client import Client
 
 TIMEOUT_S: Final = 300

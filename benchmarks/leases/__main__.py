@@ -19,7 +19,7 @@ from benchmarks.leases.ours import start_tremula
 from benchmarks.peers.etcd_cluster import find_etcd
 from benchmarks.peers.peer_cluster import PeerNotInstalled
 from benchmarks.peers.rows import describe_fsync_cost
-from tests.cleanup import scratch_folder
+from tests.harness.cleanup import scratch_folder
 
 PART_TIMEOUT_S = 120.0
 

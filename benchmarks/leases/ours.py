@@ -11,7 +11,7 @@ import trio
 
 from benchmarks.compare import server_cpu_seconds
 from benchmarks.leases.connection import Lock, System
-from tests.real.processes import RealCluster
+from tests.harness.processes import RealCluster
 from tremula.client import Client
 
 

@@ -1,6 +1,6 @@
 """The Django settings of django_tasks.py."""
 
-from tests.django.project import settings
+from tests.harness.django_project import settings
 
 DATABASES = settings.DATABASES
 INSTALLED_APPS = [*settings.INSTALLED_APPS, "django_tasks_db"]

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.cleanup import kill_at_exit
+from tests.harness.cleanup import kill_at_exit
 
 READY_S = 20.0
 HOST = "127.0.0.1"

@@ -19,8 +19,8 @@ from benchmarks.peers.peer_cluster import HOST, PeerNotInstalled
 from benchmarks.peers.queues.servers import PostgresServer, RedisServer
 from benchmarks.peers.rows import describe_fsync_cost
 from benchmarks.workflows.systems import Programs, TemporalServer, open_programs
-from tests.cleanup import scratch_folder
-from tests.real.processes import RealCluster
+from tests.harness.cleanup import scratch_folder
+from tests.harness.processes import RealCluster
 
 OURS = "tremula"
 SERVERS = {"dbos": PostgresServer, "temporal": TemporalServer, "celery": RedisServer}

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.queues.servers import QueueServer, ServerNotInstalled
-from tests.cleanup import kill_at_exit
+from tests.harness.cleanup import kill_at_exit
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -11,8 +11,8 @@ import trio
 
 from proofs.groups.programs import Program
 from proofs.real_data.faults import Progress
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula.client import Client
 from tremula.errors import TremulaError
 

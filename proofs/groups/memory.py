@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 import trio
 
-from tests.real.processes import RealCluster
+from tests.harness.processes import RealCluster
 
 SAMPLE_S: Final = 0.25
 KIB: Final = 1024

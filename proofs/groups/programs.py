@@ -13,9 +13,9 @@ from typing import Any
 
 import trio
 
-from tests.cleanup import kill_at_exit
-from tests.real.processes import CLIENT, ROOT, RealCluster
-from tests.waiting import TIMEOUT_S
+from tests.harness.cleanup import kill_at_exit
+from tests.harness.processes import CLIENT, ROOT, RealCluster
+from tests.harness.waiting import TIMEOUT_S
 
 
 @dataclass(slots=True)

@@ -32,8 +32,8 @@ from proofs.groups.verify import (
 from proofs.real_data.faults import Progress
 from proofs.reporting.bars import Bars
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula.client import Client
 from tremula.client.api.groups.consumer import MEMBER_TTL_MS
 from tremula.client.api.groups.partitioned import UNCONFIRMED_MAX

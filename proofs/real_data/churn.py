@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from proofs.real_data.packages import History, digest
-from tests.waiting import until
+from tests.harness.waiting import until
 from tremula.client import Client
 
 PREFIX: Final = "churn/"

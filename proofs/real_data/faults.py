@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import trio
 
-from tests.cleanup import kill_at_exit
-from tests.real.processes import RealCluster
-from tests.waiting import POLL_S_MAX, until
+from tests.harness.cleanup import kill_at_exit
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import POLL_S_MAX, until
 from tremula.client import Client
 from tremula.errors import TremulaError
 

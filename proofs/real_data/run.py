@@ -25,8 +25,8 @@ from proofs.real_data.verify import (
 )
 from proofs.reporting.bars import Bars
 from proofs.reporting.outcome import Check, Outcome
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula.client import Client
 
 SHELL: Final = "deletes"

@@ -26,7 +26,7 @@ from proofs.soak import resources
 from proofs.soak.features import FEATURES
 from proofs.soak.resources import Sample
 from proofs.soak.site import Site, open_site
-from tests.cleanup import scratch_folder
+from tests.harness.cleanup import scratch_folder
 from tremula.errors import unwrap_single
 
 GROWTH_MINUTES_MIN: Final = 30

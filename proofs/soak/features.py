@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from proofs.soak.site import SECRET, Site, unique
-from tests.real.collector import decode_spans
+from tests.harness.servers.collector import decode_spans
 from tremula.client import Client
 from tremula.effects import compare, get, publish, put
 from tremula.errors import Vetoed

@@ -14,10 +14,10 @@ from typing import Final
 import httpx
 import trio
 
-from tests.hooks.receiver import Receiver, responding, running_receiver
-from tests.real.collector import exporter_environment
-from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import NAMES, RealCluster
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.processes import NAMES, RealCluster
+from tests.harness.servers.collector import exporter_environment
+from tests.harness.servers.receiver import Receiver, responding, running_receiver
 from tremula.client import Client
 
 SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

@@ -25,10 +25,10 @@ import typer
 from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.distributions.environments import Environment
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker.processes import HOOKS_READY, ROOT, SUPERVISED, WorkerProcess
+from tests.harness.environments import Environment
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
+from tests.harness.worker_processes import HOOKS_READY, ROOT, SUPERVISED, WorkerProcess
 from tremula import ClientOptions, TrioClient, open_trio_client, publish
 
 EVENTS_PER_ROUND: Final = 50_000

@@ -24,10 +24,10 @@ from proofs.reporting.bars import Bar, Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
 from proofs.transfers.bank_transfers import ACCOUNTS, ORDERS, Account, Transfer
-from tests.databases import Postgres
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
+from tests.harness.processes import RealCluster
+from tests.harness.servers.databases import Postgres
+from tests.harness.waiting import until
+from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import ClientOptions, TrioClient, delete, open_trio_client, publish, put
 
 ACTIVE: Final = [str(number) for number in range(100)]

@@ -30,9 +30,9 @@ from proofs.workflows.order_worker import (
     Order,
     fulfil,
 )
-from tests.real.job_workers import Workers
-from tests.real.processes import RealCluster
-from tests.waiting import TIMEOUT_S, until
+from tests.harness.job_workers import Workers
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import TIMEOUT_S, until
 from tremula import start_workflow
 from tremula.client import Client
 from tremula.client.api.jobs import JobHandle

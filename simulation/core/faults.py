@@ -41,7 +41,7 @@ class CoreFaults(Faults):
     def _change_hastily(self, random: Random) -> Script:
         """Let two leaders, one of them isolated, change the membership in quick succession.
 
-        This is defect D of tests/paper.
+        This is defect D of tests/cluster/core/raft/paper.
         """
         stage = self.stage
         leader = stage.leader()

@@ -4,8 +4,8 @@ A task belongs to the host named in its context. A blocking call such as fsync c
 time: the clock runs ahead for the rest of the step, and the host's tasks then wait until real
 virtual time catches up. A frozen host (SIGSTOP) is a longer stall.
 
-This is the only file that uses trio's private settings. tests/simulation/test_canary.py names the
-trio version that it was written for.
+This is the only file that uses trio's private settings. tests/simulation/node/test_canary.py names
+the trio version that it was written for.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from cluster.core.machine.operations import pack
 from cluster.core.net.network import Listener, TcpNetwork
 from cluster.core.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
-from tests.waiting import TIMEOUT_S, until
+from tests.harness.waiting import TIMEOUT_S, until
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import TremulaError
 from tremula.limits.keys import SESSION_IDLE_MS, SESSION_TOUCH_MS

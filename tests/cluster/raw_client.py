@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 import trio
 
-from tests.waiting import TIMEOUT_S
+from tests.harness.waiting import TIMEOUT_S
 from tremula.net.dialer import Session
 
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from tests.compatibility.changes import remove_unchanged
 from tests.compatibility.pruning import PACKAGES, Pruner
-from tests.real.previous_release import COMMITS, ENTRY_VERSION
-from tests.real.processes import ROOT
+from tests.harness.previous_release import COMMITS, ENTRY_VERSION
+from tests.harness.processes import ROOT
 
 FOLDER: Final = Path(__file__).parent
 PRODUCT: Final = (*PACKAGES, "clients/python", "clients/typescript/src")

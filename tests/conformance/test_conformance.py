@@ -16,15 +16,15 @@ from uuid import UUID
 
 import pytest
 
-from tests.cluster.cli_node import run as run_command
-from tests.cluster.cli_node import running_node
 from tests.conformance import functions
 from tests.conformance import typed_jobs as jobs
 from tests.conformance.cases import CASES, OVERRAN, Case
-from tests.real.previous_release import previous_release
-from tests.real.processes import RealCluster
-from tests.waiting import until_sync
-from tests.worker.processes import ROOT, SUPERVISED, WorkerProcess
+from tests.harness.cli_node import run as run_command
+from tests.harness.cli_node import running_node
+from tests.harness.previous_release import previous_release
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until_sync
+from tests.harness.worker_processes import ROOT, SUPERVISED, WorkerProcess
 from tremula import Client, JobFailed, Rejected, job, open_client, submit
 from tremula.outbox import rows
 
@@ -476,7 +476,7 @@ def test_defining_and_submitting_imports_no_trio() -> None:
 def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
     """With --strict, an ignore comment on a line without that error is an error itself."""
     examples = tmp_path / "examples.py"
-    examples.write_text((ROOT / "tests/worker/typing_examples.py").read_text())
+    examples.write_text((ROOT / "tests/conformance/typing_examples.py").read_text())
     command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ROOT / ".mypy_cache/users"]
     done = subprocess.run([*command, examples], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -8,11 +8,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.cluster.cli_node import running_node
 from tests.conformance.test_conformance import LONG, PATIENT
-from tests.databases import Postgres
-from tests.waiting import until_sync
-from tests.worker.processes import SUPERVISED, WorkerProcess
+from tests.harness.cli_node import running_node
+from tests.harness.servers.databases import Postgres
+from tests.harness.waiting import until_sync
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client, open_client
 
 pytestmark = pytest.mark.slow

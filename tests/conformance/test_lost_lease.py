@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import functions
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker.processes import SUPERVISED, WorkerProcess
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 
 APP = "tests.conformance.app"
 FLOWS = (functions.holds, functions.holds_on_trio, functions.holds_on_asyncio)

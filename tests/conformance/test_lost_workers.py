@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_node import running_node
 from tests.conformance.test_conformance import LONG
-from tests.waiting import TIMEOUT_S
-from tests.worker.processes import SUPERVISED, WorkerProcess
-from tests.worker.test_hooks import SHORT_LEASE
+from tests.harness.cli_node import running_node
+from tests.harness.waiting import TIMEOUT_S
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
+from tests.tremula.worker.test_hooks import SHORT_LEASE
 from tremula import open_client
 
 APP = """

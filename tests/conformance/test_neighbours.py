@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.cli_node import running_node
 from tests.conformance.test_conformance import LONG, failure_of
-from tests.hooks.process_state import is_alive
-from tests.waiting import until_sync
-from tests.worker.processes import SUPERVISED, WorkerProcess
+from tests.harness.cli_node import running_node
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import until_sync
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client, open_client
 from tremula.runtime.processes.resources import core_count
 

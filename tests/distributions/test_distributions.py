@@ -9,9 +9,9 @@ from zipfile import ZipFile
 import pytest
 import trio
 
-from tests.distributions.environments import Environment, build
-from tests.real.previous_release import COMMITS, ENTRY_VERSION, previous_release
-from tests.real.processes import ROOT, RealCluster
+from tests.harness.environments import Environment, build
+from tests.harness.previous_release import COMMITS, ENTRY_VERSION, previous_release
+from tests.harness.processes import ROOT, RealCluster
 from tremula.version import VERSION
 
 pytestmark = pytest.mark.slow
@@ -20,7 +20,7 @@ CLIENT = ROOT / "clients/python"
 IMPORT_ALL = """
 import importlib, pkgutil, tremula
 for each in pkgutil.walk_packages(tremula.__path__, "tremula."):
-    # These need a Django project (see tests/django/), pytest and psycopg.
+    # These need a Django project (see tests/tremula/django/), pytest and psycopg.
     optional = ("tremula.django.", "tremula.pytest_plugin", "tremula.outbox.response_timeout")
     if not each.name.startswith(optional):
         importlib.import_module(each.name)

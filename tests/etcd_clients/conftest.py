@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd_clients.programs import require
-from tests.etcd_clients.stores import Store, open_etcd, open_tremula
-from tests.real.processes import RealCluster
+from tests.harness.etcd.programs import require
+from tests.harness.etcd.stores import Store, open_etcd, open_tremula
+from tests.harness.processes import RealCluster
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.processes import background, run
-from tests.etcd_clients.programs import program
-from tests.etcd_clients.stores import Store
-from tests.real.ports import HOST, free_port_numbers
-from tests.waiting import until
+from tests.harness.etcd.etcdctl import Etcdctl
+from tests.harness.etcd.processes import background, run
+from tests.harness.etcd.programs import program
+from tests.harness.etcd.stores import Store
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.waiting import until
 
 PROGRAMS = ("etcd", "coredns", "dnspython")
 QUERY = """

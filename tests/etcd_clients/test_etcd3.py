@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd_clients.processes import Background, background
-from tests.etcd_clients.programs import folder_of, program
-from tests.etcd_clients.stores import Store
+from tests.harness.etcd.processes import Background, background
+from tests.harness.etcd.programs import folder_of, program
+from tests.harness.etcd.stores import Store
 
 PROGRAMS = ("etcd3",)
 pytestmark = pytest.mark.full

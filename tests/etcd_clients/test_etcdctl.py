@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.stores import Store, Tremula
-from tests.gateway.etcd.ports import JsonClient
-from tests.waiting import until
+from tests.harness.etcd.etcdctl import Etcdctl
+from tests.harness.etcd.ports import JsonClient
+from tests.harness.etcd.stores import Store, Tremula
+from tests.harness.waiting import until
 
 PROGRAMS = ("etcd",)
 TXN = 'value("app/a") = "1"\n\nput app/a 2\nput app/c 3\n\nget app/a\n\n'

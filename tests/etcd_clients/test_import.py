@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.processes import background
-from tests.etcd_clients.programs import program
-from tests.etcd_clients.stores import open_tremula
-from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import CLIENT, RealCluster, make_ca, make_certificate
+from tests.harness.etcd.etcdctl import Etcdctl
+from tests.harness.etcd.processes import background
+from tests.harness.etcd.programs import program
+from tests.harness.etcd.stores import open_tremula
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.processes import CLIENT, RealCluster, make_ca, make_certificate
 from tremula.limits.keys import KEY_BYTES_MAX
 
 PROGRAMS = ("etcd",)

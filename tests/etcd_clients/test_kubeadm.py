@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd_clients.processes import run
-from tests.etcd_clients.programs import program
-from tests.gateway.etcd.ports import HOST, live_port
-from tests.gateway.etcd.test_access import certificate, tls_node
+from tests.cluster.gateway.etcd.test_access import certificate, tls_node
+from tests.harness.etcd.ports import HOST, live_port
+from tests.harness.etcd.processes import run
+from tests.harness.etcd.programs import program
 
 PROGRAMS = ("kubernetes",)
 pytestmark = pytest.mark.slow

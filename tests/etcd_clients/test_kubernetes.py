@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd_clients.etcdctl import Etcdctl
-from tests.etcd_clients.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
-from tests.etcd_clients.processes import background, responds, run
-from tests.etcd_clients.stores import Store
-from tests.waiting import until
+from tests.harness.etcd.etcdctl import Etcdctl
+from tests.harness.etcd.kubernetes import CONFIG_MAPS, Kubernetes, config_map, open_kubernetes
+from tests.harness.etcd.processes import background, responds, run
+from tests.harness.etcd.stores import Store
+from tests.harness.waiting import until
 
 PROGRAMS = ("etcd", "kubernetes")
 NAMES = [f"map-{number:02}" for number in range(25)]

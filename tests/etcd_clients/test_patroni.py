@@ -16,12 +16,12 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.etcd_clients.processes import Background, background, responds, run
-from tests.etcd_clients.programs import folder_of, program
-from tests.etcd_clients.stores import Store
-from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import live_processes
-from tests.waiting import until
+from tests.harness.etcd.processes import Background, background, responds, run
+from tests.harness.etcd.programs import folder_of, program
+from tests.harness.etcd.stores import Store
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.processes import live_processes
+from tests.harness.waiting import until
 
 PROGRAMS = ("patroni", "postgresql")
 START_TIMEOUT_S = 240.0

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.etcd_clients.processes import background
-from tests.etcd_clients.programs import program
-from tests.etcd_clients.stores import Store
-from tests.waiting import until
+from tests.harness.etcd.processes import background
+from tests.harness.etcd.programs import program
+from tests.harness.etcd.stores import Store
+from tests.harness.waiting import until
 
 SUITE_TIMEOUT_S = 600.0
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.etcd_clients.processes import Background, background, responds
-from tests.etcd_clients.programs import program
-from tests.etcd_clients.stores import Store
-from tests.real.ports import HOST, free_port_numbers
-from tests.waiting import TIMEOUT_S, until
+from tests.harness.etcd.processes import Background, background, responds
+from tests.harness.etcd.programs import program
+from tests.harness.etcd.stores import Store
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.waiting import TIMEOUT_S, until
 
 PROGRAMS = ("vault",)
 HEALTH = "/sys/health"

@@ -25,8 +25,8 @@ from cluster.core.system.logs import NodeLog
 from tests.cluster.raw_client import RawClient
 from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode
-from tests.real.ports import HOST, free_ports
-from tests.waiting import until
+from tests.harness.ports import HOST, free_ports
+from tests.harness.waiting import until
 from tremula.errors import WRITE_QUEUE
 from tremula.protocol import ERROR, OK
 from tremula.requests import REQUESTS, Kind

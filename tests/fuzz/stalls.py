@@ -22,7 +22,7 @@ from cluster.core.node import process
 from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS, TXN, prepare
 from tests.fuzz.session import CALLERS, WAITS, Session, open_session
 from tests.fuzz.values import Packed
-from tests.real.ports import HOST, free_ports
+from tests.harness.ports import HOST, free_ports
 from tremula.limits.events import REPLACED_BYTES_MAX
 from tremula.limits.keys import (
     LEASE_BYTES_MAX,

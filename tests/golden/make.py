@@ -42,9 +42,9 @@ from cluster.core.machine.access.secrets import generate_token, parse_token
 from cluster.core.machine.initial_settings import format_token_hash
 from cluster.core.storage.datadir import LOCK
 from simulation.node.hook_worker import HookWorker
-from tests.real.ports import free_ports
-from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.harness.ports import free_ports
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
 from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.effects import publish_later
@@ -116,7 +116,7 @@ async def make(target: Path) -> None:
         # The key history exists only with the etcd port.
         node.settings += f'\n[etcd]\nlisten = "127.0.0.1:{free_ports().client}"\n'
         clock_is_right = node.file.with_suffix(".clock")
-        node.program = ("tests.real.wrong_clock", f"{-LATE_S}/{clock_is_right}")
+        node.program = ("tests.harness.faults.wrong_clock", f"{-LATE_S}/{clock_is_right}")
         credentials = parse_token(INITIAL_TOKEN)
         assert credentials is not None
         node.settings += f'\n[initial]\nadmin_token_hash = "{format_token_hash(credentials)}"\n'

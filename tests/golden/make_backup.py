@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from tests.real.processes import RealCluster
+from tests.harness.processes import RealCluster
 
 PASSPHRASE = "golden"
 

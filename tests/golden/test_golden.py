@@ -29,8 +29,8 @@ from pubsub.group_state import deadlines
 from pubsub.jobs import listing
 from pubsub.lookup import EventLookup
 from pubsub.publishing import delayed, replies
-from tests.cluster.entries import Driver
 from tests.golden.make import ALARM_MEMBER_ID, INITIAL_TOKEN, LATE_S, NAMED_MS
+from tests.harness.entries import Driver
 from tremula.events import sources
 from tremula.events.event import Event
 from tremula.events.publisher import payload

@@ -15,9 +15,9 @@ from hooks.execution.service import HookService
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.registry import Registry
+from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import definition
-from tests.waiting import until
 from tremula.events.topics import Pattern
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook

@@ -16,9 +16,9 @@ import termios
 from pathlib import Path
 from typing import Final
 
-from tests.real.forking import ForkedNode, can_fork
+from tests.harness.forking import ForkedNode, can_fork
+from tests.harness.waiting import until_sync
 from tests.runbooks.runbook import Step, matches, read_steps
-from tests.waiting import until_sync
 
 ROOT: Final = Path(__file__).parents[2]
 MACHINES: Final = "abcd"

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
+from tests.harness.waiting import until_sync
 from tests.runbooks.site import Site
-from tests.waiting import until_sync
 
 
 @pytest.mark.full

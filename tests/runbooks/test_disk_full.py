@@ -5,7 +5,7 @@ from ssl import SSLContext
 
 import pytest
 
-from tests.real.small_disk import small_disk
+from tests.harness.faults.small_disk import small_disk
 from tests.runbooks.runbook import Step
 from tests.runbooks.site import Site
 from tremula.client.blocking import open_client

@@ -43,7 +43,12 @@ def test_the_leadership_leaves_a_slow_node(site: Site) -> None:
 
 def test_a_clock_is_corrected(site: Site) -> None:
     """The warning ends without a restart."""
-    site.programs["b"] = (sys.executable, "-m", "tests.real.wrong_clock", "3600/ntp-is-on")
+    site.programs["b"] = (
+        sys.executable,
+        "-m",
+        "tests.harness.faults.wrong_clock",
+        "3600/ntp-is-on",
+    )
     site.install_command("timedatectl", "touch ntp-is-on")
     site.set_up()
     assert "60 min ahead" in site.follow("clock-skew")

@@ -12,7 +12,7 @@ import pytest
 from cluster.core.system import manual, runbooks
 from cluster.core.system.findings import Finding
 from cluster.gateway.pages.manual import render
-from tests.cluster.cli_node import run
+from tests.harness.cli_node import run
 from tests.runbooks.runbook import RUNBOOKS, matches, read_steps
 
 ROOT = Path(__file__).parents[2]

@@ -7,9 +7,9 @@ import pytest
 import trio
 from trio.to_thread import run_sync as in_thread
 
+from tests.harness.waiting import until
 from tests.runbooks.runbook import read_steps
 from tests.runbooks.site import Site
-from tests.waiting import until
 from tremula.client import Client, open_client
 from tremula.errors import TremulaError
 from tremula.net.tls import client_context

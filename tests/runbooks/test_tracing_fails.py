@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.hooks.receiver import responding, running_receiver
-from tests.real.collector import exporter_environment
+from tests.harness.servers.collector import exporter_environment
+from tests.harness.servers.receiver import responding, running_receiver
+from tests.harness.waiting import until_sync
 from tests.runbooks.site import Site
-from tests.waiting import until_sync
 
 
 @pytest.mark.slow

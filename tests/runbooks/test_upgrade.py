@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.previous_release import previous_release
+from tests.harness.previous_release import previous_release
 from tests.runbooks.runbook import read_steps
 from tests.runbooks.site import Site
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from simulation.node.world import World
-from tests import waiting
+from tests.harness import waiting
 
 Script = Callable[[World], Awaitable[None]]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.ports import free_port_numbers
+from tests.harness.ports import free_port_numbers
 from tests.surface.entries import Surface, find_breaks
 
 FOLDER = Path(__file__).parent

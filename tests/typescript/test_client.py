@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from docs.tools import typescript
-from tests.gateway.gateways import gateway_process
-from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import ROOT, RealCluster, make_ca, make_certificate
+from tests.harness.gateways import gateway_process
+from tests.harness.ports import HOST, free_port_numbers
+from tests.harness.processes import ROOT, RealCluster, make_ca, make_certificate
 from tremula.version import VERSION
 
 PACKAGE = ROOT / "clients" / "typescript"

@@ -1,6 +1,6 @@
 """The requests that a `FakeCluster` supports: effects, and reading back what they have written.
 
-tests/testing/test_contract.py and test_differential.py run them against a node too.
+tests/tremula/testing/test_contract.py and test_differential.py run them against a node too.
 
 An effect is a write such as `put` or `submit`. `execute` looks a request up in two tables, and
 passes it to the part that has the keys, topics, calls or jobs. Those in `_writes` are also

@@ -20,7 +20,7 @@ from benchmarks.peers.peer_cluster import machine_busy_seconds
 from benchmarks.peers.queues.processes import QueueFailed
 from benchmarks.peers.queues.servers import tree_cpu_seconds
 from benchmarks.peers.queues.turn import SINGLES, WARM_UP, QueueMeasurement, jobs_for
-from tests.cleanup import run_program
+from tests.harness.cleanup import run_program
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = (sys.executable, "-m", "cluster.cli")

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 from benchmarks.peers.queues.servers import QueueServer, tree_cpu_seconds
 from benchmarks.peers.queues.systems import System
-from tests.cleanup import kill_at_exit
+from tests.harness.cleanup import kill_at_exit
 
 PROGRAMS = Path(__file__).with_name("programs")
 START = Struct("d")

@@ -7,7 +7,7 @@ apply refuses the request if the result has changed (cluster/core/machine/access
 
 Each permission rule (permissions.py) that reads changeable state has a row here, or in the
 `targets` of its feature. The rules without one are listed, with the reason, in
-tests/cluster/access/test_preconditions.py.
+tests/cluster/core/machine/access/test_preconditions.py.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from cluster.cli.framework import dev_file
 from cluster.cli.framework.dev_file import DevCluster
 from cluster.cli.hooks import CLUSTER_COUNTERS, LOCAL_COUNTERS, sum_metrics
 from cluster.core.security.certs import read_info
-from tests.cluster.cli_node import all_commands, run
+from tests.harness.cli_node import all_commands, run
 from tremula.errors import (
     REGISTRY,
     ConnectionLost,

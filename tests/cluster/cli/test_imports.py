@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.real.ports import free_ports
+from tests.harness.ports import free_ports
 
 MODULES_MAX = 420  # a bare Python has about 70
 """Modules that only servers, handlers or rare commands need."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_node import CommandResult, allow_slow_responses, run, running_node
+from tests.harness.cli_node import CommandResult, allow_slow_responses, run, running_node
 from tremula.client.blocking import open_client
 from tremula.errors import LockTimeout, Timeout
 

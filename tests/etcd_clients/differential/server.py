@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 from typing import Any, Final
 
 from tests.etcd_clients.differential.requests import Message, Revision
-from tests.real.ports import HOST
-from tests.waiting import TIMEOUT_S
+from tests.harness.ports import HOST
+from tests.harness.waiting import TIMEOUT_S
 
 REVISIONS: Final = {"revision", "create_revision", "mod_revision", "compact_revision"}
 IDENTITIES: Final = {"cluster_id", "member_id", "raft_term"}

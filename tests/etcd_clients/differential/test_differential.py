@@ -17,7 +17,7 @@ import trio
 
 from tests.etcd_clients.differential.requests import Generator, Message
 from tests.etcd_clients.differential.server import Server
-from tests.etcd_clients.stores import Store, open_etcd
+from tests.harness.etcd.stores import Store, open_etcd
 
 PROGRAMS = ("etcd",)
 REQUESTS = 250

@@ -16,10 +16,10 @@ import pytest
 from hooks.conditions.condition import problem
 from hooks.configuration.handlers import parse_handler
 from simulation.testing import Cluster, SimulatedCluster
-from tests.cluster.cli_node import running_node
+from tests.harness.cli_node import running_node
+from tests.harness.waiting import until_sync
 from tests.hooks.conditions.test_conditions import evaluate_condition, written
 from tests.hooks.workbench import write_event
-from tests.waiting import until_sync
 from tremula import HookContext, hook, outbox, publish, put
 from tremula.client.blocking import open_client
 from tremula.errors import Vetoed
@@ -190,11 +190,11 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
     here |= {"pay_interest", "migrate_accounts", "overdrawn"}
-    elsewhere = {"charge_order"}  # tests/simulation/test_plugin.py
+    elsewhere = {"charge_order"}  # tests/simulation/testing/test_plugin.py
     # tests/test_guides.py
     elsewhere |= {"count_large", "print_label", "book_courier", "preview", "count_views"}
-    elsewhere |= {"spend"}  # tests/hooks/calls/
-    elsewhere |= {"admit", "assign"}  # tests/hooks/transactions/test_ranges_simulated.py
+    elsewhere |= {"spend"}  # tests/cluster/features/handlers/calls/
+    elsewhere |= {"admit", "assign"}  # tests/hooks/execution/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
 

@@ -7,8 +7,8 @@ import trio
 from trio.testing import MockClock
 
 from hooks.control import backtest
+from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
-from tests.waiting import until
 from tremula import effects
 from tremula.runtime.api.context import DRY_RUN_TOKEN, HookContext
 from tremula.values.rejection import Rejection

@@ -10,8 +10,8 @@ from trio.testing import MockClock
 from hooks.control import explain as explanations
 from hooks.control.stage import merge
 from hooks.execution.service import HookService
+from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, Node, returns_immediately, running_fleet
-from tests.waiting import until
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection

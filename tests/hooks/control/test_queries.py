@@ -9,8 +9,8 @@ from trio.testing import MockClock
 from hooks.control import queries as control_queries
 from hooks.control.counts import counts_of
 from hooks.control.failing import FAILURES_MIN, failing_events
+from tests.harness.waiting import until
 from tests.hooks.fleet import returns_immediately, running_fleet
-from tests.waiting import until
 from tremula.runtime.api.context import HookContext
 from tremula.values.rejection import Rejection
 

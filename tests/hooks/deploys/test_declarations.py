@@ -9,7 +9,7 @@ from hooks.configuration.assembly import Assembly, assemble
 from hooks.configuration.discovery import read_directory
 from hooks.configuration.sections import HooksConfig, LoadProblem
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, placement_of
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula import HookContext, hook, job
 from tremula.runtime.loading.routes import stacked_jobs
 from tremula.runtime.loading.sources import CodeSources, load_code

@@ -13,10 +13,10 @@ import trio
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.tables import keys_of
+from tests.harness.processes import RealCluster
+from tests.harness.waiting import until
+from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tests.hooks.deploys.changes import CHANGES, NEW_TOPIC, OLD_TOPIC, SHARED, STUCK_KEY, Call
-from tests.real.processes import RealCluster
-from tests.waiting import until
-from tests.worker.processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula.client import Client
 from tremula.errors import Rejected
 

@@ -15,8 +15,8 @@ from hooks.replicated.registrations import load_problems
 from pubsub.apply import Apply
 from pubsub.group_state import timer_table
 from pubsub.retention_rules import protected_groups
+from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, Node, assert_in_order, running_fleet, takes_10_ms
-from tests.waiting import until
 
 Code = list[dict[str, Any]]
 

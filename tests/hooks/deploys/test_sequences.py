@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from hooks.replicated import deploys
 from pubsub.group_state import group_settings
+from tests.harness.waiting import until
 from tests.hooks.fleet import Body, Fleet, Node, returns_immediately, running_fleet
-from tests.waiting import until
 from tremula import GiveUp, HookContext
 
 SHAPES: list[dict[str, Any]] = [

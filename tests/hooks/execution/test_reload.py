@@ -7,6 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.replicated import registrations
+from tests.harness.waiting import until
 from tests.hooks.fleet import (
     Fleet,
     assert_in_order,
@@ -15,7 +16,6 @@ from tests.hooks.fleet import (
     takes_10_ms,
 )
 from tests.hooks.workbench import definition
-from tests.waiting import until
 from tremula.runtime.api.context import HookContext
 
 

@@ -19,9 +19,9 @@ from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
 from hooks.registry import Registry
 from pubsub import groups
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.process_state import is_alive
-from tests.waiting import TIMEOUT_S, until
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
@@ -98,7 +98,7 @@ async def test_missing_required_handler_or_module_fails_startup() -> None:
     """Startup fails if a required handler has no function or a required module does not load."""
     handler = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "lonley"}
     table = {
-        "modules": ["tests.hooks.lonely_handler"],
+        "modules": ["tests.hooks.execution.lonely_handler"],
         "handlers": [{**handler, "required": True}],
     }
     with pytest.raises(HooksRefused) as refused:

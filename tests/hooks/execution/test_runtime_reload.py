@@ -13,9 +13,9 @@ from hooks.execution import file_watch
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.process_state import is_alive
-from tests.waiting import TIMEOUT_S, until
 
 LIMITS = HookLimits(
     host_grace_ms=100, checkpoint_ms=20, floor_checkpoint_ms=50, assignments_poll_ms=10

@@ -4,8 +4,8 @@ import trio
 from trio.testing import MockClock
 
 from pubsub import groups
+from tests.harness.waiting import until
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
-from tests.waiting import until
 from tremula.events.topics import Pattern
 from tremula.runtime.api.context import HookContext
 

@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state import failed_changes
+from tests.harness.waiting import until
 from tests.hooks.fleet import Fleet, running_fleet
-from tests.waiting import until
 from tremula.effects import put
 from tremula.runtime.api.context import HookContext
 

@@ -11,10 +11,10 @@ import trio
 from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.registry import Registry
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.handlers.test_host import TIMED_OUT, overrun, run, running
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
-from tests.waiting import TIMEOUT_S, until
 from tremula import HookContext, hook, put
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
 

@@ -11,9 +11,9 @@ import trio.testing
 
 from hooks.handlers.file_runner import FileRunner
 from hooks.limits import HookLimits
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import attempt, definition
-from tests.waiting import TIMEOUT_S, until
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.tasks import causes
 

@@ -18,10 +18,10 @@ from hooks.attempts.attempt import Attempt
 from hooks.attempts.runner import Tasks
 from hooks.handlers.host import HostNotStarted, PythonRunner
 from hooks.limits import HookLimits
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tests.hooks.hosts import make_host
-from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
-from tests.waiting import TIMEOUT_S, until, until_sync
 from tremula.effects import put
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 from tremula.runtime.project import Loop

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.hooks.process_state import is_alive
-from tests.waiting import TIMEOUT_S
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import TIMEOUT_S
 
 # An entrypoint that starts a helper and then execs the node. Once a command runs, the helper starts
 # a short-lived orphan.
@@ -35,7 +35,14 @@ async def bench(folder: Path, before: Sequence[str] = (), words: Sequence[str] =
     """
     with trio.fail_after(TIMEOUT_S):
         done = await trio.run_process(
-            [*before, sys.executable, "-m", "tests.hooks.stray_bench", str(folder), *words],
+            [
+                *before,
+                sys.executable,
+                "-m",
+                "tests.hooks.handlers.stray_bench",
+                str(folder),
+                *words,
+            ],
             capture_stdout=True,
             env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])},
         )

@@ -13,10 +13,11 @@ from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.ports import ClientFactory
 from hooks.registry import Registry
-from tests.hooks import sample_clients, sample_handlers
+from tests.harness.waiting import TIMEOUT_S
+from tests.hooks import sample_handlers
+from tests.hooks.handlers import sample_clients
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
-from tests.waiting import TIMEOUT_S
 from tremula.effects import put
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
@@ -36,7 +37,7 @@ async def running(kind: str) -> AsyncIterator[Runner]:
                 yield InlineRunner(registry, ListLog(), LIMITS, clients)
             else:
                 factory = ClientFactory(
-                    "tests.hooks.sample_clients:open_clients", {"greeting": "hello"}
+                    "tests.hooks.handlers.sample_clients:open_clients", {"greeting": "hello"}
                 )
                 host = make_host(
                     ["tests.hooks.sample_handlers"],

@@ -12,9 +12,9 @@ import trio
 from hooks.configuration.sections import ShellRules
 from hooks.handlers.shell import BASE_ENVIRONMENT, ShellRunner
 from hooks.limits import HookLimits
-from tests.hooks.process_state import is_alive
+from tests.harness.process_state import is_alive
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
-from tests.waiting import TIMEOUT_S, until
 from tremula.events.event import Event
 from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded

@@ -11,7 +11,7 @@ from hooks.attempts.attempt import Attempt
 from hooks.attempts.job_submission import EVENT_TYPE, delivery_of, submission
 from hooks.configuration.handlers import parse_handler
 from pubsub.group_state.job_tables import event_of
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.workbench import CLUSTER_ID, write_event
 from tremula.events.event import Event
 from tremula.limits.keys import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX

@@ -10,7 +10,7 @@ from cluster.core.machine import operations
 from cluster.core.machine.operations import REGULAR
 from pubsub import groups
 from pubsub.group_state.group_tables import truncate_error
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.limits.events import EFFECT_HOPS_MAX, ERROR_BYTES_MAX, EXECUTED_MAX, SKIPPED_MAX
 from tremula.values.rejection import Rejection
 

@@ -1,7 +1,7 @@
 """The migrations of handlers on a node that has none."""
 
 from hooks.replicated.registrations import change_count
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 
 def test_migrating_an_empty_state_changes_nothing() -> None:

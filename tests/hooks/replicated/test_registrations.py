@@ -16,7 +16,7 @@ from hooks.replicated.registrations import LoadProblem, Registration
 from hooks.replicated.trigger import matching_handlers
 from pubsub import groups
 from pubsub.group_state import group_settings
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.events.topics import Pattern
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]

@@ -13,7 +13,7 @@ from hooks.configuration.definition import group_name
 from hooks.replicated import handler_groups, registering, registrations
 from pubsub import groups
 from pubsub.group_state import group_settings
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 NODES = ("a", "b", "c")
 NAMES = ("one", "two")

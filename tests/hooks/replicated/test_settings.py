@@ -8,7 +8,7 @@ import pytest
 
 from hooks.limits import PUBLISH_TOPICS_MAX
 from hooks.replicated import settings
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 
 def changed(driver: Driver) -> list[tuple[Any, ...]]:

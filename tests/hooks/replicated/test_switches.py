@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pubsub import groups
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.replicated.test_registrations import define, policy, register
 from tremula.values.rejection import Rejection
 

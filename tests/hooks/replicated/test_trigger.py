@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from hooks.conditions.condition import condition
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.replicated.test_registrations import define, policy, register
 from tests.hooks.workbench import CLUSTER_ID
 from tremula.events import publisher

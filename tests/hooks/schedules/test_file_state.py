@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from hooks.schedules import file_state
 from hooks.schedules import state as schedule_state
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
 NODES = ("a", "b", "c")

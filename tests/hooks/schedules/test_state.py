@@ -11,7 +11,7 @@ import pytest
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import firings, moves, next_times
 from hooks.schedules.timing import local_time_ms, parse, upcoming
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.effects import submit
 from tremula.jobs.options import JobOptions
 from tremula.values.rejection import Rejection

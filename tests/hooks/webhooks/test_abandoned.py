@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hooks.replicated import abandoned
 from pubsub import groups
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.webhooks.test_sleeping import GROUP, publish
 from tests.hooks.webhooks.test_state import add, arguments
 

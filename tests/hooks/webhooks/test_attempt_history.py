@@ -12,9 +12,9 @@ from hooks.attempts.attempt import Attempt
 from hooks.limits import DELIVERIES_KEPT_MAX
 from hooks.replicated import attempt_log
 from pubsub import groups
+from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver, serving
-from tests.waiting import until
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
 LARGE_RESPONSE = {"headers": {f"x-{number}": "v" * 100 for number in range(20)}}, b"b" * 1_000

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.waiting import until
 from tests.hooks.webhooks.test_sending import running, sent, webhook
-from tests.waiting import until
 from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")

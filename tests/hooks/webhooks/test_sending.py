@@ -28,9 +28,9 @@ from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
+from tests.harness.servers.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.handlers.test_host import LIMITS
 from tests.hooks.hosts import make_host
-from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.workbench import ListLog, attempt, write_event
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded

@@ -15,7 +15,7 @@ from hooks.webhooks import state as webhook_state
 from pubsub import groups, retention
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.webhooks.test_state import add, arguments
 from tests.pubsub.floors import floor_min
 from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
 from pubsub import groups
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver
 from tests.hooks.webhooks.test_state import arguments

@@ -16,10 +16,10 @@ from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
 from hooks.webhooks import state as webhook_state
 from pubsub import groups
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
+from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.test_state import add, arguments
-from tests.waiting import until
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
 
 GROUP = "hook.ep_shop"

@@ -20,7 +20,7 @@ from hooks.webhooks.state import UNVERIFIED
 from hooks.webhooks.stored_handlers import build_handler
 from pubsub import groups
 from pubsub.group_state import group_settings
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

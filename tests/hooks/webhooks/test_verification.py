@@ -12,7 +12,7 @@ from hooks.outgoing.http_client import Sender
 from hooks.webhooks import verification
 from hooks.webhooks.signing import CHALLENGE, RESPONSE, challenge_response
 from hooks.webhooks.verification import verification_problem
-from tests.hooks.receiver import LOOPBACK, Responder, responding, running_receiver
+from tests.harness.servers.receiver import LOOPBACK, Responder, responding, running_receiver
 
 SHARED = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 PRIVATE = "whsk_4uKPjji/dhB8w6GW3YYDnIMYvXcdHrvH6lidTr4Z+EY="

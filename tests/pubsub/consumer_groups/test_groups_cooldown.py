@@ -6,8 +6,8 @@ from hypothesis import given
 
 from pubsub import groups
 from pubsub.consumer_groups import checkpoint, membership
-from tests.pubsub.consumer_groups.test_assignment import groups as assignments
 from tests.pubsub.small_machine import SmallMachine
+from tests.tremula.groups.test_assignment import groups as assignments
 from tremula.groups.assignment import assign
 
 TTL = 3_600_000

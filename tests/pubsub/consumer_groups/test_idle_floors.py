@@ -8,7 +8,7 @@ import pytest
 
 from pubsub import groups
 from pubsub.consumer_groups import idle_floors
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 
 def driver_with_group(mode: str = "partitioned") -> Driver:

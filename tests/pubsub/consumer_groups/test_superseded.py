@@ -3,7 +3,7 @@
 import pytest
 
 from pubsub import groups
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 
 WRITES = "hooks.kv.write_committed"
 

@@ -10,7 +10,7 @@ from cluster.core.machine import operations
 from pubsub import groups
 from pubsub.group_state import job_tables as tables
 from pubsub.jobs import listing
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
 GROUP = "job.mail"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from docs.tools.job_transitions import TRANSITIONS
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.jobs.states import DEAD, HELD, NAMES, READY, RUNNING, SCHEDULED
 
 QUEUES = ("q", "p")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
 
 ATTEMPT = f"00-{'1' * 32}-{'2' * 16}-01"

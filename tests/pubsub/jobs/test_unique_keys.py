@@ -5,7 +5,7 @@ from hashlib import sha256
 import pytest
 
 from cluster.core.machine import operations
-from tests.cluster.entries import Driver
+from tests.harness.entries import Driver
 from tremula.jobs.unique_keys import derive_key
 
 

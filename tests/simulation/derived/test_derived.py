@@ -10,7 +10,7 @@ from hooks.replicated import key_passes
 from hooks.replicated.key_feeds import Feed
 from hooks.replicated.key_outcomes import KeyCheckpoint
 from tests.simulation.derived import model
-from tests.simulation.mutant import Mutant, edit
+from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.runtime.api.change import read_flags
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_DERIVED_SEEDS", "0:2").split(":")))

@@ -1,0 +1,120 @@
+"""Calls and timers in the state machine: whose they are, and what they cost."""
+
+from typing import Any
+
+import pytest
+
+from cluster.core.machine import newer_writes
+from cluster.features.handlers.timers import next_purge
+from pubsub import groups
+from pubsub.group_state import call_table, timer_table
+from tests.harness.entries import Driver
+from tests.hooks.workbench import definition
+from tremula import Effect, cancel_timer, publish_later, put
+
+CALL = ("hook.call", "t", "k", b"", None, None, "h", 1_000)
+
+
+def deploy(driver: Driver, *names: str, **policy: Any) -> None:
+    handlers = [definition(name=name, pattern="t", partitions=1, **policy) for name in names]
+    driver.do("hook.register", "node", [[each.policy(), True, None] for each in handlers])
+    for name in names:
+        driver.do("group.define", f"hook.{name}", "t", 1, "latest", 0)
+
+
+def commit(driver: Driver, name: str, *effects: Effect) -> None:
+    """Complete a new event with these effects."""
+    revision = driver.do("publish", "t", None, b"")
+    driver.do("group.join", f"hook.{name}", name, 60_000)
+    (owned,) = groups.assignments(driver.connection, name)
+    row = [0, owned.token, revision, [], False, 1, []]
+    unit = [0, revision, [each.to_wire() for each in effects]]
+    assert driver.do("group.checkpoint", f"hook.{name}", name, [row], [unit]) == []
+    driver.do("group.leave", name)
+
+
+def timer(key: str) -> Effect:
+    return publish_later("t", b"", key=key, delay_ms=0, name="n")
+
+
+def fire(driver: Driver) -> list[tuple[str, str | None]]:
+    driver.do("delayed.publish", driver.machine.steady_ms, 100)
+    return [(e.data[0], e.key) for e in driver.log() if e.topic == "hooks.group.timer_fired"]
+
+
+@pytest.fixture
+def driver() -> Driver:
+    driver = Driver()
+    deploy(driver, "h", "other")
+    return driver
+
+
+def test_only_its_handler_ends_a_call_and_only_once(driver: Driver) -> None:
+    """A responder and another handler cannot."""
+    (call_id,) = driver.do(*CALL)
+    finish = Effect("call.finish", (call_id, "returned", b"1", None))
+    assert driver.do("respond", call_id, b"") is False
+    for number, name in enumerate(("other", "h", "h")):
+        commit(driver, name, finish, put(str(number), b""))
+    assert [driver.machine.get(key) is not None for key in "012"] == [False, True, False]
+
+
+def test_a_late_result_is_discarded_and_nothing_remains(driver: Driver) -> None:
+    """The deadline counts even before the leader has expired the call."""
+    (call_id,) = driver.do(*CALL)
+    driver.wall_ms += 1_000
+    commit(driver, "h", Effect("call.finish", (call_id, "returned", b"", None)), put("k", b""))
+    assert driver.machine.get("k") is None
+    while (due_ms := call_table.next_due(driver.connection)) is not None:
+        driver.wall_ms = due_ms
+        assert driver.do("call.expire", due_ms) == 1
+    assert driver.connection.execute("SELECT calls, bytes FROM call_totals").get == (0, 0)
+
+
+def test_an_older_cluster_refuses_calls_and_timers() -> None:
+    """The message names the upgrade."""
+    assert "upgraded" in Driver(version=13).do(*CALL).detail
+    for effect in (timer("a"), cancel_timer("n", key="a")):
+        assert "upgraded" in str(newer_writes.refusal(*effect))
+
+
+def test_timers_follow_a_rename_and_its_rollback(driver: Driver) -> None:
+    """Another handler's timers are separate."""
+    commit(driver, "h", timer("a"), timer("b"), timer("c"))
+    commit(driver, "other", cancel_timer("n", key="c"))
+    deploy(driver, "new", renamed_from="h")
+    commit(driver, "new", timer("a"), cancel_timer("n", key="b"))
+    assert fire(driver) == [("hook.new", "c"), ("hook.new", "a")]
+    commit(driver, "new", timer("d"))
+    deploy(driver, "h")
+    driver.do("hook.forget", "new")
+    timer_table.transfer(driver.connection, "hook.h", "hook.other", "another.topic")
+    assert fire(driver)[2:] == [("hook.h", "d")]
+
+
+def test_forgetting_a_handler_deletes_its_timers(driver: Driver) -> None:
+    """One that is due before the purge does not fire."""
+    commit(driver, "h", timer("a"), publish_later("t", b"", delay="1d", name="n"))
+    deploy(driver)
+    assert driver.do("hook.forget", "h") is True
+    assert fire(driver) == []
+    while next_purge(driver.connection) is not None:
+        driver.do("timer.purge", 0)
+    for table in ("timers", "timer_owners", "delayed_events"):
+        assert driver.connection.execute(f"SELECT count(*) FROM {table}").get == 0
+
+
+def test_replacing_a_timer_does_not_read_the_others(driver: Driver) -> None:
+    """SQLite does the same work with a thousand of them."""
+
+    def count_instructions() -> int:
+        instructions: list[None] = []
+        driver.connection.set_progress_handler(lambda: bool(instructions.append(None)), 1)
+        commit(driver, "h", timer("0"))
+        driver.connection.set_progress_handler(None)
+        return len(instructions)
+
+    commit(driver, "h", timer("0"))
+    alone = count_instructions()
+    commit(driver, "h", *(timer(str(key)) for key in range(1_000)))
+    assert count_instructions() < alone + 500

@@ -1,0 +1,27 @@
+"""Schedules, delayed events, consumer groups and jobs on a real cluster, without faults. The slow
+tier runs each of them while leaders are killed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.harness.processes import RealCluster
+
+SCHEDULE = '[[hooks.schedules]]\nname = "tick"\nwhen = "1s"\npublish = "timed.tick"\n'
+
+
+async def test_timed_events_reach_a_group_and_a_job_completes(tmp_path: Path) -> None:
+    """All nodes have the same state afterwards."""
+    async with RealCluster(tmp_path, settings=SCHEDULE) as cluster, cluster.client() as client:
+        await client.group("timed").create("timed.>")
+        await client.publish_later("timed.delayed", b"", delay_ms=100)
+        async with client.group("timed").consume() as consumer:
+            missing = {"timed.tick", "timed.delayed"}
+            while missing:
+                missing.discard((await anext(consumer)).event.topic)
+
+        submitted = await client.submit("mail", "send")
+        async with client.jobs("mail") as jobs:
+            (await jobs.take()).complete_nowait("sent")
+            assert await submitted.wait() == "sent"
+        await cluster.until_converged()

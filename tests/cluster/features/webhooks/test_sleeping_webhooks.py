@@ -1,0 +1,166 @@
+"""Webhooks fall asleep and wake on real nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.endpoints.site import children_of
+from hooks.execution.membership.on_demand import (
+    HOST_STARTED_FROM_SHARING,
+    HOST_STARTED_FROM_WEBHOOKS,
+)
+from tests.cluster.features.webhooks.test_stored_webhooks_real import OPENED, arrived
+from tests.harness.previous_release import previous_release
+from tests.harness.processes import RealCluster
+from tests.harness.servers.endpoints import for_each
+from tests.harness.servers.receiver import running_receiver
+from tests.harness.waiting import until
+from tests.upgrades.test_rollback import restart
+
+SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
+COUNT = 9
+
+
+@pytest.mark.slow
+async def test_sleeping_webhooks_wake_although_a_node_is_dead(tmp_path: Path) -> None:
+    """They have no members while they sleep."""
+    with running_receiver() as receiver:
+        cluster = RealCluster(tmp_path, settings=SETTINGS)
+        async with cluster, cluster.client("a") as client:
+
+            async def are_asleep() -> bool:
+                rows = await client.hooks.list()
+                return all(row["completed"] == 1 and not row["members"] for row in rows)
+
+            for number in range(COUNT):
+                await client.webhooks.create(receiver.url, f"shop.{number}.>", name=f"s{number}")
+                await client.publish(f"shop.{number}.paid", b"1")
+            await until(are_asleep, "all have got their event, and sleep")
+            assert await client.request("hooks.list", [True]) == []
+            assert all(row["defined_here"] for row in await client.hooks.list())
+            await cluster.kill("c")
+            for number in range(COUNT):
+                await client.publish(f"shop.{number}.paid", b"2")
+            await arrived(receiver, 2 * COUNT)
+
+
+@pytest.mark.slow
+async def test_a_woken_webhook_does_not_wait_for_a_disconnected_node(tmp_path: Path) -> None:
+    """With this idle time, the periodic scan for groups without members comes too late."""
+    with running_receiver() as receiver:
+        settings = OPENED + "[limits.hooks]\nwebhook_idle_ms = 3600000\n"
+        async with (
+            RealCluster(tmp_path, settings=settings) as cluster,
+            cluster.client("a") as client,
+        ):
+
+            def has_noticed(label: str) -> bool:
+                log = cluster.nodes[label].log()
+                return log.rfind("peer disconnected peer=c") >= log.rfind("peer connected peer=c")
+
+            for number in range(COUNT):
+                await client.webhooks.create(receiver.url, "shop.>", name=f"s{number}")
+            await cluster.kill("c")
+            await until(lambda: has_noticed("a") and has_noticed("b"))
+            await client.publish("shop.paid", b"1")
+            await until(lambda: len(receiver.received) >= COUNT)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("count", "pattern"),
+    [(HOST_STARTED_FROM_WEBHOOKS, "shop.{}.>"), (HOST_STARTED_FROM_SHARING + 1, "shop.>")],
+)
+async def test_the_handler_host_starts_once_there_are_many_webhooks(
+    tmp_path: Path, count: int, pattern: str
+) -> None:
+    """No event is needed for that."""
+    async with RealCluster(tmp_path, "a", settings=OPENED) as cluster, cluster.client() as client:
+
+        async def create(number: int) -> None:
+            await client.webhooks.create("http://127.0.0.1:9/", pattern.format(number))
+
+        await for_each(range(1, count), create)
+        assert children_of(cluster.nodes["a"].pid) == []
+        await create(0)
+        await until(lambda: children_of(cluster.nodes["a"].pid))
+
+
+@pytest.mark.full
+async def test_a_rolling_upgrade_keeps_webhooks_and_consumers_going(tmp_path: Path) -> None:
+    """Events arrive in every mix of releases, and a backlog survives the migration."""
+    with running_receiver() as receiver:
+        old = previous_release(tmp_path / "release", 9)  # from before webhooks slept
+        cluster = RealCluster(tmp_path, settings=OPENED, environment=old)
+        async with cluster, cluster.client(timeout_ms=60_000) as client:
+            for name in ("live", "held"):
+                await client.webhooks.create(receiver.url, f"shop.{name}", name=name)
+                await client.request("group.define", [name, "shop.live", 2, "latest", 0])
+            await client.hooks.disable("ep_held")
+            await client.publish("shop.held", b"0")
+            consumers = [client.group(name).consume(ttl="3s") for name in ("live", "held")]
+
+            async def deliver(count: int) -> None:
+                await client.publish("shop.live", b"%d" % count)
+                await arrived(receiver, count)
+                for consumer in consumers:
+                    while (await anext(consumer)).event.payload != b"%d" % count:
+                        pass  # delivered again
+
+            async def are_asleep() -> bool:
+                rows = await client.hooks.list()
+                return all(row["on_demand"] and not row["members"] for row in rows)
+
+            await deliver(1)
+            for count, label in enumerate(cluster.nodes, 2):
+                await restart(cluster, label, {})
+                await deliver(count)
+            await until(are_asleep, "the webhooks sleep")
+            await deliver(5)
+            await client.hooks.enable("ep_held")
+            await arrived(receiver, 6)
+            await cluster.until_converged()
+
+
+@pytest.mark.slow
+async def test_a_backlog_is_sent_after_a_webhook_has_stopped_being_resident(tmp_path: Path) -> None:
+    """No further event or change wakes it. The first entry of an upgrade has the same effect."""
+    with running_receiver() as receiver:
+        async with (
+            RealCluster(tmp_path, "a", settings=OPENED) as cluster,
+            cluster.client() as client,
+        ):
+            options = {"scope": "leader", "partitions": 1, "rate_limit": "1/h"}
+            await client.webhooks.create(receiver.url, "shop.>", options, name="s")
+            for number in range(3):
+                await client.publish("shop.paid", b"%d" % number)
+            await arrived(receiver, 1)
+            await client.webhooks.update("ep_s", {"scope": "cluster", "rate_limit": "100/s"})
+            await arrived(receiver, 3)
+
+
+@pytest.mark.slow
+async def test_the_webhook_of_an_owner_runs_instead_of_a_file_handler(tmp_path: Path) -> None:
+    """The node reports why its handler of the same name does not run."""
+    (folder := tmp_path / "handlers").mkdir()
+    settings = f'[hooks]\ndirectory = "{folder}"\n{OPENED}owner_networks = ["127.0.0.0/8"]\n'
+    with running_receiver() as receiver:
+        async with (
+            RealCluster(tmp_path, "a", settings=settings) as cluster,
+            cluster.client() as client,
+        ):
+
+            async def is_reported() -> bool:
+                return "rename the handler" in str(await client.hooks.settings())
+
+            await client.webhooks.create(receiver.url, "shop.>", {"owner": "acme"}, name="s")
+            (folder / "s.toml").write_text(
+                '[[handlers]]\nname = "ep_acme--s"\ntype = "webhook"\n'
+                f'pattern = "salaries.>"\nurl = "{receiver.url}"\n'
+            )
+            await until(is_reported, "the node has reloaded its files")
+            await client.publish("shop.paid", b"1")
+            await arrived(receiver, 1)
+            assert [row["pattern"] for row in await client.hooks.list()] == ["shop.>"]

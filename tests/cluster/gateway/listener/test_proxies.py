@@ -1,0 +1,167 @@
+"""Test the proxy configurations in docs/guides/gateway.md with real nginx and Caddy."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from grp import getgrgid
+from http.client import HTTPSConnection
+from pathlib import Path
+from pwd import getpwuid
+
+import pytest
+from websockets.sync.client import connect
+
+from cluster.core.security.certs import create_ca, issue
+from cluster.gateway.requests.route_call import PREFIX
+from tests.harness.cli_node import run, running_node
+from tests.harness.gateways import TIMEOUT_S, gateway_process
+from tests.harness.ports import free_port_numbers
+from tests.harness.processes import ROOT
+from tests.harness.waiting import until_sync
+from tremula.limits.keys import VALUE_BYTES_MAX
+from tremula.net.identity import HolderKind
+
+NAME = "tremula.example.com"
+PAGE = (ROOT / "docs/guides/gateway.md").read_text()
+AROUND = {
+    "nginx": """
+user {user}; daemon off; pid {at}/pid; error_log stderr;
+events {{}}
+http {{ access_log off; client_body_temp_path {at}/body; proxy_temp_path {at}/proxy;
+fastcgi_temp_path {at}/f; uwsgi_temp_path {at}/u; scgi_temp_path {at}/s;
+{text} }}""",
+    "caddy": "{{\nadmin off\nauto_https disable_redirects\nskip_install_trust\n}}\n{text}",
+}
+MIB = 1024 * 1024
+
+
+def program_of(name: str) -> str | None:
+    """Find a program in its environment variable, the PATH or /usr/sbin."""
+    return os.environ.get(f"TREMULA_{name.upper()}") or shutil.which(
+        name, path=f"{os.environ.get('PATH', '')}:/usr/sbin"
+    )
+
+
+@contextmanager
+def running_proxy(name: str, program: str, at: Path, gateway: int) -> Iterator[int]:
+    """Run a proxy with the documented configuration, changing only ports and directories."""
+    (port,) = free_port_numbers(1)
+    (text,) = re.findall(rf"```{name}\n(.*?)```", PAGE, re.DOTALL)
+    for old, new in (
+        ("/etc/tremula", str(at)), ("127.0.0.1:7473", f"127.0.0.1:{gateway}"),
+        ("listen 443", f"listen 127.0.0.1:{port}"), (f"{NAME} {{", f"{NAME}:{port} {{"),
+    ):  # fmt: skip
+        text = text.replace(old, new)
+    file = at / f"{name}.conf"
+    user = f"{getpwuid(os.getuid()).pw_name} {getgrgid(os.getgid()).gr_name}"
+    file.write_text(AROUND[name].format(at=at, text=text, user=user))
+    command = {
+        "nginx": [program, "-p", at, "-c", file],
+        "caddy": [program, "run", "--adapter", "caddyfile", "--config", file],
+    }[name]
+    environment = {**os.environ, "HOME": str(at), "XDG_DATA_HOME": str(at)}
+    errors = at / f"{name}.log"
+    with (
+        errors.open("wb") as log,
+        subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process,
+    ):
+        try:
+            until_sync(lambda: listens(port) or process.poll() is not None, errors.read_text)
+            assert process.poll() is None, errors.read_text()
+            yield port
+        finally:
+            process.terminate()
+
+
+def listens(port: int) -> bool:
+    """Return whether the port accepts connections."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class ProxyClient:
+    """Sends requests through a proxy, using its host name."""
+
+    def __init__(self, port: int, authority: Path, token: str) -> None:
+        self.port = port
+        self.context = ssl.create_default_context(cafile=authority)
+        self.context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self.headers = {"Host": f"{NAME}:{port}", "Authorization": f"Bearer {token}"}
+
+    def open(self, method: str, path: str, body: bytes | None = None) -> HTTPSConnection:
+        """Send one request and return the open connection."""
+        connection = HTTPSConnection(NAME, self.port, timeout=TIMEOUT_S, context=self.context)
+        plain = socket.create_connection(("127.0.0.1", self.port))
+        connection.sock = self.context.wrap_socket(plain, server_hostname=NAME)
+        connection.request(method, PREFIX + path, body, self.headers)
+        return connection
+
+    def request(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+        """Send one request and return the response's status and body."""
+        connection = self.open(method, path, body)
+        response = connection.getresponse()
+        result = response.status, response.read()
+        connection.close()
+        return result
+
+
+@pytest.mark.parametrize("name", AROUND)
+def test_a_proxy_is_transparent(name: str, tmp_path: Path) -> None:
+    """Keys, tokens, large bodies, streams and WebSockets pass through unchanged and unbuffered."""
+    if (program := program_of(name)) is None:
+        pytest.skip(f"{name} is not installed: install it, or set TREMULA_{name.upper()}")
+    now = datetime.now(UTC)
+    create_ca(tmp_path, "test", now)
+    issue(tmp_path, "web", kind=HolderKind.NODE, hosts=(NAME,), days=1, now=now)
+    (port,) = free_port_numbers(1)
+    options = ("--host", NAME, "--trusted-proxy", "127.0.0.1")
+    with running_node(tmp_path) as endpoint:
+        created = run("token", "create", "me", "--role", "admin", "--json", "--endpoints", endpoint)
+        with (
+            gateway_process(endpoint, f"127.0.0.1:{port}", *options),
+            running_proxy(name, program, tmp_path, port) as proxy,
+        ):
+            through = ProxyClient(proxy, tmp_path / "ca.crt", created.json["token"])
+            check_requests_are_unchanged(through)
+            check_streams_are_unbuffered(through)
+
+
+def check_requests_are_unchanged(through: ProxyClient) -> None:
+    """Check that keys are not normalised, and that only the gateway limits the body size."""
+    value = b"x" * 100
+    for path, key in (("a//b/../c", "a//b/../c"), ("a%2Fb%252F%3F", "a/b%2F?")):
+        status, result = through.request("PUT", f"/kv/{path}", value)
+        assert status == 200, result
+        assert through.request("GET", f"/kv/{path}") == (200, value)
+        listed = json.loads(through.request("GET", f"/kv?keys_only&prefix={path}")[1])["keys"]
+        assert [each["key"] for each in listed] == [key]
+    puts = [{"put": {"key": key, "value": "x" * MIB}} for key in ("one", "two")]
+    assert through.request("POST", "/txn", json.dumps({"then": puts}).encode())[0] == 200
+    status, result = through.request("PUT", "/kv/large", b"x" * (VALUE_BYTES_MAX + 1))
+    assert (status, json.loads(result)["code"]) == (413, "limit_exceeded")
+    assert b'"token:me"' in through.request("GET", "/whoami")[1]
+
+
+def check_streams_are_unbuffered(through: ProxyClient) -> None:
+    """Check that short events and WebSocket messages are not buffered."""
+    connection = through.open("GET", "/events/stream?pattern=live")
+    stream = connection.getresponse()
+    address = f"wss://{NAME}:{through.port}{PREFIX}/events/stream"
+    plain = socket.create_connection(("127.0.0.1", through.port))
+    token = {"Authorization": through.headers["Authorization"]}
+    with connect(address, sock=plain, ssl=through.context, additional_headers=token) as page:
+        page.send('{"subscribe": {"id": 1, "pattern": "live"}}')
+        assert "bookmark" in page.recv(TIMEOUT_S)
+        assert through.request("POST", "/topics/live", b"now")[0] == 201
+        assert '"live"' in page.recv(TIMEOUT_S)
+    assert any(b'"live"' in line for line in iter(stream.readline, b""))
+    connection.close()

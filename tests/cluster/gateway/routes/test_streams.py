@@ -1,0 +1,196 @@
+"""Tests that event streams lose nothing despite slow readers, disconnects and restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from cluster.gateway.backend.service import Service
+from cluster.gateway.routes.streams import CREDITS, messages
+from tests.cluster.gateway.routes.planted import PLANTED_BUGS
+from tests.cluster.gateway.routes.readers import KINDS, Reader
+from tests.cluster.gateway.routes.test_api import Api
+from tests.harness.cli_node import running_node
+from tests.harness.gateways import gateway_process
+from tests.harness.ports import free_port_numbers
+from tests.harness.waiting import until_sync
+from tremula.client.api.results import Event
+from tremula.client.asyncio import AsyncioSubscription
+from tremula.client.blocking import Client, open_client
+from tremula.effects import publish
+
+BATCHES = 40
+BATCH = 25
+LARGE = b"x" * 64 * 1024
+LARGE_EVENTS = 1_000
+MIB = 1024 * 1024
+EVENT = Event(7, "live", None, (b"x", None, None), None, None, None, 0, None, 0, 7, 0, 1)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Run a single node and yield its client endpoint."""
+    with running_node(tmp_path_factory.mktemp("node")) as endpoint:
+        yield endpoint
+
+
+@pytest.fixture(scope="module")
+def client(node: str) -> Iterator[Client]:
+    """Open a native client, which can publish while the gateway is stopped."""
+    with open_client(node) as client:
+        yield client
+
+
+def newest(client: Client) -> int:
+    return int(client.status()["revision"])
+
+
+def write(client: Client, topic: str, payload: bytes, count: int) -> range:
+    """Publish a batch and return its revisions."""
+    first, count = client.publish_batch([publish(topic, payload)] * count)
+    return range(first, first + count)
+
+
+def check_nothing_is_lost(node: str, client: Client, kind: str, mistake: str | None) -> None:
+    """Check that a reader sees each event once, despite repeated disconnects and a gateway
+    restart."""
+    before, rng = newest(client), random.Random(7)
+    topic = f"live.{before}"
+    written: list[int] = []
+
+    def work() -> None:
+        for _ in range(BATCHES):
+            written.extend(write(client, topic, b"x", BATCH))
+
+    (port,) = free_port_numbers(1)
+    program = ("tests.cluster.gateway.routes.planted", mistake) if mistake else ("cluster.cli",)
+    reader, writer = Reader(kind, port, before, topic), threading.Thread(target=work)
+    with ExitStack() as stack:
+        gateway = gateway_process(node, f"127.0.0.1:{port}", program=program)
+        stack.enter_context(gateway)
+        writer.start()
+        for _ in range(10):
+            reader.read(rng.randrange(1, 40))
+        stack.pop_all().close()
+        gateway = gateway_process(node, f"127.0.0.1:{port}", program=program)
+        stack.enter_context(gateway)
+        writer.join()
+        while reader.position < written[-1]:
+            reader.read(rng.randrange(1, 120), written[-1])
+    assert reader.seen == written, "not each event once"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_nothing_is_lost(node: str, client: Client, kind: str) -> None:
+    """Events survive many reconnects and a restart of the gateway."""
+    check_nothing_is_lost(node, client, kind, None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", PLANTED_BUGS)
+def test_a_lost_event_would_be_noticed(node: str, client: Client, mistake: str) -> None:
+    """The check above fails against a gateway with a planted bug."""
+    with pytest.raises(AssertionError, match="not each event once"):
+        check_nothing_is_lost(node, client, "sse", mistake)
+
+
+@pytest.mark.slow
+def test_a_stalled_reader_lags_and_uses_little_memory(node: str, client: Client) -> None:
+    """A stalled reader gets everything later.
+
+    Meanwhile the gateway buffers only a few events for it, and other readers are not delayed.
+    """
+    before = newest(client)
+    (port,) = free_port_numbers(1)
+    with gateway_process(node, f"127.0.0.1:{port}") as process:
+        written = [*write(client, "large", LARGE, 1)]
+        Reader("sse", port, before, "large").read(1)
+        idle_bytes = resident_bytes(process.pid)
+        slow = [Reader(kind, port, before, "large").messages() for kind in KINDS]
+        for each in slow:
+            next(content for _, content in each if content is not None)  # skip any bookmark
+        while len(written) < LARGE_EVENTS:
+            written.extend(write(client, "large", LARGE, 20))
+        quick = Reader("ndjson", port, before, "large")
+        quick.read(2 * LARGE_EVENTS, written[-1])
+        assert quick.seen == written
+        grown = resident_bytes(process.pid) - idle_bytes
+        assert grown < 5 * (len(slow) + 1) * CREDITS * len(LARGE), f"{grown / MIB:.0f} MiB more"
+        for each in slow:
+            received = (content["revision"] for _, content in each if content is not None)
+            assert [
+                revision for _, revision in zip(written[1:], received, strict=False)
+            ] == written[1:]
+            each.close()
+
+
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
+
+
+def test_a_reader_behind_retention_gets_compacted(tmp_path: Path) -> None:
+    """The error names the first retained revision, from which the reader continues."""
+    (port,) = free_port_numbers(1)
+    with running_node(tmp_path) as endpoint, open_client(endpoint) as client:
+        written = write(client, "live", b"x", 1_000)
+        client.request("retention.cap", [100])
+        until_sync(lambda: client.event(written[0]) is None)
+        # Retention works in slices. Stop it, or it could overtake a reader for a second time.
+        client.request("retention.cap", [1 << 40])
+        with gateway_process(endpoint, f"127.0.0.1:{port}"):
+            refused = Api(port)("GET", "/events/stream?pattern=live&after=1")
+            assert (refused.status, refused.json["kind"]) == (410, "compacted")
+            # An EventSource gets the event once, and stops when it reconnects with that id.
+            resumed = Api(port)("GET", "/events/stream?pattern=live", Last_Event_ID="1")
+            assert b"id: 01\nevent: error" in resumed.body
+            assert Api(port)("GET", "/events/stream?pattern=live", Last_Event_ID="01").status == 410
+            for kind in KINDS:
+                reader = Reader(kind, port, 1)
+                reader.read(3)
+                (error,) = reader.errors
+                assert error["kind"] == "compacted"
+                reader.position = error["first_revision"] - 1
+                reader.read(1_000, written[-1])
+                assert reader.seen == [*range(error["first_revision"], written[-1] + 1)]
+
+
+class RacingSubscription:
+    """A subscription whose next event arrives while its position is being queried."""
+
+    def __init__(self) -> None:
+        self._arrived = asyncio.Event()
+
+    async def __anext__(self) -> Event:
+        await self._arrived.wait()
+        self._arrived.clear()
+        return EVENT
+
+    async def position(self) -> int:
+        self._arrived.set()
+        await asyncio.sleep(0.01)  # sleep: a slow response, which the event overtakes
+        return EVENT.revision
+
+    def close(self) -> None:
+        pass
+
+
+def test_a_bookmark_never_precedes_its_event() -> None:
+    """A reader that disconnects between the two would miss the event."""
+
+    async def first_two() -> list[tuple[str, int | None]]:
+        service = cast(Service, SimpleNamespace(closing=asyncio.Event()))
+        received = messages(cast(AsyncioSubscription, RacingSubscription()), service)
+        found = [await anext(received) for _ in range(2)]
+        await received.aclose()
+        return [(kind, revision) for kind, revision, _ in found]
+
+    assert asyncio.run(first_two()) == [("bookmark", None), ("event", EVENT.revision)]

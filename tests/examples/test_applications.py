@@ -1,0 +1,362 @@
+"""Start each application in examples/ with its ./run script, and use it as its README describes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from tests.examples.telegram import CHAT, TEXT_CHARS_MAX, TOKEN, telegram
+from tests.harness.etcd.programs import program
+from tests.harness.ports import free_port_numbers
+from tests.harness.processes import ROOT, RealCluster, live_processes
+from tests.harness.servers.databases import Postgres
+from tests.harness.servers.receiver import running_receiver
+from tests.harness.waiting import until
+
+EXAMPLES = ROOT / "examples"
+COMMAND_S = 240  # one command runs the tests of an example, which start clusters
+NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
+
+
+class Application:
+    """A running copy of an example."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self.folder = folder / name
+        self.page = (EXAMPLES / name / "README.md").read_text()
+        shutil.copytree(
+            EXAMPLES / name, self.folder, ignore=shutil.ignore_patterns(".tremula", "__pycache__")
+        )
+        programs = folder / "bin"
+        programs.mkdir()
+        for command, start in (("cluster", "-m cluster.cli"), ("python3", "")):
+            file = programs / command
+            file.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {start} "$@"\n')
+            file.chmod(0o755)
+        kept = {key: value for key, value in os.environ.items() if not key.startswith("TREMULA")}
+        self.environment = {
+            **kept,
+            "PATH": f"{programs}:{kept['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "XDG_STATE_HOME": str(folder / "state"),
+        }
+        self.output = folder / "output"
+
+    @asynccontextmanager
+    async def running(
+        self, ended_by: signal.Signals = signal.SIGINT, ready_text: str = "Dashboard:"
+    ) -> AsyncIterator[None]:
+        """Run the application during the block.
+
+        Stop it with Ctrl-C, which reaches all its processes, or as a supervisor does, by signalling
+        only ./run.
+        """
+        with self.output.open("w") as stream:
+            process = await trio.lowlevel.open_process(
+                ["./run"],
+                cwd=self.folder,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=stream,
+                stderr=stream,
+                start_new_session=True,
+            )
+        try:
+
+            async def ready() -> bool:
+                assert process.poll() is None, self.output.read_text()
+                return ready_text in self.output.read_text()
+
+            await until(ready, "it runs")
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                if process.poll() is None:
+                    send = os.killpg if ended_by is signal.SIGINT else os.kill
+                    send(process.pid, ended_by)
+                with trio.move_on_after(COMMAND_S) as deadline:
+                    await process.wait()
+                if deadline.cancelled_caught:
+                    os.killpg(process.pid, signal.SIGKILL)
+                    await process.wait()
+            print(self.output.read_text())
+        assert not deadline.cancelled_caught, "it did not stop"
+
+        await until(lambda: process.pid not in live_processes().values(), "nothing of it is left")
+
+    async def run_documented(self, line: str) -> str:
+        """Run a command that must be in the README, and return its output."""
+        assert line in self.page.splitlines(), f"its page does not say: {line}"
+        return await self.do(line)
+
+    async def do(self, line: str) -> str:
+        """Run a shell command in the application's directory, and return its output."""
+        with trio.fail_after(COMMAND_S):
+            done = await trio.run_process(
+                ["sh", "-c", line],
+                cwd=self.folder,
+                env=self.environment,
+                capture_stdout=True,
+                capture_stderr=True,
+                check=False,
+            )
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout.decode()
+
+    async def shows(self, text: str) -> None:
+        """Wait until the output of ./run contains `text`."""
+
+        async def ask() -> bool:
+            return text in self.output.read_text()
+
+        await until(ask, f"the terminal shows {text!r}")
+
+    async def wait_for_output(self, line: str, text: str) -> None:
+        """Wait until a command prints `text`."""
+
+        async def ask() -> bool:
+            return text in await self.do(line)
+
+        await until(ask, f"{line} prints {text!r}")
+
+
+def test_the_readme_lists_every_example() -> None:
+    """Each example also has a test in this file."""
+    names = {path.name for path in EXAMPLES.iterdir() if (path / "run").exists()}
+    page = (EXAMPLES / "README.md").read_text()
+    source = Path(__file__).read_text()
+    assert [name for name in names if f"[{name}/]({name}/README.md)" not in page] == []
+    assert [name for name in names if f'Application("{name}"' not in source] == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(NGINX is None, reason="there is no nginx")
+async def test_nginx(tmp_path: Path) -> None:
+    """Requests reach a service while its lease lives, and get 502 before and after."""
+    application, (port,) = Application("nginx", tmp_path), free_port_numbers(1)
+    application.environment["PATH"] += f":{Path(str(NGINX)).parent}"
+    template = application.folder / "nginx.conf.j2"
+    template.write_text(template.read_text().replace(":8080", f":{port}"))
+    status = f"curl -s -d '' -o /dev/null -w '%{{http_code}}' http://127.0.0.1:{port}/ || true"
+    async with RealCluster(tmp_path, names=("a",)) as cluster, cluster.client() as client:
+        application.environment["TREMULA_ENDPOINTS"] = "{}:{}".format(*cluster.endpoint("a"))
+        with running_receiver() as service:
+            async with application.running(ready_text=""):
+                await application.wait_for_output(status, "502")
+                async with client.lease("1m") as lease:
+                    await client.put("services/web/1", service.url.split("/")[2], lease=lease)
+                    await application.wait_for_output(status, "204")
+                await application.wait_for_output(status, "502")
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not (Postgres.find() and shutil.which("npm")), reason="needs Postgres and npm")
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_shop(tmp_path: Path) -> None:
+    """Each committed order is shipped and counted once, also after the leader is killed."""
+    client, built = "clients/typescript", shutil.ignore_patterns("node_modules", "dist")
+    shutil.copytree(ROOT / client, tmp_path / client, ignore=built)
+    shop, (port,) = Application("shop", tmp_path / "examples"), free_port_numbers(1)
+    shutil.rmtree(shop.folder / "labels/node_modules", ignore_errors=True)
+    shop.environment |= {"PORT": str(port), "npm_config_prefer_offline": "true"}
+    shop.page, url = shop.page.replace(":8000", f":{port}"), f"http://127.0.0.1:{port}"
+    async with shop.running(ready_text="The shop is ready"):
+        assert await shop.run_documented(f"curl -d item=tea {url}/orders") == '{"order": 1}'
+        assert "out of stock" in await shop.run_documented(f"curl -d item=caviar {url}/orders")
+        shipped = {"status": "shipped", "payment": "SUCCESSFUL", "label": "PARCEL-1"}
+        await shop.wait_for_output(f"curl {url}/orders/1", json.dumps(shipped))
+        await shop.shows("wrote the receipt of order 1")
+        assert "was paid" in await shop.run_documented("cat .tremula/receipt-1.txt")
+        (leader,) = re.findall(r"\t(\d+)\tyes$", shop.output.read_text(), re.MULTILINE)
+        os.kill(int(leader), signal.SIGKILL)
+        await shop.do(f"curl -d item=tea {url}/orders")
+        await shop.wait_for_output(f"curl {url}/sales", '{"tea": 2}')
+        assert (await shop.run_documented("cluster job list default")).count("charge") == 2
+    assert not (shop.folder / ".tremula/postgres").exists()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_kubernetes(tmp_path: Path) -> None:
+    """Each change of a ConfigMap reaches the receiver with a valid signature."""
+    example = Application("kubernetes", tmp_path)
+    example.environment["PATH"] += f":{Path(program('kubernetes', 'kubectl')).parent}"
+    async with example.running():
+        for color in ("green", "red"):
+            await example.shows(f"signed webhook: ConfigMap shop: {{'color': '{color}'}}")
+        await example.run_documented("./kubectl.sh create configmap mine --from-literal size=large")
+        await example.run_documented("./kubectl.sh delete configmap shop")
+        await example.shows("signed webhook: ConfigMap shop: deleted")
+        listed = await example.run_documented("cluster kv list /registry/configmaps/default/")
+        assert "default/mine" in listed
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_orders(tmp_path: Path) -> None:
+    """A valid order reaches the warehouse. An unpaid order is dead-lettered, fixed and redriven."""
+    orders = Application("orders", tmp_path)
+    async with orders.running():
+        await orders.run_documented("python3 shop.py 1")
+        await orders.run_documented("python3 shop.py 2 expired")
+        await orders.shows("warehouse: {'order': 1, 'items': ['tea']}")
+        await orders.wait_for_output("cluster dlq list payments", "the card of order 2 has expired")
+        await orders.run_documented("cluster kv put cards/2 valid")
+        await orders.run_documented("cluster dlq redrive payments --all")
+        assert "usage:" in await orders.do("python3 shop.py two 2>&1 || true")
+        await orders.shows("warehouse: {'order': 2, 'items': ['tea']}")
+        assert (await orders.run_documented("cluster kv list orders/")).count("packed") == 2
+        events = await orders.run_documented("cluster event query --pattern shop.orders-create")
+        revision = events.splitlines()[0].split()[0]
+        assert "orders.packed" in await orders.do(f"cluster event trace {revision}")
+        process = re.search(r"^b\t.*\t(\d+)\t(yes|no)$", orders.output.read_text(), re.MULTILINE)
+        assert process is not None
+        await orders.do("python3 shop.py 3")
+        os.kill(int(process[1]), signal.SIGKILL)
+        await orders.do("python3 shop.py 4")
+        for number in (3, 4):
+            await orders.shows(f"warehouse: {{'order': {number}, 'items': ['tea']}}")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_nightly_export(tmp_path: Path) -> None:
+    """The export runs. Without its folder it fails and sends a mail; the redriven job then
+    succeeds."""
+    night = Application("night", tmp_path)
+    file = night.folder / "exports" / "orders.csv"
+    async with night.running(ended_by=signal.SIGTERM):
+        await night.run_documented("""cluster kv put orders/1 '{"item": "tea", "price": 4}'""")
+        await night.run_documented("cluster schedule next export")
+        await night.run_documented("cluster schedule run export")
+        await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
+        await night.run_documented("mv exports elsewhere")
+        await night.run_documented("cluster schedule run export")
+        await night.shows("Subject: export failed")
+        await night.shows("there is no folder")
+        await night.run_documented("mv elsewhere exports")
+        file.unlink()
+        await night.run_documented("cluster dlq redrive night --all")
+        await night.wait_for_output("cluster job list night", "completed")
+        await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
+        await night.do("cluster kv put orders/2 tea && cluster schedule run export")
+        await night.shows("orders/2 is no order")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_team_memory(tmp_path: Path) -> None:
+    """Notes are linked and committed, and questions are answered.
+
+    The bot stores and recalls notes, and handles messages sent while it was down.
+    """
+    memory = Application("memory", tmp_path)
+    with telegram() as server:
+        server.queue_user_message("/remember The key is under the mat #door")
+        memory.environment["TELEGRAM_API"] = server.url
+        memory.environment["TELEGRAM_TOKEN"] = TOKEN
+        async with memory.running(ended_by=signal.SIGTERM):
+            await memory.do(
+                "printf '\\377' > picture && cluster kv put notes/picture --file picture"
+            )
+            await memory.do("cluster kv put notes/$(printf %0300d 7) 'A pot for #plants.'")
+            await memory.run_documented(
+                "cluster kv put notes/plants 'Ann waters the #plants on Mondays'"
+            )
+            await memory.run_documented(
+                "cluster kv put notes/light 'The #plants need light #important'"
+            )
+            await memory.run_documented("cluster kv put notes/who 'Who waters the flowers?'")
+            await memory.wait_for_output("cluster kv list related/", "related/plants/light")
+            await memory.wait_for_output("cluster kv list related/plants/", "00007")
+            await memory.wait_for_output("cluster kv get answers/who || true", "Ann waters")
+            await memory.wait_for_output("git -C .tremula/notes log --stat || true", "light.txt")
+            await server.until_sent(f"Who are you? cluster kv put people/{CHAT} NAME")
+            await memory.do(f"cluster kv put people/{CHAT} ann")
+            server.queue_user_message("/remember The key is under the mat #door")
+            await server.until_sent("I will remember that.")
+            server.queue_user_message("/recall@memory_bot KEY")
+            await server.until_sent("The key is under the mat #door")
+            server.queue_user_message("/remember\nWater is off on Friday #important")
+            await server.until_sent("Water is off on Friday #important")
+            await memory.do('cluster kv put notes/long "$(printf %05000d 0) #important"')
+            await server.until_sent("0" * TEXT_CHARS_MAX)
+            server.queue_user_message("hello")
+            server.queue_user_message("/help")
+            await server.until_sent("Say /remember TEXT or /recall WORD.")
+        assert server.sent_messages.count("I will remember that.") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_team_memory_in_discord(tmp_path: Path) -> None:
+    """Signed commands get a response within Discord's time limit, and others get 401."""
+    memory = Application("memory", tmp_path)
+    key = Ed25519PrivateKey.generate()
+    (memory.folder / ".tremula").mkdir()
+    (memory.folder / ".tremula" / "discord.key").write_text(
+        key.public_key().public_bytes_raw().hex()
+    )
+    async with memory.running():
+        (gateway,) = re.findall(r"Dashboard: (\S+)/ui/", memory.output.read_text())
+
+        def command(number: int, name: str, text: str, signer: Ed25519PrivateKey) -> Any:
+            option = {"type": 3, "name": "text", "value": text}
+            data = {"id": "1", "type": 1, "name": name, "options": [option]}
+            body = json.dumps({"type": 2, "id": str(number), "data": data}).encode()
+            sent = str(int(time.time()))
+            headers = {
+                "X-Signature-Timestamp": sent,
+                "X-Signature-Ed25519": signer.sign(sent.encode() + body).hex(),
+                "Content-Type": "application/json",
+            }
+            request = urllib.request.Request(f"{gateway}/hooks/discord", body, headers)
+            with urllib.request.urlopen(request, timeout=3) as answer:
+                return json.load(answer)["data"]["content"]
+
+        async def ask(number: int, name: str, text: str) -> Any:
+            return await trio.to_thread.run_sync(command, number, name, text, key)
+
+        assert await ask(1, "remember", "The key is under the mat") == "I will remember that."
+        assert await ask(2, "recall", "KEY") == "The key is under the mat"
+        assert await ask(3, "recall", "milk") == "I know nothing about that."
+        with pytest.raises(urllib.error.HTTPError, match="401"):
+            command(4, "recall", "KEY", Ed25519PrivateKey.generate())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_box_office(tmp_path: Path) -> None:
+    """A seat is held and sold once. The example's own tests pass too."""
+    office = Application("box_office", tmp_path)
+    post = "curl -X POST 'localhost:8471/seats/A-1"
+    async with office.running():
+        await office.shows("Uvicorn running")
+        assert await office.run_documented(f"{post}/hold?guest=ann'") == ""
+        assert "is taken" in await office.run_documented(f"{post}/hold?guest=bob'")
+        assert "A-1" in await office.run_documented("cluster hook timers seats")
+        pay = f"{post}/ticket?guest=ann' -H 'Idempotency-Key: order-1'"
+        assert json.loads(await office.run_documented(pay)) == {"guest": "ann", "cents": 2_000}
+        assert "A-1" not in await office.do("cluster hook timers seats")
+        story = await office.do("cluster hook story A-1")
+        assert "  seats.pay: done\n" in story
+        assert "write tickets/A-1" in story
+        assert "-> write    tickets/" in await office.do("cluster hook map")
+    assert "3 passed" in await office.do("python3 -m pytest")

@@ -1,0 +1,44 @@
+"""Run code of earlier releases, from the repository's history and with this interpreter."""
+
+from __future__ import annotations
+
+import fcntl
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.harness.processes import ROOT
+
+COMMITS: Final = {9: "eb56743", 10: "90c8bb6", 11: "b4a616d0", 12: "44ef1fb9", 13: "72d1a3fe"}
+"""Releases 0.2.0 to 0.6.0, by their entry version."""
+ENTRY_VERSION: Final = max(COMMITS)
+CACHE: Final = ROOT / ".pytest_cache" / "releases"
+"""All tests share one copy of a release, so that its bytecode is compiled once."""
+
+
+def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[str, str]:
+    """Link `folder` to a release, and return the variables that make `python -m` run it.
+
+    The conditions of 0.2.0 do not work, because their library is no longer installed.
+    """
+    release = CACHE / COMMITS[entry_version]
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not release.exists():
+            _extract(release.name).rename(release)
+    folder.symlink_to(release)
+    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+
+
+def _extract(commit: str) -> Path:
+    packages = ["cluster", "hooks", "pubsub", "tremula"]
+    archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this copy of the repository lacks commit {commit}")
+    folder = Path(tempfile.mkdtemp(dir=CACHE))
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
+    return folder

@@ -1,0 +1,44 @@
+"""Whole nodes on virtual time: fixed seeds over all faults, and the same run in any process.
+.ci/run sweeps many more."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from simulation.node.world import WORKLOADS, World, choose_small_subsets
+from tests.simulation.fingerprints import fingerprints
+
+
+def test_a_seed_is_clean() -> None:
+    """Linearizable, nothing acknowledged lost, one event per change, one state, live again."""
+    world = World(1, 3, options=replace(World(1, 3).options, safety_s=3.0))  # CI runs all of it
+    world.run()
+    assert world.acknowledged > 0
+    assert world.reads > 0
+
+
+@pytest.mark.slow
+def test_the_same_seed_is_the_same_run_in_another_process() -> None:
+    """Whatever order strings hash in, and wherever the data lies."""
+    one, other = fingerprints("simulation.node.world", 3)
+    assert one == other
+    assert len(one) == 32
+
+
+def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
+    """The options of a seed are known without running it."""
+    script = (Path(__file__).parents[3] / ".ci" / "run").read_text()
+    sweeps = re.findall(r"--level node --seeds (\d+):(\d+) --nodes (\d+)", script)
+    selections = [
+        workloads
+        for first, end, nodes in sweeps
+        for seed in range(int(first), int(end))
+        for workloads in (World(seed, int(nodes)).options.workloads, *choose_small_subsets(seed))
+    ]
+    runs = Counter(name for workloads in selections for name in workloads)
+    assert [name for name in WORKLOADS if runs[name] < 5 or (name,) not in selections] == []

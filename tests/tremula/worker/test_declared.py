@@ -1,0 +1,339 @@
+"""Declarations decide how code runs, on a node and in a worker. Guesses are visible."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import wraps
+from pathlib import Path
+
+import pytest
+
+from tests.harness.cli_node import run
+from tests.harness.waiting import TIMEOUT_S, until_sync
+from tests.harness.worker_processes import HOOKS_READY, WorkerProcess
+from tremula import Client, JobContext, job
+from tremula.jobs.definition import definition_of
+from tremula.testing import LocalCluster
+
+LONG = f"{TIMEOUT_S:.0f}s"
+HEADER = """
+import asyncio, atexit, functools, multiprocessing, os, subprocess, sys, time
+from pathlib import Path
+from tremula import JobContext, hook, job, on_startup, put, workflow
+HERE = Path(__file__).parent
+def with_db(function):
+    @functools.wraps(function)
+    def call(job, *args, **kwargs):
+        return function(job, "db", *args, **kwargs)
+    return call
+"""
+TEMPTING = """
+CACHE = {}
+IMPORTER = os.getpid()
+OUTPUT = open(HERE / "output", "a")
+atexit.register(lambda: None)
+def fall_back():
+    asyncio.run(asyncio.sleep(0))
+@hook("asked")
+def on_asked(context):
+    CACHE["hook"] = 1
+    return put("hooks", str(os.getpid()))
+@hook("unused", loop="trio")
+async def on_trio(context): ...
+@job("q", injected=["db"])
+@with_db
+def alone(job: JobContext, db, number: int):
+    OUTPUT.write("line")
+    return [db, number, len(CACHE), IMPORTER == os.getpid()]
+@job("q")
+async def on_loop(job):
+    await asyncio.sleep(0) if asyncio.current_task() else fall_back()
+    return len(CACHE)
+@job("q", isolation="shared")
+def meet(job):
+    CACHE[job.id] = 1
+    while len(CACHE) < 2:
+        time.sleep(0.01)
+    return os.getpid()
+@workflow("q", injected=["db"])
+@with_db
+def flow(run, db, number: int):
+    return [db, number]
+"""
+IMPORT_RECORDER = """
+import sys
+def record(event, args):
+    if event == "import" and args[0].startswith("tremula.runtime.compat"):
+        open(__file__ + ".imported", "w").close()
+sys.addaudithook(record)
+"""
+PATIENT_WORKER = f"""
+from tremula.worker import __main__, supervisor
+supervisor.SLOW_LOAD_S = {TIMEOUT_S}  # or a busy machine would cause a warning
+__main__.main()
+"""
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """All programs that the test starts record whether they import the guesses."""
+    (tmp_path / "sitecustomize.py").write_text(IMPORT_RECORDER)
+    monkeypatch.syspath_prepend(tmp_path)
+    return tmp_path
+
+
+@contextmanager
+def on_node(folder: Path, source: str, config: str = "") -> Iterator[LocalCluster]:
+    (folder / "app.py").write_text(HEADER + source)
+    with LocalCluster(hooks=["app"], config=config) as cluster:
+        yield cluster
+
+
+def in_worker(endpoint: str, folder: Path, source: str, **variables: str) -> WorkerProcess:
+    (folder / "app.py").write_text(HEADER + source)
+    arguments = ("-P", "-c", PATIENT_WORKER, "app", "--concurrency=2")
+    return WorkerProcess(endpoint, folder, *arguments, PYTHONPATH=str(folder), **variables)
+
+
+def results(client: Client, name: str, payload: object = None, count: int = 1) -> list:
+    submitted = [client.submit("q", name, payload) for _ in range(count)]
+    return [each.wait(timeout=LONG) for each in submitted]
+
+
+def check_tempting(client: Client, *, preloads: bool) -> None:
+    client.publish("asked", b"")
+    until_sync(lambda: client.get("hooks"))
+    assert results(client, "alone", {"number": 7}) == [["db", 7, 0, not preloads]]
+    assert len(set(results(client, "meet", count=2))) == 1
+    assert results(client, "on_loop", count=4) == [0] * 4
+    assert results(client, "flow", 7) == [["db", 7]]
+    shown = client.hooks.info("on_trio")
+    assert (shown["loop"], shown["loop_reason"]) == ("trio", "declared by the function")
+
+
+@pytest.mark.parametrize("preload", ["", "preload = false"])
+def test_a_declared_node_guesses_nothing(folder: Path, preload: str) -> None:
+    """Its code would trigger each guess."""
+    with on_node(folder, TEMPTING, f'runtime = "declared"\n{preload}') as cluster:
+        check_tempting(cluster.client, preloads=not preload)
+        assert cluster.client.hooks.info("alone")["process"] == "a process of its own"
+        assert "declare how" not in cluster.log()
+    assert (folder / "output").read_text() == "line"
+    assert not (folder / "sitecustomize.py.imported").exists()
+
+
+def test_a_declared_worker_guesses_nothing(folder: Path, address: str, client: Client) -> None:
+    """It also says how each function runs."""
+    with in_worker(address, folder, TEMPTING, TREMULA_RUNTIME="declared") as worker:
+        worker.wait_for(HOOKS_READY)
+        check_tempting(client, preloads=True)
+        assert worker.stop() == 0
+    assert "on_loop: runs in a process for async jobs (the default), on asyncio" in worker.log
+    assert "WARNING" not in worker.log
+    assert (folder / "output").read_text() == "line"
+    assert not (folder / "sitecustomize.py.imported").exists()
+
+
+def test_the_hooks_of_a_worker_shut_down_last(folder: Path, address: str, client: Client) -> None:
+    """The slower process of the jobs would overwrite their count."""
+    source = """
+from tremula import on_shutdown
+seen = []
+@hook("counted")
+def count(context): seen.append(1)
+@job("q")
+def idle(job): ...
+@on_shutdown
+def save():
+    time.sleep(0 if seen else 0.3)  # sleep: a slow callback
+    (HERE / "count").write_text(str(len(seen)))
+"""
+    with in_worker(address, folder, source) as worker:
+        worker.wait_for(HOOKS_READY)
+        client.hooks.wait("count", client.publish("counted", b""), timeout=LONG)
+        assert worker.stop() == 0
+    assert (folder / "count").read_text() == "1"
+
+
+def test_a_declaration_wins_in_an_undeclared_project(folder: Path) -> None:
+    """The guess would miss the first state, and remove the isolation for the second."""
+    source = """
+CACHE = {}
+price = functools.cache(time.monotonic_ns)
+@hook("changed")
+def clear(context):
+    price.cache_clear()
+    CACHE["hook"] = 1
+    return put("cleared", "")
+@job("q", isolation="none")
+def quote(job): return price()
+@job("q", isolation="process")
+def apart(job): return len(CACHE)
+"""
+    with on_node(folder, source) as cluster:
+        client = cluster.client
+        old = results(client, "quote")
+        client.publish("changed", b"")
+        until_sync(lambda: client.get("cleared"))
+        assert results(client, "quote") > old
+        assert results(client, "apart") == [0]
+        assert "declare how" not in cluster.log()
+    assert (folder / "sitecustomize.py.imported").exists()
+
+
+STARTS_ONCE = """
+@on_startup
+def lock(): (HERE / "lock").touch(exist_ok=False)
+@job("q")
+def undeclared(job): ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "config"), [("", "[limits.hooks]\njob_processes_max = 2"), (STARTS_ONCE, "")]
+)
+def test_isolated_jobs_wait_for_a_process(folder: Path, more: str, config: str) -> None:
+    """Undeclared ones would share the only one."""
+    source = """
+import threading
+@job("q", concurrency=4, isolation="process")
+def alone(job):
+    time.sleep(0.1)
+    return [os.getpid(), threading.current_thread() is threading.main_thread()]
+"""
+    with on_node(folder, source + more, config) as cluster:
+        found = results(cluster.client, "alone", count=4)
+    assert found == [[found[0][0], True]] * 4
+
+
+def test_declared_functions_wait_for_a_failed_start_up(folder: Path) -> None:
+    """They use no attempt meanwhile, and have a problem until it succeeds."""
+    source = """
+@on_startup
+def connect(): (HERE / "database").stat()
+@hook("unused")
+def first(context): ...
+@job("q", max_attempts=1)
+def second(job): return job.attempt
+"""
+    (folder / "database").touch()
+    config = 'runtime = "declared"\n[limits.hooks]\nhost_restart_ms_max = 200'
+    with on_node(folder, source, config) as cluster:
+        hooks = cluster.client.hooks
+        (folder / "database").unlink()
+        submitted = cluster.client.submit("q", "second")
+        problem = until_sync(lambda: hooks.info("second")["problem"])
+        assert "@on_startup app:connect" in problem
+        assert "FileNotFoundError" not in problem
+        assert hooks.info("first")["problem"] is None
+        (folder / "database").touch()
+        assert submitted.wait(timeout=LONG) == 1
+        until_sync(lambda: hooks.info("second")["problem"] is None)
+
+
+@pytest.mark.parametrize("runtime", ["declared", "guessed"])
+def test_the_subprocesses_of_a_hook(folder: Path, runtime: str) -> None:
+    """Only the guessed runtime adds the cause by itself, and it changes nothing else."""
+    source = """
+@hook("asked")
+def run(context):
+    os.putenv("FROM_C", "kept")
+    show = functools.partial(subprocess.check_output, "env", text=True)
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        statuses = pool.map(os.system, ["true"])
+    causes = ["TREMULA_HOOK_CAUSE" in show(env=env) for env in (None, context.subprocess_env())]
+    return put("seen", [statuses, "FROM_C=kept" in show(), *causes])
+"""
+    with on_node(folder, source, f'runtime = "{runtime}"') as cluster:
+        cluster.client.publish("asked", b"")
+        seen = until_sync(lambda: cluster.client.get("seen"))
+    assert json.loads(seen.value) == [[0], True, runtime == "guessed", True]
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ("@job('q')\nasync def f(job): await asyncio.sleep(1)", None),
+        ("@workflow(on='a')\ndef f(run): ...", None),
+        ("@job('q')\nasync def f(job): asyncio.run(f(job))", 'loop="trio"'),
+        ("CACHE = {}\n@job('q')\ndef f(job): return CACHE", 'isolation="shared"'),
+        ("@job('q')\ndef f(job): ...\n@hook('a')\ndef g(context): ...", 'isolation="process"'),
+        ("@job('q')\n@with_db\ndef f(job: JobContext, db, n: int): ...", 'injected=["db"]'),
+        ("atexit.register(lambda: 1)\n@job('q')\ndef f(job): ...", "preload = false"),
+    ],
+)
+def test_a_departing_guess_has_one_warning(tmp_path: Path, source: str, advice: str | None) -> None:
+    """It names the declaration to add."""
+    (tmp_path / "app.py").write_text(HEADER + source)
+    validated = run("hook", "validate", "--json", str(tmp_path / "app.py"))
+    assert validated.code == 0, validated
+    shown = validated.json
+    assert [advice in each for each in shown["warnings"]] == ([True] if advice else [])
+    assert shown["functions"][0]["process_reason"].startswith("guessed")
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"TREMULA_RUNTIME": "plain"}, 'TREMULA_RUNTIME: expected "declared" or "guessed"'),
+        ({"TREMULA_ISOLATION": "none"}, "only nodes run jobs in the process of their hooks"),
+    ],
+)
+def test_a_worker_refuses_what_it_cannot_honour(
+    folder: Path, address: str, variables: dict[str, str], message: str
+) -> None:
+    """It exits with the reason."""
+    with in_worker(address, folder, TEMPTING, **variables) as worker:
+        assert worker.process.wait(TIMEOUT_S) == 1
+    assert message in worker.log
+    assert "Traceback" not in worker.log
+
+
+def in_front(job, db, first: int, second: int = 2):
+    return db, first, second
+
+
+def at_end(job, first: int, db):
+    return db, first, 2
+
+
+def before_context(db, job, first: int, second: int = 2):
+    return db, first, second
+
+
+@pytest.mark.parametrize("is_above", [False, True])
+@pytest.mark.parametrize(
+    ("function", "wrap"),
+    [
+        (in_front, lambda f: lambda job, *args, **kwargs: f(job, "db", *args, **kwargs)),
+        (in_front, lambda f: lambda job, *args: f(job, "db", *args)),
+        (in_front, lambda f: lambda *args, **kwargs: f(*args, db="db", **kwargs)),
+        (in_front, lambda f: lambda job, first, second=2: f(job, "db", first, second)),
+        (at_end, lambda f: lambda job, *args: f(job, *args, "db")),
+        (before_context, lambda f: lambda *args, **kwargs: f("db", *args, **kwargs)),
+    ],
+    ids=["in front", "without keywords", "by keyword", "explicit", "at the end", "first"],
+)
+def test_injected_parameters_are_left_to_their_decorator(function, wrap, is_above: bool) -> None:
+    """It does not matter how the decorator passes them, or whether it is above `@job`."""
+    define = job("q", injected=["db"])
+    if is_above:
+        decorated = wraps(define(function))(wrap(function))
+    else:
+        decorated = define(wraps(function)(wrap(function)))
+    arguments = definition_of(decorated).arguments
+    assert arguments.encode([1], {}) == {"first": 1}
+    call = arguments.decode({"first": 1})
+    assert decorated(None, *call.args, **call.kwargs) == ("db", 1, 2)
+    with pytest.raises(LookupError, match='no parameter "db"'):
+        arguments.decode({"first": 1, "db": "another"})
+
+
+@pytest.mark.parametrize("injected", ["db", ["database"]])
+def test_injected_must_list_parameters(injected: object) -> None:
+    """A misspelled name would let submitters fill the parameter."""
+
+    def send(job: JobContext, db: object) -> None: ...
+
+    with pytest.raises(TypeError, match="injected: "):
+        job("q", injected=injected)(send)

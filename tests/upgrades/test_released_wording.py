@@ -1,0 +1,105 @@
+"""Messages that become replicated data keep the wording of release 0.2 below entry version 10.
+
+released_wording.txt is the output of `messages(9)` with the code of that release (eb56743).
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+from cluster.core.machine import operations
+from tests.harness.entries import Driver
+
+RELEASED: Final = Path(__file__).with_name("released_wording.txt")
+EVENT: Final = ["t", None, b"", None]
+LONG: Final = "x" * 5_000
+JOB_OPTIONS: Final = (
+    1, {"expected a string": 1}, {"priorty": 1}, {"priority": 1}, {"delay_ms": -1}, {"at_ms": "x"},
+    {"at_ms": 2**62}, {"key": ""}, {"tags": 1}, {"backoff_ms": 1}, {"delay_ms": 1, "at_ms": 1},
+    {"concurrency": 1}, {"unique_ms": 1},
+)  # fmt: skip
+TOPICS: Final = (1, "", "hooks.a", 'hooks."é{0}', "a..b", "a b", "a." * 40 + "a", "x" * 300, LONG)
+READS: Final = (
+    1, [], ["what"], ["get"], ["get", 1], ["range", 1, None], ["range", None, None],
+    ["range", "a", None, 0], ["range", "a", None, 1, None, 1], ["range", "a", None, 1, 1],
+)  # fmt: skip
+COMPARES: Final = (
+    1, [1, "value", "=", b""], ["k", "x", "=", 1], ["k", "value", "x", 1], ["k", "value", "=", 1],
+    ["k", "exists", "<", True], ["k", "version", "=", -1],
+)  # fmt: skip
+EFFECTS: Final[list[list[Any]]] = [
+    *(["put", args] for args in (
+        [], ["", b""], ["k", 1], [LONG, b""], ["k", b"", 0], ["k", b"", None, -1],
+        ["k", b"", None, 9],
+    )),
+    *(["delete", args] for args in ([1], [LONG], ["k", -1])),
+    *(["publish", [topic, None, b""]] for topic in TOPICS),
+    *(["publish", args] for args in (["t", 1, b""], ["t", None, 1], ["t", None, b"", 1])),
+    *(["publish", [*EVENT, headers]] for headers in (1, {"a": 1})),
+    *(["publish", [*EVENT, None, options]] for options in (
+        1, {"x": 1}, {"message_id": 1}, {"schema_version": 1}, {"expected_revision": -1},
+        {"expected_last_revision": -1},
+    )),
+    *(["publish_batch", [items]] for items in ([], [1])),
+    *(["publish_later", [*EVENT, None, *rest]] for rest in (
+        [None, None], [None, -1], [{"expected_last_revision": 1}, 1],
+    )),
+    ["delayed.cancel", [-1]],
+    ["emit", [*EVENT, None, None, 0]],
+    ["respond", [-1, b""]],
+    *(["batch", [items]] for items in (1, [1], [["what", "k"]], [["put"]])),
+    ["txn", [1, []]],
+    *(["txn", [[], [item]]] for item in READS),
+    *(["txn", [[compare], []]] for compare in COMPARES),
+    *(["job.submit", ["q", "n", b"", None, None, options]] for options in JOB_OPTIONS),
+    *(["job.submit", [queue, "n", b""]] for queue in (1, "a b", LONG)),
+    *(["job.cancel", args] for args in (["q", 1], [1, [1]], ["q", [1], -1])),
+    ["veto.refuse", [1, 1, 1, 1]],
+    ["veto.refuse", ["rule", "put", "k", "expected a string"]],
+    ["group.remove", ["g"]],
+]  # fmt: skip
+
+
+def messages(version: int) -> list[str]:
+    """Return the messages in the results of rejected effects, settles and registrations."""
+    driver = Driver()
+
+    def run(name: str, *args: Any) -> Any:
+        operation = operations.pack(0, 0, name, args)
+        body = operations.seal([operation], driver.wall_ms, driver.elapsed_ms, version)
+        return driver.apply(bytes((operations.REGULAR,)) + body).results[0]
+
+    run("group.define", "g", "t", 1, "earliest", 1)
+    run("group.join", "g", "m", 60_000)
+    revisions = [run("publish", *EVENT) for _ in EFFECTS]
+    units = [[0, revision, [effect]] for revision, effect in zip(revisions, EFFECTS, strict=True)]
+    progress = [[0, 1, revisions[-1], [], False, len(revisions), []]]
+    rejected = run("group.checkpoint", "g", "m", progress, units)
+    assert [unit for unit in units if unit[1] not in {each[1] for each in rejected}] == []
+
+    job, _ = run("job.submit", "mail", "send", b"")
+    run("group.join", "job.mail", "m", 60_000)
+    token = run("group.fetch", "job.mail", "m", 1, 1_000)[0]
+    run("job.cancel", "mail", [job])
+    rejected += run("group.settle", "job.mail", "m", [[job, token, "extend", None]], [])
+    rejected += run("group.settle", "job.mail", "m", [[job, token + 1, "ack", None]], [])
+
+    policy = {"name": "h", "pattern": "t", "scope": "cluster", "type": "shell", "partitions": 1}
+    run("hook.register", "a", [[policy | {"version": 2}, True, None]])
+    run("group.define", "hook.h", "t", 1, "latest", 2)
+    for change in ({"version": 1}, {"version": 3, "partitions": 2}):
+        rejected += run("hook.register", "b", [[policy | change, True, None]])
+    return [f"{code}: {message}" for *_, code, message in rejected]
+
+
+def test_older_entries_keep_the_released_wording() -> None:
+    """A node of release 0.2 stores the same text, so the digests agree."""
+    assert messages(9) == RELEASED.read_text(encoding="utf-8").splitlines()
+
+
+def test_newer_entries_use_the_current_wording() -> None:
+    """The released wording is not applied once all nodes are upgraded."""
+    found = messages(10)
+    assert "malformed: job.submit: set either delay_ms or at_ms, not both" in found
+    assert not [message for message in found if "needed" in message or "a text" in message]
