@@ -34,7 +34,8 @@ from benchmarks.peers.peer_cluster import HOST
 from benchmarks.peers.rows import describe_fsync_cost
 from tests.harness.cleanup import scratch_folder
 from tests.harness.etcd.ports import JsonClient, add_etcd_ports
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.paths import ROOT
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
 from tremula.client import Client
 

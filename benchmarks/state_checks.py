@@ -18,7 +18,8 @@ from benchmarks.compare import PAIRS, our_processes, ours, paused
 from benchmarks.peers.queues.servers import tree_cpu_seconds
 from cluster.core.storage.comparison import PASS_EVERY_S, SLICE_EVERY_S
 from tests.harness.cleanup import scratch_folder
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.paths import ROOT
+from tests.harness.processes import RealCluster
 from tremula import put
 
 PUTS = PAIRS["etcd"]["put, 64 in flight on 1"].ours

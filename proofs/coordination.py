@@ -32,8 +32,9 @@ from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.cleanup import kill_at_exit
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, free_port_numbers
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.errors import TremulaError
 

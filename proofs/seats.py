@@ -21,7 +21,8 @@ import typer
 from proofs.reporting.bars import Bar, Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.paths import ROOT
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import (

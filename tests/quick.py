@@ -10,7 +10,8 @@ from typing import Final
 
 import pytest
 
-ROOT: Final = Path(__file__).parents[1]
+from tests.harness.paths import ROOT
+
 EXPENSIVE_IMPORT: Final = re.compile(
     r"^(import|from) (subprocess|simulation\.(node|testing)|cluster\.cli\.daemon"
     r"|hooks\.handlers\.(host|runners|shell)|hooks\.execution\.runtime|tests\.harness\.process_state)\b",

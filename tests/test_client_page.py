@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 
-ROOT = Path(__file__).parents[1]
 PROGRAMS = re.findall(
     r"```python\n(.*?)```", (ROOT / "docs/guides/client.md").read_text(), re.DOTALL
 )

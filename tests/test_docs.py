@@ -22,10 +22,10 @@ from cluster import __version__
 from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
 from tests.harness.cli_node import run
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tests.runbooks.runbook import parse_steps
 
-ROOT = Path(__file__).parents[1]
 README, ARCHITECTURE = ROOT / "README.md", ROOT / "ARCHITECTURE.md"
 DOCS = ROOT / "docs"
 TUTORIAL, CONTRIBUTING = DOCS / "tutorial.md", ROOT / "CONTRIBUTING.md"

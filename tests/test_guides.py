@@ -38,12 +38,12 @@ from cluster.cli.app import app
 from cluster.cli.console.output import Output
 from cluster.cli.console.quantities import with_units
 from tests.harness.cli_node import run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tests.runbooks.runbook import Step, matches, parse_steps
 from tremula import open_client
 
-ROOT = Path(__file__).parents[1]
 GUIDES = {page.stem: page.read_text() for page in sorted((ROOT / "docs/guides").glob("*.md"))}
 PAGES = {**GUIDES, "tutorial": (ROOT / "docs/tutorial.md").read_text()}
 PACKAGES = ("tremula", "cluster", "hooks", "pubsub", "simulation")

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.paths import ROOT
 from tremula.requests import REQUESTS
 
-ROOT = Path(__file__).parents[1]
 PACKAGES = ("simulation", "cluster", "hooks", "pubsub", "tremula")  # from top to bottom
 DEVELOPMENT = ("benchmarks", "proofs", "tests")
 INTERNAL = PACKAGES[:-1]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 
 HUNG_TESTS = """
@@ -45,7 +46,7 @@ def test_hung_tests_fail_and_later_tests_pass(tmp_path: Path) -> None:
     plugins = ["-p", "timeout", "-p", "trio", "-p", "tests.timeouts", "--disable-plugin-autoload"]
     result = subprocess.run(
         [sys.executable, "-m", "pytest", *plugins, "--tb=short", str(tmp_path)],
-        cwd=Path(__file__).parents[1],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,

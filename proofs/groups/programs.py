@@ -14,7 +14,8 @@ from typing import Any
 import trio
 
 from tests.harness.cleanup import kill_at_exit
-from tests.harness.processes import CLIENT, ROOT, RealCluster
+from tests.harness.paths import ROOT
+from tests.harness.processes import CLIENT, RealCluster
 from tests.harness.waiting import TIMEOUT_S
 
 

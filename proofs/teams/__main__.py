@@ -26,9 +26,10 @@ from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.environments import Environment
+from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tests.harness.worker_processes import HOOKS_READY, ROOT, SUPERVISED, WorkerProcess
+from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import ClientOptions, TrioClient, open_trio_client, publish
 
 EVENTS_PER_ROUND: Final = 50_000

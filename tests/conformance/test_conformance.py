@@ -21,10 +21,11 @@ from tests.conformance import typed_jobs as jobs
 from tests.conformance.cases import CASES, OVERRAN, Case
 from tests.harness.cli_node import run as run_command
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until_sync
-from tests.harness.worker_processes import ROOT, SUPERVISED, WorkerProcess
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client, JobFailed, Rejected, job, open_client, submit
 from tremula.outbox import rows
 

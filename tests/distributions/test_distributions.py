@@ -10,8 +10,9 @@ import pytest
 import trio
 
 from tests.harness.environments import Environment, build
+from tests.harness.paths import ROOT
 from tests.harness.previous_release import COMMITS, ENTRY_VERSION, previous_release
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tremula.version import VERSION
 
 pytestmark = pytest.mark.slow

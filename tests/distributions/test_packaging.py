@@ -4,7 +4,6 @@ import importlib
 import os
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 import tomli
@@ -12,8 +11,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from cluster.core.node.installation import DISTRIBUTION, PACKAGES
+from tests.harness.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())
 
 

@@ -24,8 +24,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tests.examples.telegram import CHAT, TEXT_CHARS_MAX, TOKEN, telegram
 from tests.harness.etcd.programs import program
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
-from tests.harness.processes import ROOT, RealCluster, live_processes
+from tests.harness.processes import RealCluster, live_processes
 from tests.harness.servers.databases import Postgres
 from tests.harness.servers.receiver import running_receiver
 from tests.harness.waiting import until

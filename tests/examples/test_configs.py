@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.leaders import status_of
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.paths import ROOT
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.examples.telegram import TOKEN, telegram
-from tests.harness.processes import ROOT
+from tests.harness.paths import ROOT
 
 OK = b"HTTP/1.1 200 OK\r\n"
 FAULTS = [

@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from tests.harness.cleanup import kill_at_exit
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until
 
 if TYPE_CHECKING:
     import pytest  # a node must not have it loaded
 
-ROOT: Final = Path(__file__).parents[2]
 SERVERS: Final = 3
 """The nodes a, b and c must hash strings differently, so that their digests reveal a dependence."""
 READ_AT_START: Final = ("PYTHON", "LD_", "LANG", "LC_", "TZ")

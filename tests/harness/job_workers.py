@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import trio
 
 from tests.harness.cleanup import kill_at_exit
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST
-from tests.harness.processes import ROOT
 from tests.harness.programs.job_runner import BEGUN
 from tremula.net.address import Address
 

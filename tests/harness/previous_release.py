@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.harness.processes import ROOT
+from tests.harness.paths import ROOT
 
 COMMITS: Final = {9: "eb56743", 10: "90c8bb6", 11: "b4a616d0", 12: "44ef1fb9", 13: "72d1a3fe"}
 """Releases 0.2.0 to 0.6.0, by their entry version."""

@@ -28,6 +28,7 @@ from cluster.cli.dev.nodes import is_ready
 from cluster.core.security.certs import create_ca, issue
 from tests.harness.cleanup import kill_at_exit
 from tests.harness.forking import ForkedNode, can_fork
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, Ports, free_ports
 from tests.harness.waiting import TIMEOUT_S, until
 from tremula.client import Client, ClientOptions, open_client
@@ -36,7 +37,6 @@ from tremula.net.address import Address
 from tremula.net.identity import HolderKind
 from tremula.net.tls import client_context
 
-ROOT: Final = Path(__file__).parents[2]
 NAMES: Final = ("a", "b", "c")
 PROGRAM: Final = ("cluster.cli",)
 CLIENT: Final = "tests"

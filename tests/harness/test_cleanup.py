@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cleanup import kill_at_exit
+from tests.harness.paths import ROOT
 from tests.harness.process_state import is_alive
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 
 SCRIPT = """

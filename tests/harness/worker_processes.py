@@ -9,10 +9,10 @@ from secrets import token_hex
 from typing import Self
 
 from tests.harness.cleanup import kill_at_exit
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula.runtime.processes.process_tree import list_processes, read_variable, send_signal
 
-ROOT = Path(__file__).parents[2]
 SUPERVISED = ("-m", "tremula.worker")
 HOOKS_READY = "running hooks through"
 

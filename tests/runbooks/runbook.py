@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 
-RUNBOOKS: Final = Path(__file__).parents[2] / "docs" / "runbooks"
+from tests.harness.paths import ROOT
+
+RUNBOOKS: Final = ROOT / "docs" / "runbooks"
 
 _PART: Final = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
 _PROMPT: Final = re.compile(r"([a-z]?)\$ (.+)", re.DOTALL)

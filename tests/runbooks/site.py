@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.harness.forking import ForkedNode, can_fork
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
 from tests.runbooks.runbook import Step, matches, read_steps
 
-ROOT: Final = Path(__file__).parents[2]
 MACHINES: Final = "abcd"
 SYSTEM_FOLDERS: Final = ("/etc", "/var/lib", "/var/backups", "/opt")
 

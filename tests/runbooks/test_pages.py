@@ -13,9 +13,9 @@ from cluster.core.system import manual, runbooks
 from cluster.core.system.findings import Finding
 from cluster.gateway.pages.manual import render
 from tests.harness.cli_node import run
+from tests.harness.paths import ROOT
 from tests.runbooks.runbook import RUNBOOKS, matches, read_steps
 
-ROOT = Path(__file__).parents[2]
 PAGES = sorted(page.stem for page in RUNBOOKS.glob("*.md"))
 
 

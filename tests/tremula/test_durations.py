@@ -12,10 +12,10 @@ import pytest
 
 import tremula
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tremula.runtime.api.marks import MARK
 from tremula.values.units import format_timedeltas, in_ms
 
-ROOT = Path(__file__).parents[2]
 # Other names are recognized by a twin that ends in `_ms`.
 DURATION_NAMES = re.compile(
     r"(\w+_)?(timeout|ttl|delay|grace|backoff|duration|expires|overlap|deadline|older_than)"

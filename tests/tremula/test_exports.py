@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 import tremula
-
-ROOT = Path(__file__).parents[2]
+from tests.harness.paths import ROOT
 
 
 def run(folder: Path, program: str) -> subprocess.CompletedProcess[str]:

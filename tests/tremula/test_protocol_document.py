@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from pathlib import Path
 from typing import NamedTuple
 
 import msgpack
@@ -18,6 +17,7 @@ from cluster.core.net.network import TcpNetwork
 from cluster.core.server import Server, ServerLimits
 from cluster.core.server import dispatch as server_dispatch
 from tests.cluster.fake_node import FakeNode
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tremula import protocol
 from tremula.events.catalogue import CATALOGUE
@@ -28,8 +28,7 @@ from tremula.requests.types.base import EventRecord
 
 FIRST = "protocol.md"
 PAGES = {
-    path.name: path.read_text()
-    for path in sorted((Path(__file__).parents[2] / "docs/reference").glob("protocol*.md"))
+    path.name: path.read_text() for path in sorted((ROOT / "docs/reference").glob("protocol*.md"))
 }
 DOCUMENT = "".join(PAGES.values())
 

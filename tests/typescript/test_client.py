@@ -15,8 +15,9 @@ import trio
 
 from docs.tools import typescript
 from tests.harness.gateways import gateway_process
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, free_port_numbers
-from tests.harness.processes import ROOT, RealCluster, make_ca, make_certificate
+from tests.harness.processes import RealCluster, make_ca, make_certificate
 from tremula.version import VERSION
 
 PACKAGE = ROOT / "clients" / "typescript"

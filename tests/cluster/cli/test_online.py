@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cli_node import CommandResult, allow_slow_responses, run, running_node
+from tests.harness.paths import ROOT
 from tremula.client.blocking import open_client
 from tremula.errors import LockTimeout, Timeout
 
@@ -344,7 +345,7 @@ def test_bench_of_hooks_reports_a_missing_handler(endpoint: str) -> None:
 @pytest.mark.slow
 def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
     """With the file from the hint, every event is handled and every marker returns."""
-    configuration = Path(__file__).parents[3] / "configs" / "bench-hooks.toml"
+    configuration = ROOT / "configs" / "bench-hooks.toml"
     options = ("--events", "700", "--seconds", "0.5", "--warm-up", "0.1", "--json")
     with running_node(tmp_path, configuration.read_text()) as address:
         handled, reaction = _run_at(address, "bench", "hooks", *options).json["results"]

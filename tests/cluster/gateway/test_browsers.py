@@ -19,11 +19,12 @@ from tests.cluster.gateway.routes.test_api import Api
 from tests.cluster.gateway.ui.browser import Page
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tremula.client import ClientOptions
 from tremula.client.blocking import Client, open_client
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/http.md"
+GUIDE = ROOT / "docs/guides/http.md"
 JWT = f'[jwt]\nissuer = "{ISSUER}"\nkeys = "idp.pem"\nalgorithm = "ES256"\n'
 
 

@@ -17,6 +17,7 @@ from hooks.conditions.condition import problem
 from hooks.configuration.handlers import parse_handler
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
 from tests.hooks.conditions.test_conditions import evaluate_condition, written
 from tests.hooks.workbench import write_event
@@ -26,7 +27,6 @@ from tremula.errors import Vetoed
 from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.testing import FakeCluster
 
-ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("[a-z]*.md"))]
 MANUAL = "\n".join(page.read_text() for page in PAGES)
 REFERENCE = (ROOT / "docs/reference/conditions.md").read_text()

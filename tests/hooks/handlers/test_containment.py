@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from tests.harness.leaders import status_of
+from tests.harness.paths import ROOT
 from tests.harness.process_state import is_alive
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.hooks.handlers.harmful_handlers import GIANT_BYTES, LONG_TIMEOUT_MS, TIMEOUT_MS
 from tremula.client import Client

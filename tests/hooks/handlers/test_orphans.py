@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.harness.paths import ROOT
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import TIMEOUT_S
 
@@ -44,7 +45,7 @@ async def bench(folder: Path, before: Sequence[str] = (), words: Sequence[str] =
                 *words,
             ],
             capture_stdout=True,
-            env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])},
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
         )
     return json.loads(done.stdout)
 

@@ -11,8 +11,9 @@ import pytest
 
 from hooks.templates import sandbox
 from hooks.templates.store import KEY, MEMBERS, Query, RenderError, Rows
+from tests.harness.paths import ROOT
 
-NGINX_EXAMPLE = Path(__file__).parents[3] / "examples/nginx/upstream.conf.j2"
+NGINX_EXAMPLE = ROOT / "examples/nginx/upstream.conf.j2"
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")
 DATA = {"a": b"{{ 7 * 7 }}", "bin": b"\xff", "s/1": b'{"port": 80}', "s/2": b"junk", "to": b"s/"}
 

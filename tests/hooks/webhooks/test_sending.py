@@ -28,6 +28,7 @@ from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
 from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
+from tests.harness.paths import ROOT
 from tests.harness.servers.receiver import LOOPBACK, Responder, responding, running_receiver
 from tests.hooks.handlers.test_host import LIMITS
 from tests.hooks.hosts import make_host
@@ -36,7 +37,7 @@ from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
-EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"
+EXAMPLES = ROOT / "configs" / "webhooks"
 
 
 def webhook(url: str, **keys: object) -> HandlerDefinition:

@@ -13,8 +13,9 @@ import pytest
 import trio
 
 from tests.harness.calls import run_cli
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client.api.results import Reply
 

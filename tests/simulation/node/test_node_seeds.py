@@ -6,11 +6,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from simulation.node.world import WORKLOADS, World, choose_small_subsets
+from tests.harness.paths import ROOT
 from tests.simulation.fingerprints import fingerprints
 
 
@@ -32,7 +32,7 @@ def test_the_same_seed_is_the_same_run_in_another_process() -> None:
 
 def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
     """The options of a seed are known without running it."""
-    script = (Path(__file__).parents[3] / ".ci" / "run").read_text()
+    script = (ROOT / ".ci" / "run").read_text()
     sweeps = re.findall(r"--level node --seeds (\d+):(\d+) --nodes (\d+)", script)
     selections = [
         workloads

@@ -15,12 +15,12 @@ import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster, expectations
+from tests.harness.paths import ROOT
 from tests.simulation.testing import remembering_hooks
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
-ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "docs" / "examples"
 BUGGY, FIXED = "test_each_order_is_charged_once", "test_each_order_is_charged_once_when_fixed"
 

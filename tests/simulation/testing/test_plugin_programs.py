@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import runpy
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
+from tests.harness.paths import ROOT
 from tremula import Client, LockLost
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = ROOT / "docs"
 FAULTS: dict[str, Callable[[Cluster], None]] = {
     "freeze": lambda cluster: cluster.freeze("worker", 60),
     "partition": lambda cluster: cluster.partition("worker", cluster.names),

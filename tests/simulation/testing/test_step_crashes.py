@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
+from tests.harness.paths import ROOT
 from tests.simulation.testing.test_plugin import run_pytest
 from tremula import BlockingRun, HookContext, Run, current_step, job, publish, workflow
 
@@ -64,7 +64,7 @@ def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) ->
 @pytest.mark.slow
 def test_the_order_flow_passes_its_test_with_crashes() -> None:
     """The option adds a second run of the example's test."""
-    folder = Path(__file__).parents[3] / "examples/order_flow"
+    folder = ROOT / "examples/order_flow"
     code, output = run_pytest(folder, "--tremula-seeds", "1", "--tremula-crash-steps")
     assert code == 0, output
     assert "2 passed" in output

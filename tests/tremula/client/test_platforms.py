@@ -11,10 +11,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tests.tremula.client.without_posix import MODULES
-
-ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.slow

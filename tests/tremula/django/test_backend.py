@@ -10,8 +10,9 @@ import pytest
 import trio
 
 from tests.harness.environments import build
+from tests.harness.paths import ROOT
 from tests.harness.previous_release import previous_release
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 from tests.harness.servers.databases import Postgres
 
 pytestmark = pytest.mark.skipif(Postgres.find() is None, reason="Postgres is not installed")

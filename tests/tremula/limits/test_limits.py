@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
@@ -11,11 +10,12 @@ from typing import Any
 import pytest
 
 from hooks import limits as hooks_limits
+from tests.harness.paths import ROOT
 from tremula.limits import events as pubsub_limits
 from tremula.limits import keys as cluster_limits
 from tremula.limits import workflows as workflow_limits
 
-PAGE = Path(__file__).parents[3] / "docs/reference/limits.md"
+PAGE = ROOT / "docs/reference/limits.md"
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "": 1}
 UNITS |= {"ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 NOT_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")

@@ -28,6 +28,7 @@ from tests.harness.outbox import (
     status,
     transaction,
 )
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.waiting import until_sync
 from tremula import (
@@ -216,7 +217,7 @@ def test_a_trigger_fills_the_table_and_wakes_the_relay(
     client: Client, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The guide's trigger works, and numbers keep their spelling."""
-    guide = (Path(__file__).parents[3] / "docs/guides/outbox.md").read_text()
+    guide = (ROOT / "docs/guides/outbox.md").read_text()
     execute(
         url, "CREATE TABLE orders (id int, total numeric)", guide.split("```sql")[1].split("```")[0]
     )

@@ -23,8 +23,8 @@ from tests.harness.outbox import (
     query,
     status,
 )
+from tests.harness.paths import ROOT
 from tests.harness.ports import HOST
-from tests.harness.processes import ROOT
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tests.tremula.outbox.libraries import LIBRARIES, Order, place
 from tremula import Client, outbox

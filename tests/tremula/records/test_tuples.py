@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from enum import IntEnum, StrEnum
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -13,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.core.machine.access.grants import Grant, Need
+from tests.harness.paths import ROOT
 from tremula.errors import Malformed
 from tremula.records.tuples import Element, Subspace, pack, unpack
 
@@ -63,7 +63,7 @@ def _rank(elements: tuple[Element, ...]) -> list[tuple[int, Any]]:
 def test_the_stored_form_is_pinned_and_specified() -> None:
     """Users' data has these keys, so they can never change. The reference shows the same ones."""
     assert [(unpack(key), pack(elements)) for elements, key in PINNED] == PINNED
-    page = (Path(__file__).parents[3] / "docs/reference/tuples.md").read_text()
+    page = (ROOT / "docs/reference/tuples.md").read_text()
     shown = re.findall(r"^\| `\(.*\)` \| `(.+)` \|$", page, re.MULTILINE)
     assert shown == sorted(key for _, key in PINNED if key)
 

@@ -13,8 +13,8 @@ import trio
 
 from examples.box_office import seats
 from tests.harness.cli_node import run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until_sync
-from tests.harness.worker_processes import ROOT
 from tremula import (
     Change,
     Client,

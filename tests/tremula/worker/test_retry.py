@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.harness.worker_processes import ROOT
+from tests.harness.paths import ROOT
 from tremula import GiveUp, HookContext, Retry, Snooze, hook
 from tremula.testing import FakeCluster, LocalCluster
 

@@ -14,11 +14,12 @@ import httpx
 import pytest
 
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.programs import harmful_jobs
 from tests.harness.programs.harmful_jobs import act, act_async
 from tests.harness.waiting import TIMEOUT_S, until_sync
-from tests.harness.worker_processes import ROOT, SUPERVISED, WorkerProcess
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tremula import Client, ClientOptions, JobFailed, open_client
 from tremula.runtime.processes.process_tree import read_strings, send_signal
 from tremula.runtime.processes.resources import core_count

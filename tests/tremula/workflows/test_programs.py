@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.harness.paths import ROOT
 from tests.harness.previous_release import previous_release
-from tests.harness.processes import ROOT, RealCluster
+from tests.harness.processes import RealCluster
 
 FAULTS_OF_0_4 = {
     "a replay starts an interrupted step": r"ran again after undo",

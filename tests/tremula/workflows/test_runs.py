@@ -15,6 +15,7 @@ import trio
 import tremula
 from tests.harness.cli_node import run as cli
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until, until_sync
 from tests.tremula.workflows.workers import LONG, connect, fails, suspended, working
 from tremula import (
@@ -29,7 +30,7 @@ from tremula import (
 )
 from tremula.runtime.tasks import tracing
 
-EXAMPLE = Path(__file__).parents[3] / "examples/order_flow/order_flow.py"
+EXAMPLE = ROOT / "examples/order_flow/order_flow.py"
 ON_NODE = """
 import asyncio, sys
 from tremula import StepFailed, workflow

@@ -24,8 +24,8 @@ from cluster.cli.console.output import Output
 from cluster.core.system.logs import NodeLog
 from cluster.core.system.terminal import escape, escape_line, protect_streams
 from tests.harness.cli_node import all_commands, run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.servers.receiver import responding, running_receiver
-from tests.test_layers import ROOT
 from tremula.client import blocking
 
 EVIL = "\x9b2J\x1b]0;x\x07\x1b[5A\x7f\u202e\u2066\x08\r[/b]"

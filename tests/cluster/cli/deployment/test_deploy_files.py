@@ -23,9 +23,9 @@ from cluster.core.config.bounds import NodeLimits
 from cluster.core.config.gateway import settings_of
 from cluster.core.node.shutdown import seconds_max
 from tests.harness.cli_node import run
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
-from tests.test_layers import ROOT
 
 DEPLOY = ROOT / "configs" / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()

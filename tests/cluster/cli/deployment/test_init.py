@@ -13,7 +13,7 @@ from cluster.core.config import NodeConfig, load
 from cluster.core.config.gateway import settings_of
 from cluster.core.security.certs import read_info
 from tests.harness.cli_node import run
-from tests.test_layers import ROOT
+from tests.harness.paths import ROOT
 
 NODES = "a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
 

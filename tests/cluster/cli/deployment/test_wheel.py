@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.harness.environments import Environment, build
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
-from tests.test_layers import ROOT
 
 NOBODY = 65534
 

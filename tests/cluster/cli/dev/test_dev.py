@@ -18,6 +18,7 @@ import trio
 from cluster.cli.console.outcome import Failure
 from cluster.cli.dev.nodes import prepare
 from cluster.cli.framework.dev_file import DevCluster, dev_file_path, read_dev_file
+from tests.harness.paths import ROOT
 from tests.harness.processes import live_processes
 from tests.harness.waiting import until
 
@@ -28,7 +29,7 @@ STOP_S = 90.0
 
 def _environment(tmp_path: Path) -> dict[str, str]:
     kept = {name: os.environ[name] for name in ("PATH", "HOME", "PYTHONPATH") if name in os.environ}
-    return {**kept, "PYTHONPATH": str(Path(__file__).parents[4]), "XDG_STATE_HOME": str(tmp_path)}
+    return {**kept, "PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(tmp_path)}
 
 
 def _run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

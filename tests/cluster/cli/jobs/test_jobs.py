@@ -9,17 +9,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import trio
 
 from tests.harness.cli_node import CommandResult, allow_slow_responses, run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
 from tremula.client.api.jobs import JobHandle
 from tremula.client.blocking import open_client
-
-ROOT = Path(__file__).parents[4]
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,10 @@ from docs.tools.configuration import render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_files import key_lines, line_of
+from tests.harness.paths import ROOT
 from tremula.net.address import Address
 
-CONFIGS = Path(__file__).parents[4] / "configs"
+CONFIGS = ROOT / "configs"
 INCOMING = """
 [[webhooks.incoming]]
 path = "/a"

@@ -1,12 +1,9 @@
 """Tests for a node's metrics registry."""
 
-from pathlib import Path
-
 import pytest
 
 from cluster.core.metrics.registry import NodeMetrics, sampled_metrics
-
-ROOT = Path(__file__).parents[4]
+from tests.harness.paths import ROOT
 
 
 async def test_sampled_values_are_read_at_each_scrape() -> None:

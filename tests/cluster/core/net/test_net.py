@@ -16,6 +16,7 @@ import trio.testing
 
 from cluster.core.net.network import Listener, TcpNetwork
 from tests.cluster.certificates import CertificateAuthority
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until
 from tremula.errors import Malformed
 from tremula.net.dialer import Session
@@ -330,6 +331,6 @@ def test_a_silent_machine_differs_from_a_process_that_does_not_read() -> None:
         pytest.skip("cannot create a firewall in a network namespace here")
     seen = subprocess.run(
         [*unshare, sys.executable, "-m", "tests.cluster.core.net.silent_machine"],
-        cwd=Path(__file__).parents[4], capture_output=True, text=True, timeout=60, check=False,
+        cwd=ROOT, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert seen.stdout.split() == ["patient", "silent"], seen.stderr

@@ -14,8 +14,9 @@ from cluster.core.storage import contents
 from cluster.core.storage.contents import hash_slice
 from cluster.core.storage.divergence import compare_digests
 from tests.cluster.core.storage.lost_writes import lose_write
+from tests.harness.paths import ROOT
 
-GOLDEN = Path(__file__).parents[3] / "golden"
+GOLDEN = ROOT / "tests" / "golden"
 
 
 def test_every_table_and_index_is_read_in_its_own_order() -> None:

@@ -18,7 +18,7 @@ from cluster.core.machine import state
 from cluster.core.storage.datadir import DataDir
 from tests.cluster.core.storage.test_storage import MemberStorage, add_free_pages
 from tests.harness.cli_node import run, running_node
-from tests.test_layers import ROOT
+from tests.harness.paths import ROOT
 
 WEBHOOK = """
 [[hooks.handlers]]

@@ -24,8 +24,8 @@ from cluster.core.security.certs import create_ca, issue
 from cluster.gateway.requests.route_call import PREFIX
 from tests.harness.cli_node import run, running_node
 from tests.harness.gateways import TIMEOUT_S, gateway_process
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
-from tests.harness.processes import ROOT
 from tests.harness.waiting import until_sync
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.net.identity import HolderKind

@@ -17,8 +17,8 @@ from cluster.gateway.routes.table import ROUTES
 from tests.cluster.gateway.routes.test_api import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
-from tests.harness.processes import ROOT
 from tests.harness.waiting import TIMEOUT_S
 
 HERE = Path(__file__).parent

@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.gateway.routes.test_api import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import running_gateway
-from tests.harness.processes import ROOT
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
 
 NODE = os.environ.get("TREMULA_NODE") or shutil.which("node")

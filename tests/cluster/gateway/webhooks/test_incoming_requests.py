@@ -25,6 +25,7 @@ from cluster.gateway.webhooks.incoming import Receiver
 from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_json
 from simulation.node.workloads.webhook_senders import draw_secret, headers_of, line_of
 from tests.cluster.client_cluster import client_of, cluster_of
+from tests.harness.paths import ROOT
 from tremula.client import Client
 from tremula.errors import NoLeader
 from tremula.events.event import Event
@@ -107,7 +108,7 @@ async def test_topic_and_acknowledgement_of_each_sender(
         (event,) = await sender.events()
     assert (response.status_code, response.body) == (status, b"")
     assert (event.topic, event.payload) == (topic, body.encode())
-    manual = Path(__file__).parents[4] / "docs/reference/webhooks.md"
+    manual = ROOT / "docs/reference/webhooks.md"
     assert f"`{topic}`" in manual.read_text()
 
 

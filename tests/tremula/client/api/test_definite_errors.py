@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +9,7 @@ import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.fake_node import FakeNode, requests_of
+from tests.harness.paths import ROOT
 from tests.harness.waiting import until
 from tests.tremula.client.api.multiple_requests import unguarded
 from tremula import (
@@ -25,7 +25,6 @@ from tremula.client import Client, ClientOptions
 from tremula.errors import LeaderChanged
 from tremula.records.indexes import Index
 
-ROOT = Path(__file__).parents[4]
 REFUSAL = Forbidden("ann", "that was just revoked")
 INDEX = Index("n", lambda record: record["n"])
 JOBS = [submit("q", "send")] * 1001

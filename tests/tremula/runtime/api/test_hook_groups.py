@@ -12,12 +12,13 @@ from hooks.configuration.config import with_registered
 from hooks.configuration.sections import HooksConfig
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.cli_node import run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import Effect, HookContext, HookGroup, open_client, publish, publish_later
 from tremula.runtime.api.marks import address_of
 from tremula.runtime.loading.registry import Registry
 
-GUIDE = (Path(__file__).parents[4] / "docs/guides/hook-groups.md").read_text()
+GUIDE = (ROOT / "docs/guides/hook-groups.md").read_text()
 ACCOUNTS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)[0]
 TOPICS = ("deposits.made", "withdrawals.ordered")
 MIXED = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.processes import ROOT
+from tests.harness.paths import ROOT
 
 # The name of a function starts with the loop that it must get.
 MIXED = {

@@ -18,8 +18,9 @@ import yaml
 from cluster.core.metrics.registry import sampled_metrics
 from cluster.core.system import manual
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 
-FOLDER = Path(__file__).parents[5] / "configs" / "monitoring"
+FOLDER = ROOT / "configs" / "monitoring"
 ALERTS: dict[str, Any] = yaml.safe_load((FOLDER / "alerts.yml").read_text())
 DASHBOARD: dict[str, Any] = json.loads((FOLDER / "dashboard.json").read_text())
 RULES = [rule for group in ALERTS["groups"] for rule in group["rules"]]

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cli_node import run, running_node
+from tests.harness.paths import ROOT
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import ClientOptions, Forbidden, Vetoed, open_asyncio_client, open_client
 
-GUIDES = Path(__file__).parents[5] / "docs/guides"
+GUIDES = ROOT / "docs/guides"
 WORKER = [
     "handlers.manage:*",
     "topics.read:credits.*",

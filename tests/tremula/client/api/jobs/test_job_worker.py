@@ -18,6 +18,7 @@ import pytest
 
 import tremula
 from tests.harness.cli_node import running_node
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
@@ -28,7 +29,6 @@ from tremula.errors import Closed, JobFailed
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 
-ROOT = Path(__file__).parents[5]
 LONG = f"{TIMEOUT_S:.0f}s"
 
 

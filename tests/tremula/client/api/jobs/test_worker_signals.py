@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.harness.cli_node import running_node
-from tests.harness.processes import ROOT
+from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client.api.jobs.stop_signals import on_stop_signal
 

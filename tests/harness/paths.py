@@ -1,0 +1,6 @@
+"""The root folder of the repository."""
+
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[2]
