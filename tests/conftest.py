@@ -15,9 +15,10 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
     "tests.clocks",
+    "tests.harness.forking",
+    "tests.harness.node_fixtures",
     "tests.harness.servers.databases",
     "tests.quick",
-    "tests.harness.forking",
     "tests.timeouts",
 ]
 

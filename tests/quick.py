@@ -1,5 +1,5 @@
 """A pytest plugin for `./dev test --quick`: leave out the test modules that start processes or
-whole nodes, as their imports show."""
+whole nodes, as their imports and fixtures show."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ EXPENSIVE_IMPORT: Final = re.compile(
     r"|hooks\.handlers\.(host|runners|shell)|hooks\.execution\.runtime|tests\.harness\.process_state)\b",
     re.MULTILINE,
 )
+NODE_FIXTURE: Final = re.compile(r"def test_\w+\([^)]*\b(endpoint|host_and_port):")
 HELPER_IMPORT: Final = re.compile(
     r"^from ((?:benchmarks|proofs|tests)\.[\w.]+) import", re.MULTILINE
 )
@@ -35,6 +36,6 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def _is_expensive(module: Path) -> bool:
     source = module.read_text()
     helpers = (ROOT / f"{name.replace('.', '/')}.py" for name in HELPER_IMPORT.findall(source))
-    return bool(EXPENSIVE_IMPORT.search(source)) or any(
+    return bool(EXPENSIVE_IMPORT.search(source) or NODE_FIXTURE.search(source)) or any(
         _is_expensive(helper) for helper in helpers if helper.exists()
     )

@@ -55,6 +55,11 @@ def run(
     return CommandResult(code=result.exit_code, out=result.stdout, err=result.stderr)
 
 
+def run_at(endpoint: str, *arguments: str, stdin: str = "") -> CommandResult:
+    """Run a command against the node at `endpoint`."""
+    return run(*arguments, "--endpoints", endpoint, stdin=stdin)
+
+
 def allow_slow_responses(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
     """Exempt a node's responses from a short --timeout. It still limits waits and other nodes."""
     open_client = Cli.client

@@ -1,4 +1,4 @@
-"""Reserve loopback ports for test nodes."""
+"""Reserve loopback ports for test nodes, and check whether a server listens on one."""
 
 from __future__ import annotations
 
@@ -57,3 +57,8 @@ def _reserved_ports() -> Iterator[int]:
 
 _CLAIMS: Final[list[socket.socket]] = []
 _RESERVED_PORTS: Final = _reserved_ports()
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

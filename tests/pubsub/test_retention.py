@@ -11,6 +11,7 @@ from pubsub import groups, log, retention, retention_rules
 from pubsub.apply import Apply
 from pubsub.log import Compacted
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import rejection_code
 from tremula.events.event import Event
 from tremula.events.topics import Pattern, specificity
 from tremula.limits import events as limits
@@ -53,11 +54,6 @@ def events(machine: SmallMachine) -> list[Event]:
 
 def revisions(machine: SmallMachine) -> list[int]:
     return [event.revision for event in events(machine)]
-
-
-def code(result: object) -> str:
-    assert isinstance(result, Rejection)
-    return result.code
 
 
 class Model:
@@ -400,7 +396,7 @@ def test_rules_are_bounded(machine: SmallMachine) -> None:
     for number in range(limits.RETENTION_RULES_MAX):
         assert machine.do(retention_rules.set_rule, f"t{number}", 5) is True
 
-    assert code(machine.do(retention_rules.set_rule, "new", 5)) == "limit_exceeded"
+    assert rejection_code(machine.do(retention_rules.set_rule, "new", 5)) == "limit_exceeded"
     assert machine.do(retention_rules.set_rule, "t0", 6) is False
 
 
@@ -427,7 +423,7 @@ def test_bad_arguments_change_nothing(
     machine.do(retention_rules.set_cap, 5)
     before = machine.dump()
 
-    assert code(machine.do(operation, *arguments)) == expected
+    assert rejection_code(machine.do(operation, *arguments)) == expected
     assert machine.dump() == before
 
 

@@ -22,15 +22,10 @@ from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import Path
 from hooks.limits import HookLimits
 from hooks.registry import RegisteredFunction
+from tests.hooks.configuration.declarations import function
 
 SHELL = {"pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"pattern": "hooks.kv.*", "type": "in_process"}
-
-
-def function(handler_id: str, pattern: str | None = None, **options: object) -> RegisteredFunction:
-    return RegisteredFunction(
-        handler_id=handler_id, where=f"m:{handler_id}", pattern=pattern, options=options
-    )
 
 
 def config(*handlers: Mapping[str, Any], **section: Any) -> HooksConfig:

@@ -11,21 +11,10 @@ from hooks.configuration.sections import HooksConfig, ShellRules
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import OnFailure
 from hooks.registry import RegisteredFunction
+from tests.hooks.configuration.declarations import function, problems_of
 
 SHELL = {"name": "h", "pattern": "hooks.kv.*", "type": "shell", "command": "notify"}
 PYTHON = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", "handler_id": "f"}
-
-
-def function(handler_id: str, pattern: str | None = None, **options: object) -> RegisteredFunction:
-    return RegisteredFunction(
-        handler_id=handler_id, where=f"m:{handler_id}", pattern=pattern, options=options
-    )
-
-
-def problems_of(table: dict[str, Any]) -> list[str]:
-    definition, problems = parse_handler(table)
-    assert (definition is None) == bool(problems)
-    return [str(problem) for problem in problems]
 
 
 def test_the_keys_of_the_original_specification_are_accepted() -> None:

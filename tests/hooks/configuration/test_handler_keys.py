@@ -14,6 +14,7 @@ from hooks.configuration.keys import KEYS
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope
 from hooks.configuration.webhook_settings import Form, Template
 from hooks.limits import HookLimits
+from tests.hooks.configuration.declarations import problems_of
 from tests.hooks.workbench import write_event
 from tremula.events.topics import Pattern
 from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, to_delivery
@@ -410,12 +411,6 @@ def defaults() -> dict[str, object]:
     del found["key_prefixes"], found["after_workers"], found["job_defaults"], found["job_schedules"]
     del found["functions"]
     return found
-
-
-def problems_of(table: Mapping[str, Any]) -> list[str]:
-    definition, problems = parse_handler(table)
-    assert (definition is None) == bool(problems)
-    return [str(problem) for problem in problems]
 
 
 def parsed(table: Mapping[str, Any]) -> HandlerDefinition:

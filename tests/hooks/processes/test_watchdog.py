@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.harness.process_state import is_alive
 from tests.harness.waiting import until_sync
-from tremula.runtime.processes.process_tree import read_process
 
 PARENT = """
 import os, trio
@@ -34,10 +34,6 @@ async def main():
 
 trio.run(main)
 """
-
-
-def is_alive(pid: int) -> bool:
-    return (process := read_process(pid)) is not None and not process.is_dead
 
 
 def test_a_shared_watchdog_kills_only_running_commands(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.ports import is_listening
 from tests.harness.waiting import until
 from tests.hooks.webhooks.test_sending import running, sent, webhook
 from tremula.runtime.calls.outcomes import Failed, Succeeded
@@ -64,11 +65,6 @@ def serving(folder: Path) -> Iterator[str]:
         finally:
             process.terminate()
             process.wait(10)
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.skipif(NGINX is None, reason="there is no nginx")

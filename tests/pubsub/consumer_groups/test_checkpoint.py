@@ -7,8 +7,8 @@ import pytest
 from pubsub import groups
 from pubsub.consumer_groups import checkpoint, membership
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import code
 from tremula.limits import events as limits
-from tremula.values.rejection import Rejection
 
 TTL = 10_000
 
@@ -38,10 +38,6 @@ def item(
 
 def save(machine: SmallMachine, progress: Any, effects: Any = (), member: Any = "a") -> Any:
     return machine.do(checkpoint.checkpoint, "g", member, [progress], effects, meta=["svc"])
-
-
-def code(result: Any) -> str | None:
-    return result.code if isinstance(result, Rejection) else None
 
 
 def state(machine: SmallMachine) -> tuple[int, list[int]]:

@@ -7,6 +7,7 @@ import pytest
 from pubsub import groups, retention, retention_rules
 from pubsub.consumer_groups import checkpoint, competing, dead_letters, group_control, membership
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import code
 from tremula.events.event import GROUP_EVENT_REPLAYED
 from tremula.groups import failures
 from tremula.limits import events as limits
@@ -46,10 +47,6 @@ def state(machine: SmallMachine, group: str = "g") -> dict[str, Any]:
     assert description is not None
     found: dict[str, Any] = description["competing"]
     return found | {"floor": description["partitions"][0]["floor"]}
-
-
-def code(result: Any) -> str | None:
-    return result.code if isinstance(result, Rejection) else None
 
 
 def test_members_share_the_events() -> None:

@@ -9,11 +9,11 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint, dead_letters, membership
 from pubsub.group_state import dead_letter_copies
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import rejection_code
 from tremula.events import addressing
 from tremula.events.event import Event
 from tremula.events.topics import Pattern
 from tremula.limits import events as limits
-from tremula.values.rejection import Rejection
 
 
 @pytest.fixture
@@ -52,11 +52,6 @@ def resolved(machine: SmallMachine, revision: int) -> addressing.ResolvedEvent:
     found = addressing.resolve(redriven, lambda number: log.event_at(machine.connection, number))
     assert found is not None
     return found
-
-
-def code(result: object) -> str:
-    assert isinstance(result, Rejection)
-    return result.code
 
 
 def trim_everything(machine: SmallMachine) -> None:
@@ -166,7 +161,10 @@ def test_a_system_event_cannot_be_edited(machine: SmallMachine) -> None:
     revision = machine.do(emit)
     dead_letter(machine, revision)
 
-    assert code(machine.do(dead_letters.edit, "g", revision, b"", None, None)) == "not_editable"
+    assert (
+        rejection_code(machine.do(dead_letters.edit, "g", revision, b"", None, None))
+        == "not_editable"
+    )
 
 
 def test_discarding_deletes_the_copy(machine: SmallMachine) -> None:
@@ -197,7 +195,7 @@ def test_copies_are_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPat
     def edit(apply: Apply) -> Any:
         return apply.atomically(lambda: dead_letters.edit(apply, "g", 1, b"x" * 100, None, None))
 
-    assert code(machine.do(edit)) == "limit_exceeded"
+    assert rejection_code(machine.do(edit)) == "limit_exceeded"
     assert machine.dump() == before
 
 
@@ -219,8 +217,8 @@ def test_show_includes_the_event(machine: SmallMachine) -> None:
     assert isinstance(shown, dict)
     assert shown["event"].key == "k2"
     assert (shown["group"], shown["attempts"]) == ("g", 3)
-    assert code(dead_letters.show(machine.connection, "g", 3)) == "unknown_letter"
-    assert code(dead_letters.show(machine.connection, "q", 3)) == "unknown_group"
+    assert rejection_code(dead_letters.show(machine.connection, "g", 3)) == "unknown_letter"
+    assert rejection_code(dead_letters.show(machine.connection, "q", 3)) == "unknown_group"
     assert dead_letters.listing(machine.connection, "q") is None
 
 
@@ -230,8 +228,10 @@ def test_bad_arguments_change_nothing(machine: SmallMachine, revisions: Any) -> 
     dead_letter(machine, 1)
     before = machine.dump()
 
-    assert code(machine.do(dead_letters.redrive, "g", revisions)) == "malformed"
-    assert code(machine.do(dead_letters.redrive, "q", [1])) == "unknown_group"
-    assert code(machine.do(dead_letters.edit, "g", "1", b"", None, None)) == "unknown_letter"
-    assert code(machine.do(dead_letters.edit, "q", 1, b"", None, None)) == "unknown_group"
+    assert rejection_code(machine.do(dead_letters.redrive, "g", revisions)) == "malformed"
+    assert rejection_code(machine.do(dead_letters.redrive, "q", [1])) == "unknown_group"
+    assert (
+        rejection_code(machine.do(dead_letters.edit, "g", "1", b"", None, None)) == "unknown_letter"
+    )
+    assert rejection_code(machine.do(dead_letters.edit, "q", 1, b"", None, None)) == "unknown_group"
     assert machine.dump() == before

@@ -7,10 +7,11 @@ import pytest
 from pubsub import groups
 from pubsub.consumer_groups import checkpoint, membership
 from pubsub.groups import Assignment
+from tests.pubsub.consumer_groups.ownership import owned, partitions, release_all
 from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import code
 from tremula.limits import events as limits
-from tremula.values.rejection import Rejection
 
 TTL = 10_000
 
@@ -21,31 +22,6 @@ def machine() -> SmallMachine:
     machine.publish("k1", "k2", "k3")
     assert machine.do(groups.define, "g", "orders.>", 4, "earliest", 1) == 0
     return machine
-
-
-def code(result: Any) -> str | None:
-    return result.code if isinstance(result, Rejection) else None
-
-
-def owned(machine: SmallMachine, member: str) -> list[Assignment]:
-    return groups.assignments(machine.connection, member)
-
-
-def partitions(machine: SmallMachine, group: str = "g") -> list[dict[str, Any]]:
-    description = groups.describe(machine.connection, group)
-    assert description is not None
-    found: list[dict[str, Any]] = description["partitions"]
-    return found
-
-
-def release_all(machine: SmallMachine, member: str) -> None:
-    """Release every partition that another member is waiting for."""
-    items = [
-        [a.partition, a.token, a.floor, [], True, 0, []]
-        for a in owned(machine, member)
-        if a.releasing
-    ]
-    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from typing import Any
 from hypothesis import given
 
 from pubsub import groups
-from pubsub.consumer_groups import checkpoint, membership
+from pubsub.consumer_groups import membership
+from tests.pubsub.consumer_groups.ownership import partitions, release_all
 from tests.pubsub.small_machine import SmallMachine
 from tests.tremula.groups.test_assignment import groups as assignments
 from tremula.groups.assignment import assign
@@ -21,24 +22,8 @@ def make(cooldown_ms: int = COOLDOWN) -> SmallMachine:
     return machine
 
 
-def partitions(machine: SmallMachine) -> list[dict[str, Any]]:
-    description = groups.describe(machine.connection, "g")
-    assert description is not None
-    found: list[dict[str, Any]] = description["partitions"]
-    return found
-
-
 def holders(machine: SmallMachine) -> list[str]:
     return sorted(str(p["next_owner"] or p["owner"]) for p in partitions(machine))
-
-
-def release(machine: SmallMachine, member: str) -> None:
-    items = [
-        [a.partition, a.token, a.floor, [], True, 0, []]
-        for a in groups.assignments(machine.connection, member)
-        if a.releasing
-    ]
-    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 @given(assignments())
@@ -70,7 +55,7 @@ def test_a_new_member_waits_for_the_cooldown() -> None:
     machine.do(membership.join, "g", "a", TTL)
     machine.do(membership.join, "g", "b", TTL)
     assert holders(machine) == ["a", "a", "b", "b"]
-    release(machine, "a")
+    release_all(machine, "a")
     machine.elapsed_ms = 400
     machine.do(membership.join, "g", "c", TTL)
     assert holders(machine) == ["a", "a", "b", "b"]
@@ -90,7 +75,7 @@ def test_partitions_of_a_departed_member_move_immediately() -> None:
     machine = make()
     machine.do(membership.join, "g", "a", TTL)
     machine.do(membership.join, "g", "b", TTL)
-    release(machine, "a")
+    release_all(machine, "a")
     machine.do(membership.join, "g", "c", TTL)
 
     machine.do(membership.leave, "b")
@@ -106,7 +91,7 @@ def test_a_rolling_restart_moves_nothing_between_live_members() -> None:
     machine = make()
     for member in "ab":
         machine.do(membership.join, "g", member, TTL)
-        release(machine, "a")
+        release_all(machine, "a")
     machine.elapsed_ms = 10 * COOLDOWN
     tokens = sum(p["token"] for p in partitions(machine))
     moves = 0

@@ -10,9 +10,9 @@ from pubsub.group_state import group_settings
 from pubsub.groups import Assignment
 from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import code
 from tremula.groups.assignment import partition_of
 from tremula.limits import events as limits
-from tremula.values.rejection import Rejection
 
 TTL = 10_000
 COMPETING = {"mode": "competing"}
@@ -33,10 +33,6 @@ def describe(machine: SmallMachine) -> dict[str, Any]:
     description = groups.describe(machine.connection, "g")
     assert description is not None
     return description
-
-
-def code(result: Any) -> str | None:
-    return result.code if isinstance(result, Rejection) else None
 
 
 def test_omitted_options_have_defaults(machine: SmallMachine) -> None:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub import groups
-from pubsub.consumer_groups import checkpoint, membership
-from pubsub.groups import Assignment
+from pubsub.consumer_groups import membership
+from tests.pubsub.consumer_groups.ownership import owned, release_all
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import Partition, assign
 from tremula.values.rejection import Rejection
@@ -23,20 +23,6 @@ def machine() -> SmallMachine:
     machine.publish("k1", "k2", "k3")
     assert machine.do(groups.define, "g", "orders.>", 16, "earliest", 1) == 0
     return machine
-
-
-def owned(machine: SmallMachine, member: str) -> list[Assignment]:
-    return groups.assignments(machine.connection, member)
-
-
-def release_all(machine: SmallMachine, member: str) -> None:
-    """Release every partition that another member is waiting for."""
-    items = [
-        [a.partition, a.token, a.floor, [], True, 0, []]
-        for a in owned(machine, member)
-        if a.releasing
-    ]
-    assert machine.do(checkpoint.checkpoint, "g", member, items, []) == []
 
 
 def test_a_successor_gets_exactly_its_predecessors_partitions(machine: SmallMachine) -> None:

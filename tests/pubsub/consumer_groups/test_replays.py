@@ -11,9 +11,9 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups import replays
 from tests.pubsub.floors import floor_min
 from tests.pubsub.small_machine import SmallMachine
+from tests.rejections import rejection_code
 from tremula.events import addressing
 from tremula.limits import events as limits
-from tremula.values.rejection import Rejection
 
 ALL = limits.REPLAY_STEP_EVENTS_MAX
 
@@ -49,11 +49,6 @@ def replayed(machine: SmallMachine) -> list[int]:
 
 def listed(machine: SmallMachine, *columns: str) -> list[Any]:
     return [tuple(row[name] for name in columns) for row in replays.listing(machine.connection)]
-
-
-def code(result: object) -> str:
-    assert isinstance(result, Rejection)
-    return result.code
 
 
 def test_a_replay_redelivers_without_moving_the_floor(machine: SmallMachine) -> None:
@@ -128,7 +123,7 @@ def test_step_size_does_not_change_the_result(
         log.remove_events(machine.connection, batch, kept)
     result = machine.do(replays.start, "g", start, None, None)
     if start > last:
-        assert code(result) == "malformed"
+        assert rejection_code(result) == "malformed"
         return
 
     run(machine, events_max)
@@ -195,7 +190,7 @@ def test_a_cancelled_replay_stops(machine: SmallMachine) -> None:
     assert run(machine) == 0
     assert machine.do(replays.step, 1, ALL) == 0
     assert replayed(machine) == [1]
-    assert code(machine.do(replays.cancel, 7)) == "unknown_replay"
+    assert rejection_code(machine.do(replays.cancel, 7)) == "unknown_replay"
 
 
 def test_a_removed_group_ends_its_replays(machine: SmallMachine) -> None:
@@ -217,7 +212,7 @@ def test_the_number_of_replays_is_bounded(machine: SmallMachine) -> None:
         assert isinstance(machine.do(replays.start, "g", 1, None, None), int)
 
     assert listed(machine, "id")[0] == (2,)
-    assert code(machine.do(replays.start, "g", 1, None, None)) == "limit_exceeded"
+    assert rejection_code(machine.do(replays.start, "g", 1, None, None)) == "limit_exceeded"
 
 
 def test_a_replay_of_one_event_ends_at_once(machine: SmallMachine) -> None:
@@ -263,7 +258,7 @@ def test_bad_arguments_change_nothing(machine: SmallMachine, arguments: Any, exp
     """Invalid arguments are rejected and leave the state unchanged."""
     before = machine.dump()
 
-    assert code(machine.do(replays.start, *arguments)) == expected
+    assert rejection_code(machine.do(replays.start, *arguments)) == expected
     assert machine.dump() == before
 
 

@@ -11,24 +11,18 @@ from cluster.core.machine import operations
 from pubsub import groups
 from pubsub.publishing import message_ids
 from tests.harness.entries import Driver
+from tests.rejections import rejection_code
 from tremula.limits.events import (
     DELAY_MS_MAX,
     MESSAGE_ID_BYTES_MAX,
     MESSAGE_ID_WINDOW_MS,
     SCHEMA_VERSION_BYTES_MAX,
 )
-from tremula.values.rejection import Rejection
 
 
 def publish(driver: Driver, topic: str, payload: bytes = b"", **options: Any) -> Any:
     """Publish an event with the given options and return the result."""
     return driver.do("publish", topic, None, payload, None, None, options)
-
-
-def code(result: Any) -> str:
-    """Assert that the result is a rejection, and return its code."""
-    assert isinstance(result, Rejection), result
-    return result.code
 
 
 def test_message_id_deduplicates_events() -> None:
@@ -69,14 +63,14 @@ def test_expired_message_ids_are_removed_in_batches(monkeypatch: pytest.MonkeyPa
     driver.elapsed_ms = due
     assert [driver.do("message.forget", due) for _ in range(4)] == [3, 3, 1, 0]
     assert publish(driver, "t", message_id="young") == 8
-    assert code(driver.do("message.forget", -1)) == "malformed"
+    assert rejection_code(driver.do("message.forget", -1)) == "malformed"
 
 
 def test_expected_last_revision_is_per_topic() -> None:
     """`expected_last_revision` fails only if the same topic has a later event."""
     driver = Driver()
     assert publish(driver, "t", expected_last_revision=0) == 1
-    assert code(publish(driver, "t", expected_last_revision=0)) == "revision_mismatch"
+    assert rejection_code(publish(driver, "t", expected_last_revision=0)) == "revision_mismatch"
     assert publish(driver, "u") == 2
     assert publish(driver, "t", expected_last_revision=1) == 3
     assert publish(driver, "t", expected_last_revision=99) == 4, "a higher one is as good"
@@ -91,11 +85,11 @@ def test_revision_check_sees_uncommitted_events(tmp_path: Path) -> None:
     second = operations.pack(
         0, 0, "publish", ["t", None, b"", None, None, {"expected_last_revision": 0}]
     )
-    assert code(driver.entry(first, second).results[1]) == "revision_mismatch"
-    assert code(driver.entry(second).results[0]) == "revision_mismatch"
+    assert rejection_code(driver.entry(first, second).results[1]) == "revision_mismatch"
+    assert rejection_code(driver.entry(second).results[0]) == "revision_mismatch"
     driver.machine.commit()
     driver.reopen()
-    assert code(driver.entry(second).results[0]) == "revision_mismatch"
+    assert rejection_code(driver.entry(second).results[0]) == "revision_mismatch"
     assert publish(driver, "t", expected_last_revision=1) == 2
 
 
@@ -105,7 +99,7 @@ def test_rolled_back_publish_leaves_no_trace() -> None:
     driver.do("put", "k", b"")
     publishing = ["publish", "t", None, b"", None, None, {"message_id": "m"}]
     rejection = driver.do("txn", [], [publishing, ["put", "k", b"", None, 99]])
-    assert code(rejection) == "revision_mismatch"
+    assert rejection_code(rejection) == "revision_mismatch"
     assert publish(driver, "t", expected_last_revision=0, message_id="m") == 2
 
 
@@ -114,11 +108,11 @@ def test_revision_check_sees_events_of_the_same_operation() -> None:
     driver = Driver()
     one = ["t", None, b"1", None, None, {"expected_last_revision": 0}]
     assert driver.do("txn", [], [["publish", *one], ["publish", "t", None, b"2"]]) == [True, [1, 2]]
-    assert code(driver.do("txn", [], [["publish", "u", None, b""], ["publish", *one]])) == (
-        "revision_mismatch"
-    )
+    assert rejection_code(
+        driver.do("txn", [], [["publish", "u", None, b""], ["publish", *one]])
+    ) == ("revision_mismatch")
     new = ["v", None, b"", None, None, {"expected_last_revision": 0}]
-    assert code(driver.do("publish_batch", [new, new])) == "revision_mismatch"
+    assert rejection_code(driver.do("publish_batch", [new, new])) == "revision_mismatch"
     assert driver.machine.revision == 2
     driver.do("group.define", "g", "t", 1, "earliest", 1)
     driver.do("group.join", "g", "m", 60_000)
@@ -136,7 +130,7 @@ def test_deduplication_precedes_the_revision_check() -> None:
     driver = Driver()
     assert publish(driver, "t", message_id="m", expected_last_revision=0) == 1
     assert publish(driver, "t", message_id="m", expected_last_revision=0) == 1
-    assert code(publish(driver, "t", message_id="n", expected_last_revision=0)) == (
+    assert rejection_code(publish(driver, "t", message_id="n", expected_last_revision=0)) == (
         "revision_mismatch"
     )
     assert publish(driver, "t", message_id="n", expected_last_revision=1) == 2, "n was not used up"
@@ -196,7 +190,7 @@ def test_invalid_options_are_rejected_by_every_operation(options: Any) -> None:
         ("txn", [[], [["publish", "t", None, b""], ["publish", *event]]]),
         ("publish_later", [*event, 5]),
     ):
-        assert code(driver.do(name, *args)) == "malformed"
+        assert rejection_code(driver.do(name, *args)) == "malformed"
     assert driver.machine.revision == 0
     assert driver.rows()["delayed_events"] == []
 
@@ -231,8 +225,11 @@ def test_delayed_publish_is_validated_up_front() -> None:
     event = ["t", None, b"", None, None]
     for times in ([None], [None, None], [5, driver.wall_ms], [-1], ["5"], [DELAY_MS_MAX + 1],
                   [None, driver.wall_ms + DELAY_MS_MAX + 1]):  # fmt: skip
-        assert code(driver.do("publish_later", *event, None, *times)) == "malformed"
+        assert rejection_code(driver.do("publish_later", *event, None, *times)) == "malformed"
     expecting = {"expected_last_revision": 5}
-    assert code(driver.do("publish_later", *event, expecting, 5)) == "malformed"
-    assert code(driver.do("publish_later", "hooks.x", *event[1:], None, 5)) == "reserved_topic"
+    assert rejection_code(driver.do("publish_later", *event, expecting, 5)) == "malformed"
+    assert (
+        rejection_code(driver.do("publish_later", "hooks.x", *event[1:], None, 5))
+        == "reserved_topic"
+    )
     assert driver.do("publish_later", *event, None, 0) == 1

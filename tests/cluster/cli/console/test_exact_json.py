@@ -1,20 +1,13 @@
 """`--json` keeps every byte and digit."""
 
 import json
-from collections.abc import Iterator
 
 import pytest
 
 from cluster.cli.console import json_output
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tremula import open_client
 from tremula.values import exact_json
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import run, run_at, running_node
 
 
 @pytest.fixture(scope="module")
@@ -21,11 +21,6 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             )  # fmt: skip
             assert done.code == 0, done.err
         yield address
-
-
-def run_at(endpoint: str, *arguments: str, stdin: str = "") -> CommandResult:
-    """Run a command against the node."""
-    return run(*arguments, "--endpoints", endpoint, stdin=stdin)
 
 
 def queried_keys(endpoint: str, *options: str) -> list[str]:

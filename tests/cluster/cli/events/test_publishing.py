@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from cluster.cli.console.output import Output
 from cluster.cli.framework.patterns import warn_if_unmatched, warn_if_unpublished
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import run_at
 from tremula.client import open_client
 from tremula.events.topics import Pattern
 from tremula.net.address import parse_address
@@ -17,75 +15,64 @@ from tremula.net.address import parse_address
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
-def _run_at(endpoint: str, *arguments: str) -> CommandResult:
-    return run(*arguments, "--endpoints", endpoint)
-
-
 def test_a_message_id_deduplicates_events(endpoint: str) -> None:
     """Running the command twice prints the same revision."""
-    once = _run_at(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json
-    assert _run_at(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json == once
+    once = run_at(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json
+    assert run_at(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json == once
 
 
 def test_a_failed_expectation_has_a_hint(endpoint: str) -> None:
     """It is a definite error."""
-    assert _run_at(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0").code == 0
-    refused = _run_at(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0")
+    assert run_at(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0").code == 0
+    refused = run_at(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0")
     assert (refused.code, "Read the current value" in refused.err) == (1, True)
 
 
 def test_metadata_appears_in_the_cloud_event(endpoint: str) -> None:
     """The schema version, correlation ID and traceparent are unchanged."""
-    revision = _run_at(
+    revision = run_at(
         endpoint, "pub", "c.t", "{}", "--schema-version", "2", "--correlation-id", "c",
         "--traceparent", TRACEPARENT, "--json",
     ).json["revision"]  # fmt: skip
-    event = _run_at(endpoint, "sub", "c.t", "--from", str(revision), "--count", "1", "--json").json
+    event = run_at(endpoint, "sub", "c.t", "--from", str(revision), "--count", "1", "--json").json
     assert (event["schemaversion"], event["correlationid"]) == ("2", "c")
     assert (event["traceparent"], event["data"]) == (TRACEPARENT, {})
-    line = _run_at(endpoint, "sub", "c.t", "--from", str(revision), "--count", "1").out
+    line = run_at(endpoint, "sub", "c.t", "--from", str(revision), "--count", "1").out
     assert "schema_version=2" in line
 
 
 def test_a_delayed_event_is_published(endpoint: str) -> None:
     """A subscriber receives it, and it is no longer listed."""
-    first = _run_at(endpoint, "pub", "d.t", "x", "--json").json["revision"]
-    delayed_id = _run_at(endpoint, "pub", "d.t", "late", "--delay", "1ms", "--json").json["id"]
-    seen = _run_at(endpoint, "sub", "d.t", "--from", str(first + 1), "--count", "1", "--json").json
+    first = run_at(endpoint, "pub", "d.t", "x", "--json").json["revision"]
+    delayed_id = run_at(endpoint, "pub", "d.t", "late", "--delay", "1ms", "--json").json["id"]
+    seen = run_at(endpoint, "sub", "d.t", "--from", str(first + 1), "--count", "1", "--json").json
     assert seen["data"] == "late"
-    waiting = _run_at(endpoint, "delayed", "list", "--json").json["delayed"]
+    waiting = run_at(endpoint, "delayed", "list", "--json").json["delayed"]
     assert delayed_id not in [event["id"] for event in waiting]
 
 
 def test_a_delayed_event_is_cancelled(endpoint: str) -> None:
     """A second cancellation finds nothing."""
-    too_late = _run_at(endpoint, "pub", "d.never", "x", "--at", "2999-01-01T00:00Z", "--json")
+    too_late = run_at(endpoint, "pub", "d.never", "x", "--at", "2999-01-01T00:00Z", "--json")
     assert too_late.code == 1, "that is more than ten years away"
-    assert _run_at(endpoint, "pub", "d.never", "x", "--delay", "1d").out.startswith("delayed ")
-    rows = [line.split("\t") for line in _run_at(endpoint, "delayed", "list").out.splitlines()]
+    assert run_at(endpoint, "pub", "d.never", "x", "--delay", "1d").out.startswith("delayed ")
+    rows = [line.split("\t") for line in run_at(endpoint, "delayed", "list").out.splitlines()]
     assert rows[0] == ["id", "due", "topic", "key", "bytes"]
     ids = [row[0] for row in rows[1:] if row[2] == "d.never"]
     assert len(ids) == 1
-    assert _run_at(endpoint, "delayed", "cancel", ids[0]).out == f"cancelled {ids[0]}\n"
-    gone = _run_at(endpoint, "delayed", "cancel", ids[0])
+    assert run_at(endpoint, "delayed", "cancel", ids[0]).out == f"cancelled {ids[0]}\n"
+    gone = run_at(endpoint, "delayed", "cancel", ids[0])
     assert (gone.code, "no delayed event" in gone.err) == (1, True)
 
 
 def test_topics_are_listed(endpoint: str) -> None:
     """Matching topics are listed with their newest revision. Truncation is reported."""
     for topic in ("l.a", "l.b", "l.c"):
-        revision = _run_at(endpoint, "pub", topic, "x", "--json").json["revision"]
-    listed = _run_at(endpoint, "topic", "list", "l.*", "--json").json
+        revision = run_at(endpoint, "pub", topic, "x", "--json").json["revision"]
+    listed = run_at(endpoint, "topic", "list", "l.*", "--json").json
     assert [row["topic"] for row in listed["topics"]] == ["l.a", "l.b", "l.c"]
     assert listed["topics"][-1]["last_revision"] == revision
-    short = _run_at(endpoint, "topic", "list", "l.*", "--limit", "2")
+    short = run_at(endpoint, "topic", "list", "l.*", "--limit", "2")
     assert [line.split("\t")[0] for line in short.out.splitlines()] == [
         "topic",
         "l.a",
@@ -107,12 +94,12 @@ def test_topics_are_listed(endpoint: str) -> None:
 )
 def test_invalid_arguments_are_usage_errors(endpoint: str, arguments: tuple[str, ...]) -> None:
     """The command exits with code 2 and sends nothing."""
-    assert _run_at(endpoint, *arguments).code == 2
+    assert run_at(endpoint, *arguments).code == 2
 
 
 def test_a_pattern_that_can_never_match_is_refused(endpoint: str) -> None:
     """Only the cluster publishes under "hooks.", so the closest valid topic is suggested."""
-    refused = _run_at(endpoint, "sub", "hooks.kv.write_commited", "--count", "1")
+    refused = run_at(endpoint, "sub", "hooks.kv.write_commited", "--count", "1")
     assert refused.code == 2
     assert "hooks.kv.write_committed" in refused.err
 

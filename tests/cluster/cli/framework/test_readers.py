@@ -9,14 +9,13 @@ import select
 import subprocess
 import sys
 import termios
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tremula.client.blocking import open_client
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.values.encoding import shorten
@@ -24,22 +23,15 @@ from tremula.values.encoding import shorten
 CLUSTER = [sys.executable, "-m", "cluster.cli"]
 
 
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a node for all tests of this file."""
-    with running_node(tmp_path_factory.mktemp("node")) as found:
-        yield found
-
-
 @pytest.mark.parametrize(
     "command",
     ["kv put k", "pub t", "job submit q n", "request send t", "request answer 1", "dlq edit g 1",
      "hook trigger hooks.system.node_started"],
 )  # fmt: skip
-def test_a_payload_above_the_limit_is_refused(address: str, command: str) -> None:
+def test_a_payload_above_the_limit_is_refused(endpoint: str, command: str) -> None:
     """The first megabyte alone would be valid JSON."""
     payload = "{}" + " " * VALUE_BYTES_MAX + "x"
-    refused = run(*command.split(), "-", "--json", "--endpoints", address, stdin=payload)
+    refused = run(*command.split(), "-", "--json", "--endpoints", endpoint, stdin=payload)
     assert refused.code == 1
     assert "limit_exceeded" in refused.out + refused.err
     assert f"larger than {VALUE_BYTES_MAX} bytes" in refused.out + refused.err
@@ -51,13 +43,13 @@ def test_a_payload_above_the_limit_is_refused(address: str, command: str) -> Non
     ids=["put", "import"],
 )
 def test_a_pause_on_a_non_blocking_pipe_is_not_end_of_file(
-    address: str, command: str, first: bytes, rest: bytes
+    endpoint: str, command: str, first: bytes, rest: bytes
 ) -> None:
     """The rest is written only when the command has drained the pipe and waits, or has exited."""
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     os.write(writing, first)
-    arguments = [*CLUSTER, *command.split(), "--endpoints", address]
+    arguments = [*CLUSTER, *command.split(), "--endpoints", endpoint]
     with subprocess.Popen(arguments, stdin=reading, stdout=subprocess.DEVNULL) as process:
         unread = array.array("i", [1])
         while process.poll() is None and (unread[0] or not os.get_blocking(reading)):
@@ -67,16 +59,16 @@ def test_a_pause_on_a_non_blocking_pipe_is_not_end_of_file(
         os.close(writing)
     os.close(reading)
     assert process.returncode == 0
-    assert run("kv", "get", "slow", "--endpoints", address).out == "ab\n"
-    run("kv", "delete", "slow", "--endpoints", address)
+    assert run("kv", "get", "slow", "--endpoints", endpoint).out == "ab\n"
+    run("kv", "delete", "slow", "--endpoints", endpoint)
 
 
-def test_job_command_output_is_never_truncated(address: str) -> None:
+def test_job_command_output_is_never_truncated(endpoint: str) -> None:
     """A result that is too large is reported in the job's log with its real size."""
-    arguments = [*CLUSTER, "job", "work", "--endpoints", address, "echo", "--", "sh", "-c"]
+    arguments = [*CLUSTER, "job", "work", "--endpoints", endpoint, "echo", "--", "sh", "-c"]
     arguments.append('cat; [ "$TREMULA_JOB_NAME" != large ] || head -c 1048576 /dev/zero')
     worker = subprocess.Popen(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    with worker, open_client(address) as client:
+    with worker, open_client(endpoint) as client:
         try:
             large = client.submit("echo", "large", b"[1]")
             assert large.wait(timeout="60s") is None
@@ -86,7 +78,7 @@ def test_job_command_output_is_never_truncated(address: str) -> None:
                 "price": 10.5
             }
             binary = client.submit("echo", "binary", b"\xff\x00\xfe")
-            wait = ["job", "wait", "echo", str(binary.id), "--endpoints", address]
+            wait = ["job", "wait", "echo", str(binary.id), "--endpoints", endpoint]
             assert CliRunner().invoke(app, wait).stdout_bytes == b"\xff\x00\xfe"
         finally:
             worker.terminate()

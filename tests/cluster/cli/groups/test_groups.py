@@ -7,24 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 
 from cluster.cli.groups.commands import COLUMNS
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import CommandResult, run
 
 BOUND_S = 60.0
 Command = Callable[..., CommandResult]
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a node for all tests of this file."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running_node(folder) as address:
-        yield address
 
 
 @pytest.fixture

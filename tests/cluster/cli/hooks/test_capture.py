@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import run_at, running_node
 
 SEED = '[[hooks.capture]]\nprefix = "seeded/"\nmode = "none"\n'
 
@@ -16,10 +16,6 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a single node whose configuration has a capture rule."""
     with running_node(tmp_path_factory.mktemp("node"), SEED) as address:
         yield address
-
-
-def run_at(endpoint: str, *arguments: str) -> CommandResult:
-    return run(*arguments, "--endpoints", endpoint)
 
 
 def test_rules_are_set_listed_and_deleted(endpoint: str) -> None:

@@ -16,7 +16,7 @@ from cluster.cli.maintenance.doctor import _show
 from cluster.core.system.findings import Finding
 from cluster.features.support.diagnosis import handler_findings
 from tests.cluster.cli.trimmed import wait_until_trimmed
-from tests.harness.cli_node import CommandResult, allow_slow_responses, run, running_node
+from tests.harness.cli_node import CommandResult, allow_slow_responses, run, run_at, running_node
 from tremula.client import blocking
 from tremula.client.connection.connector import Endpoint
 from tremula.errors import Malformed, Rejected, Timeout, UnknownRequest
@@ -66,12 +66,8 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield address
 
 
-def _run_at(endpoint: str, *arguments: str) -> CommandResult:
-    return run(*arguments, "--endpoints", endpoint)
-
-
 def _put(endpoint: str, key: str) -> int:
-    return int(_run_at(endpoint, "kv", "put", key, "x", "--json").json["revision"])
+    return int(run_at(endpoint, "kv", "put", key, "x", "--json").json["revision"])
 
 
 @pytest.mark.parametrize(
@@ -99,135 +95,133 @@ def test_a_write_can_wait_for_its_handler(
 ) -> None:
     """Both the message and the exit code report the outcome."""
     allow_slow_responses(monkeypatch, endpoint)
-    ran = _run_at(endpoint, *arguments)
+    ran = run_at(endpoint, *arguments)
     assert (ran.code, expected_text in ran.out + ran.err) == (code, True), ran
 
 
 def test_a_committed_write_is_never_reported_as_not_applied(endpoint: str) -> None:
     """A program that retries failed writes would write it twice."""
-    ran = _run_at(endpoint, "kv", "put", "b/1", "x", "--wait-for", "audit", "--json")
+    ran = run_at(endpoint, "kv", "put", "b/1", "x", "--wait-for", "audit", "--json")
     error = json.loads(ran.err)
     assert (ran.code, error["code"], error["outcome"]) == (1, "not_handled", "happened")
 
 
 def test_an_unknown_handler_is_rejected_before_the_write(endpoint: str) -> None:
     """A typo must not leave a write behind."""
-    assert _run_at(endpoint, "kv", "put", "never", "x", "--wait-for", "adit").code == 1
-    assert _run_at(endpoint, "kv", "get", "never").code == 1
+    assert run_at(endpoint, "kv", "put", "never", "x", "--wait-for", "adit").code == 1
+    assert run_at(endpoint, "kv", "get", "never").code == 1
 
 
 def test_explain_shows_the_reason_and_the_stage(endpoint: str) -> None:
     """It prints a row per handler, the false clause, and the attempts of one handler."""
     revision = _put(endpoint, "b/2")
-    ran = _run_at(endpoint, "hook", "explain", str(revision))
+    ran = run_at(endpoint, "hook", "explain", str(revision))
     rows = {line.split("\t")[0]: line.split("\t") for line in ran.out.splitlines()}
     assert rows["audit"][1] == "no_match"
     assert rows["note_order"][-1].startswith("the topic hooks.kv.write_committed does not match")
     assert rows['event.key.startsWith("a/")'][1] == "false"
-    order = _run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--json").json["revision"]
-    _run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order")
-    explained = _run_at(
+    order = run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--json").json["revision"]
+    run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order")
+    explained = run_at(
         endpoint, "hook", "explain", str(order), "--handler", "note_order", "--json"
     ).json
     (row,) = explained["handlers"]
     assert (row["stage"], explained["nodes_answered"]) == ("dead_letter", 1)
     assert "ValueError: no such order" in row["attempts"][0]["error"]
-    waiting = _run_at(endpoint, "pub", "slow.b", "--json").json["revision"]
-    running = _run_at(
-        endpoint, "hook", "explain", str(waiting), "--handler", "stuck", "--json"
-    ).json
+    waiting = run_at(endpoint, "pub", "slow.b", "--json").json["revision"]
+    running = run_at(endpoint, "hook", "explain", str(waiting), "--handler", "stuck", "--json").json
     assert running["handlers"][0]["stage"] in ("unread", "queued", "running")
 
 
 def test_the_views_of_an_application(endpoint: str) -> None:
     """The story is in order, and says how to page back."""
     for value in ("one", "two", "three"):
-        _run_at(endpoint, "kv", "put", "a/story", value, "--wait-for", "audit")
-    ran = _run_at(endpoint, "hook", "story", "a/story", "--limit", "2")
+        run_at(endpoint, "kv", "put", "a/story", value, "--wait-for", "audit")
+    ran = run_at(endpoint, "hook", "story", "a/story", "--limit", "2")
     assert ran.out.index("a/story  two") < ran.out.index("audit: done") < ran.out.index("three")
-    older = _run_at(endpoint, "hook", "story", "a/story", *ran.err.split()[-2:], "--json").json
+    older = run_at(endpoint, "hook", "story", "a/story", *ran.err.split()[-2:], "--json").json
     assert [each["text"] for each in older["entries"]] == ["one"]
-    assert "<- event    hooks.kv." in _run_at(endpoint, "hook", "map", "--handler", "audit").out
-    assert _run_at(endpoint, "hook", "map", "--mermaid").out.startswith("flowchart LR\n")
-    assert "\ta/story\n" in _run_at(endpoint, "hook", "history", "audit").out
-    assert len(_run_at(endpoint, "hook", "activity", "audit").out.splitlines()) > 1
+    assert "<- event    hooks.kv." in run_at(endpoint, "hook", "map", "--handler", "audit").out
+    assert run_at(endpoint, "hook", "map", "--mermaid").out.startswith("flowchart LR\n")
+    assert "\ta/story\n" in run_at(endpoint, "hook", "history", "audit").out
+    assert len(run_at(endpoint, "hook", "activity", "audit").out.splitlines()) > 1
 
 
 def test_explain_accepts_event_ids_and_hypothetical_events(endpoint: str) -> None:
     """A CloudEvents ID works like a revision. One of another cluster is rejected."""
-    cluster_id = _run_at(endpoint, "status", "--json").json["nodes"][0]["cluster_id"]
+    cluster_id = run_at(endpoint, "status", "--json").json["nodes"][0]["cluster_id"]
     revision = _put(endpoint, "a/3")
-    explained = _run_at(endpoint, "hook", "explain", f"{cluster_id}-{revision}", "--json").json
+    explained = run_at(endpoint, "hook", "explain", f"{cluster_id}-{revision}", "--json").json
     assert explained["event"]["revision"] == revision
-    assert _run_at(endpoint, "hook", "explain", f"other-{revision}").code == 2
+    assert run_at(endpoint, "hook", "explain", f"other-{revision}").code == 2
     hypothetical = ("--topic", "hooks.kv.write_committed", "--key", "a/9", "--payload", "{}")
-    rows = _run_at(endpoint, "hook", "explain", *hypothetical, "--json").json["handlers"]
+    rows = run_at(endpoint, "hook", "explain", *hypothetical, "--json").json["handlers"]
     assert {row["handler"]: row["stage"] for row in rows}["audit"] == "would_run"
     assert (
         "did you mean"
-        in _run_at(endpoint, "hook", "explain", "--topic", "hooks.kv.write_commited").err
+        in run_at(endpoint, "hook", "explain", "--topic", "hooks.kv.write_commited").err
     )
-    assert _run_at(endpoint, "hook", "explain").code == 2
-    assert _run_at(endpoint, "hook", "explain", "1", "--key", "k").code == 2
+    assert run_at(endpoint, "hook", "explain").code == 2
+    assert run_at(endpoint, "hook", "explain", "1", "--key", "k").code == 2
 
 
 def test_a_handler_is_tested_on_past_events(endpoint: str, tmp_path: Path) -> None:
     """It works with the active definition, one from a file, and --run, which discards effects."""
     first, last = _put(endpoint, "a/4"), _put(endpoint, "b/4")
     span = f"{first}..{last}"
-    counts = _run_at(endpoint, "hook", "test", "audit", "--against", span, "--json").json["counts"]
+    counts = run_at(endpoint, "hook", "test", "audit", "--against", span, "--json").json["counts"]
     assert (counts["match"], counts["filter"]) == (1, 1)
-    output = _run_at(endpoint, "hook", "test", "audit", "--against", span).out
+    output = run_at(endpoint, "hook", "test", "audit", "--against", span).out
     assert f"{first}\thooks.kv.write_committed\ta/4" in output
     file = tmp_path / "new.toml"
     file.write_text(
         '[[handlers]]\nname = "fresh"\npattern = "hooks.kv.*"\ntype = "shell"\ncommand = ["cat"]\n'
     )
     fresh = ("hook", "test", "fresh", "--against", span)
-    assert _run_at(endpoint, *fresh, "--file", str(file), "--json").json["counts"]["match"] == 2
-    assert 'did you mean "fresh"' in _run_at(endpoint, "hook", "test", "frsh", "--against", "..",
+    assert run_at(endpoint, *fresh, "--file", str(file), "--json").json["counts"]["match"] == 2
+    assert 'did you mean "fresh"' in run_at(endpoint, "hook", "test", "frsh", "--against", "..",
                                          "--file", str(file)).err  # fmt: skip
-    order = _run_at(endpoint, "pub", "orders.made", "{}", "--key", "o7", "--json").json["revision"]
+    order = run_at(endpoint, "pub", "orders.made", "{}", "--key", "o7", "--json").json["revision"]
     span = f"{order}..{order}"
-    ran = _run_at(endpoint, "hook", "test", "note_order", "--against", span, "--run")
+    ran = run_at(endpoint, "hook", "test", "note_order", "--against", span, "--run")
     assert (ran.code, f"{order}: would put handled/o7" in ran.out) == (0, True)
-    assert _run_at(endpoint, "hook", "test", "audit", "--against", "7").code == 2
+    assert run_at(endpoint, "hook", "test", "audit", "--against", "7").code == 2
 
 
 def test_history_lists_failed_attempts(endpoint: str) -> None:
     """They are listed newest first, with the time, node and error."""
-    _run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order")
-    newest = _run_at(endpoint, "hook", "history", "note_order", "--json").json["attempts"][0]
+    run_at(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order")
+    newest = run_at(endpoint, "hook", "history", "note_order", "--json").json["attempts"][0]
     assert (newest["outcome"], newest["node"]) == ("error", "solo")
-    lines = _run_at(endpoint, "hook", "history", "note_order", "--limit", "1").out.splitlines()
+    lines = run_at(endpoint, "hook", "history", "note_order", "--limit", "1").out.splitlines()
     assert len(lines) == 2
     assert "ValueError: no such order" + "!" * 200 in lines[1]  # piped output is not truncated
-    _run_at(endpoint, "pub", "orders.made", "{}", "--key", "refused", "--wait-for", "note_order")
-    newest = _run_at(endpoint, "hook", "history", "note_order", "--json").json["attempts"][0]
+    run_at(endpoint, "pub", "orders.made", "{}", "--key", "refused", "--wait-for", "note_order")
+    newest = run_at(endpoint, "hook", "history", "note_order", "--json").json["attempts"][0]
     assert newest["outcome"] == "effects_refused"
     assert newest["error"].startswith("revision_mismatch")
-    line = _run_at(endpoint, "hook", "history", "note_order", "--limit", "1").out.splitlines()[1]
+    line = run_at(endpoint, "hook", "history", "note_order", "--limit", "1").out.splitlines()[1]
     assert "\teffects_refused\t" in line
 
 
 def test_a_handler_is_disabled_and_enabled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its events wait. Repeating a command is no error, and a typo gets a suggestion."""
     allow_slow_responses(monkeypatch, endpoint)
-    disabled = _run_at(endpoint, "hook", "disable", "audit", "--reason", "for a test")
+    disabled = run_at(endpoint, "hook", "disable", "audit", "--reason", "for a test")
     assert (disabled.code, disabled.out) == (0, "audit is disabled\n")
-    assert _run_at(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"
-    output = [line.split() for line in _run_at(endpoint, "hook", "info", "audit").out.splitlines()]
+    assert run_at(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"
+    output = [line.split() for line in run_at(endpoint, "hook", "info", "audit").out.splitlines()]
     assert ["timeout", "5s"] in output
     assert ["name", "audit"] not in output
-    info = _run_at(endpoint, "hook", "info", "audit", "--json").json
+    info = run_at(endpoint, "hook", "info", "audit", "--json").json
     assert (info["state"], info["disabled_reason"]) == ("disabled", "for a test")
-    waiting = _run_at(endpoint, "kv", "put", "a/5", "x", "--wait-for", "audit", "--timeout", "0.3")
+    waiting = run_at(endpoint, "kv", "put", "a/5", "x", "--wait-for", "audit", "--timeout", "0.3")
     assert (waiting.code, "it is disabled" in waiting.err) == (3, True)
-    assert 'did you mean "audit"' in _run_at(endpoint, "hook", "enable", "adit").err
-    assert _run_at(endpoint, "hook", "enable", "audit").code == 0
-    assert _run_at(endpoint, "kv", "put", "a/5", "y", "--wait-for", "audit").code == 0
-    assert _run_at(endpoint, "hook", "enable", "audit", "--from", "earliest").code == 1
-    assert "has handler" in _run_at(endpoint, "hook", "forget", "audit").err
+    assert 'did you mean "audit"' in run_at(endpoint, "hook", "enable", "adit").err
+    assert run_at(endpoint, "hook", "enable", "audit").code == 0
+    assert run_at(endpoint, "kv", "put", "a/5", "y", "--wait-for", "audit").code == 0
+    assert run_at(endpoint, "hook", "enable", "audit", "--from", "earliest").code == 1
+    assert "has handler" in run_at(endpoint, "hook", "forget", "audit").err
 
 
 def test_a_trigger_on_a_user_topic_behaves_like_pub(endpoint: str, tmp_path: Path) -> None:
@@ -298,50 +292,50 @@ def test_json_errors_have_a_code(
 
 def test_a_pause_survives_disabling_and_enabling(endpoint: str) -> None:
     """Each command undoes only its counterpart, and reports what still holds the handler."""
-    assert _run_at(endpoint, "group", "pause", "hook.stuck").code == 0
-    assert _run_at(endpoint, "hook", "disable", "stuck").code == 0
+    assert run_at(endpoint, "group", "pause", "hook.stuck").code == 0
+    assert run_at(endpoint, "hook", "disable", "stuck").code == 0
     assert _state(endpoint) == "disabled, paused"
-    output = _run_at(endpoint, "group", "describe", "hook.stuck", "--json").json
+    output = run_at(endpoint, "group", "describe", "hook.stuck", "--json").json
     assert (output["paused"], output["held"]) == (True, True)
-    enabled = _run_at(endpoint, "hook", "enable", "stuck")
+    enabled = run_at(endpoint, "hook", "enable", "stuck")
     assert "stuck is still paused" in enabled.err
     assert _state(endpoint) == "paused"
-    assert _run_at(endpoint, "hook", "disable", "stuck").code == 0
-    resumed = _run_at(endpoint, "group", "resume", "hook.stuck")
+    assert run_at(endpoint, "hook", "disable", "stuck").code == 0
+    resumed = run_at(endpoint, "group", "resume", "hook.stuck")
     assert (resumed.out, "`cluster hook enable stuck`" in resumed.err) == (
         "hook.stuck is no longer paused\n",
         True,
     )
-    assert _run_at(endpoint, "group", "resume", "hook.stuck").code == 1
+    assert run_at(endpoint, "group", "resume", "hook.stuck").code == 1
     assert _state(endpoint) == "disabled"
-    assert _run_at(endpoint, "hook", "enable", "stuck").err == ""
+    assert run_at(endpoint, "hook", "enable", "stuck").err == ""
     assert _state(endpoint) == "enabled"
 
 
 def _state(endpoint: str) -> str:
-    return str(_run_at(endpoint, "hook", "info", "stuck", "--json").json["state"])
+    return str(run_at(endpoint, "hook", "info", "stuck", "--json").json["state"])
 
 
 def test_publish_topics_is_a_cluster_setting(endpoint: str) -> None:
     """It can be set, shown and reset, and `explain` reports it."""
     try:
-        chosen = _run_at(endpoint, "hook", "settings", "--publish-topics", "hooks.cluster.*")
+        chosen = run_at(endpoint, "hook", "settings", "--publish-topics", "hooks.cluster.*")
         assert chosen.out == "publish_topics  hooks.cluster.*\n"
         revision = _put(endpoint, "a/6")
-        assert "publish_topics hides" in _run_at(endpoint, "hook", "explain", str(revision)).out
+        assert "publish_topics hides" in run_at(endpoint, "hook", "explain", str(revision)).out
     finally:
-        everything = _run_at(endpoint, "hook", "settings", "--publish-all", "--json")
+        everything = run_at(endpoint, "hook", "settings", "--publish-all", "--json")
     assert everything.json["publish_topics"] == []
-    assert _run_at(endpoint, "hook", "settings", "--publish-topics", "hooks.kvv.*").code == 2
-    assert _run_at(endpoint, "hook", "settings", "--publish-topics", "orders.>").code == 2
+    assert run_at(endpoint, "hook", "settings", "--publish-topics", "hooks.kvv.*").code == 2
+    assert run_at(endpoint, "hook", "settings", "--publish-topics", "orders.>").code == 2
 
 
 def test_a_range_is_replayed_to_a_handler(endpoint: str) -> None:
     """Each matching event is handled once more, as a new event."""
-    ran = _run_at(endpoint, "hook", "replay", "note_order", "1..", "--key", "o0", "--wait")
+    ran = run_at(endpoint, "hook", "replay", "note_order", "1..", "--key", "o0", "--wait")
     assert (ran.code, ran.out.endswith(": 1 event\n")) == (0, True)
     query = ("event", "query", "--pattern", "hooks.group.event_replayed", "--limit", "1", "--json")
-    revision = int(_run_at(endpoint, *query).json["id"].rpartition("-")[2])
+    revision = int(run_at(endpoint, *query).json["id"].rpartition("-")[2])
     host, _, port = endpoint.rpartition(":")
     with blocking.open_client([(host, int(port))]) as client:
         assert client.wait_handled("note_order", revision).is_done
@@ -352,19 +346,19 @@ def test_a_range_is_replayed_to_a_handler(endpoint: str) -> None:
 def test_a_replay_reports_events_removed_by_retention(endpoint: str) -> None:
     """A range that is gone is an error, and a partial one a warning. "earliest" gets neither."""
     revisions = [
-        _run_at(endpoint, "pub", "orders.made", "{}", "--key", f"g{number}", "--json").json[
+        run_at(endpoint, "pub", "orders.made", "{}", "--key", f"g{number}", "--json").json[
             "revision"
         ]
         for number in range(4)
     ]
     order = ("pub", "orders.made", "{}", "--key", "g4", "--wait-for", "note_order")
-    assert _run_at(endpoint, *order).code == 0
+    assert run_at(endpoint, *order).code == 0
     first, last = revisions[0], revisions[-1]
 
     def replayed(place: str) -> CommandResult:
-        return _run_at(endpoint, "hook", "replay", "note_order", place, "--wait")
+        return run_at(endpoint, "hook", "replay", "note_order", place, "--wait")
 
-    assert _run_at(endpoint, "retention", "set", "orders.>", "--max-events", "2").code == 0
+    assert run_at(endpoint, "retention", "set", "orders.>", "--max-events", "2").code == 0
     wait_until_trimmed(endpoint, "orders.>", revisions[2])
     try:
         kept = revisions[2] + 1
@@ -382,10 +376,10 @@ def test_a_replay_reports_events_removed_by_retention(endpoint: str) -> None:
             assert (whole.code, whole.out.endswith(": 1 event\n")) == (0, True)
             assert "retention" not in whole.err
         span = ("--from", str(first), "--to", str(revisions[2]))
-        same = _run_at(endpoint, "event", "replay", "hook.note_order", *span)
+        same = run_at(endpoint, "event", "replay", "hook.note_order", *span)
         assert (same.code, "the whole range is gone" in same.err) == (1, True)
     finally:
-        assert _run_at(endpoint, "retention", "delete", "orders.>").code == 0
+        assert run_at(endpoint, "retention", "delete", "orders.>").code == 0
 
 
 def test_the_catalogue_needs_no_cluster() -> None:

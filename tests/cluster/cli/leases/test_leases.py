@@ -4,23 +4,15 @@ import json
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import trio
 
 from cluster.cli.processes.health_checks import make_probes
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula.client.blocking import open_client
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 def test_lease_lifecycle(endpoint: str) -> None:

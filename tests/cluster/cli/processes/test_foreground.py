@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from cluster.cli.processes.kept_command import KeptCommand
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tests.harness.ports import free_ports
 from tests.harness.previous_release import previous_release
 from tests.harness.process_state import is_alive
@@ -48,13 +48,6 @@ print("ready", flush=True)
 while (number := signal.sigwait(numbers)) != signal.SIGWINCH:
     print(number.name, flush=True)
 """
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 @pytest.fixture(autouse=True)

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import run, run_at, running_node
 from tests.harness.waiting import until_sync
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
-def _run_at(endpoint: str, *arguments: str) -> CommandResult:
-    return run(*arguments, "--endpoints", endpoint)
 
 
 def test_a_configured_schedule_follows_its_file(tmp_path: Path) -> None:
@@ -28,14 +16,14 @@ def test_a_configured_schedule_follows_its_file(tmp_path: Path) -> None:
     entry = '[[hooks.schedules]]\nname = "{}"\nwhen = "{}"\npublish = "ticks.now"\n'
     listed = "schedule", "list", "--json"
     with running_node(tmp_path, entry.format("tick", "1s") + entry.format("tock", "1h")) as address:
-        _run_at(address, "sub", "ticks.>", "--from", "earliest", "--count", "1")
-        details = _run_at(address, "schedule", "show", "tick").out
+        run_at(address, "sub", "ticks.>", "--from", "earliest", "--count", "1")
+        details = run_at(address, "schedule", "show", "tick").out
         assert "configured on   solo" in details
-        refused = _run_at(address, "schedule", "remove", "tick")
+        refused = run_at(address, "schedule", "remove", "tick")
         assert (refused.code, "change it there" in refused.err) == (1, True)
     with running_node(tmp_path, entry.format("tock", "2h")) as address:
-        until_sync(lambda: len(_run_at(address, *listed).json["schedules"]) == 1)
-        (tock,) = _run_at(address, *listed).json["schedules"]
+        until_sync(lambda: len(run_at(address, *listed).json["schedules"]) == 1)
+        (tock,) = run_at(address, *listed).json["schedules"]
         assert tock["name"] == "tock"
 
 
@@ -48,43 +36,43 @@ def test_a_crontab_becomes_schedules_and_handlers(endpoint: str, tmp_path: Path)
     command = "schedule", "import", str(crontab), "--zone", "Europe/Riga"
     offline = run(*command, "--dry-run", environment={"XDG_STATE_HOME": str(tmp_path)})
     assert (offline.code, "would be made" in offline.out) == (1, True)
-    imported = _run_at(endpoint, *command, "--handlers", str(handlers), "--json").json["lines"]
+    imported = run_at(endpoint, *command, "--handlers", str(handlers), "--json").json["lines"]
     assert [line["result"].partition(": expected")[0] for line in imported] == [
         "PATH: for the commands below", "made", "made", 'left out: cron: "61 * * * *": bad minute',
     ]  # fmt: skip
     validated = run("hook", "validate", str(handlers))
     assert "2 handlers: cron.backup, cron.tidy" in validated.out
-    assert _run_at(endpoint, *command, "--handlers", str(handlers)).code == 1, (
+    assert run_at(endpoint, *command, "--handlers", str(handlers)).code == 1, (
         "it may have been edited"
     )
     crontab.write_text("0 3 * * * /opt/backup.sh")
-    again = _run_at(endpoint, *command)
+    again = run_at(endpoint, *command)
     assert ("changed" in again.out, "not in this file: cron.tidy" in again.err) == (True, True)
-    _run_at(endpoint, "schedule", "add", "cron.backup", "1h", "--put", "k")
-    assert "another schedule has this name" in _run_at(endpoint, *command).out
+    run_at(endpoint, "schedule", "add", "cron.backup", "1h", "--put", "k")
+    assert "another schedule has this name" in run_at(endpoint, *command).out
     for name in ("cron.backup", "cron.tidy"):
-        _run_at(endpoint, "schedule", "remove", name)
+        run_at(endpoint, "schedule", "remove", name)
 
 
 def test_a_schedule_fires_by_itself(endpoint: str) -> None:
     """Its event identifies the firing."""
-    added = _run_at(
+    added = run_at(
         endpoint, "schedule", "add", "tick", "1s", "--publish", "ticks.now", "--times", "2"
     )
     assert added.out.splitlines()[0] == "added: tick"
-    _run_at(endpoint, "sub", "ticks.>", "--from", "earliest", "--count", "2")
-    (details,) = _run_at(endpoint, "schedule", "list", "--json").json["schedules"]
+    run_at(endpoint, "sub", "ticks.>", "--from", "earliest", "--count", "2")
+    (details,) = run_at(endpoint, "schedule", "list", "--json").json["schedules"]
     assert (details["name"], details["fired"], details["slot_ms"]) == ("tick", 2, None)
-    again = _run_at(
+    again = run_at(
         endpoint, "schedule", "add", "tick", "1s", "--publish", "ticks.now", "--times", "2"
     )
     assert again.out.splitlines()[0] == "unchanged: tick"
-    assert _run_at(endpoint, "schedule", "list", "--json").json["schedules"] == [details]
-    _run_at(endpoint, "schedule", "remove", "tick")
+    assert run_at(endpoint, "schedule", "list", "--json").json["schedules"] == [details]
+    run_at(endpoint, "schedule", "remove", "tick")
     # With a short interval, the first time could pass before it is listed.
-    added = _run_at(endpoint, "schedule", "add", "tock", "1h", "--put", "tock", "--times", "2")
+    added = run_at(endpoint, "schedule", "add", "tock", "1h", "--put", "tock", "--times", "2")
     assert len(added.out.splitlines()) == 4, "a title and two times"
-    _run_at(endpoint, "schedule", "remove", "tock")
+    run_at(endpoint, "schedule", "remove", "tock")
 
 
 def test_a_single_time_can_be_added_again_after_it_fired(endpoint: str) -> None:
@@ -94,32 +82,30 @@ def test_a_single_time_can_be_added_again_after_it_fired(endpoint: str) -> None:
     def is_added() -> bool:  # retried, because the time may pass before the request arrives
         when = (datetime.now(UTC) + timedelta(seconds=1)).isoformat()
         add[:] = "schedule", "add", "once", when, "--put", "once"
-        return _run_at(endpoint, *add).code == 0
+        return run_at(endpoint, *add).code == 0
 
     until_sync(is_added)
-    until_sync(lambda: _run_at(endpoint, "kv", "get", "once").code == 0)
-    assert _run_at(endpoint, *add).out.startswith("unchanged: once")
-    _run_at(endpoint, "schedule", "remove", "once")
+    until_sync(lambda: run_at(endpoint, "kv", "get", "once").code == 0)
+    assert run_at(endpoint, *add).out.startswith("unchanged: once")
+    run_at(endpoint, "schedule", "remove", "once")
 
 
 def test_schedule_lifecycle(endpoint: str) -> None:
     """A schedule can be added, shown, run, backfilled, paused, resumed, changed and removed."""
     add = ("schedule", "add", "nightly", "30 2 * * *", "--zone", "America/New_York")
-    added = _run_at(endpoint, *add, "--put", "due", "--payload", "yes")
+    added = run_at(endpoint, *add, "--put", "due", "--payload", "yes")
     assert (added.code, len(added.out.splitlines())) == (0, 7)
-    assert _run_at(endpoint, "schedule", "run", "nightly").out == "done: nightly\n"
-    assert _run_at(endpoint, "kv", "get", "due").out == "yes\n"
-    backfilled = _run_at(
-        endpoint, "schedule", "backfill", "nightly", "--from", "72h", "--json"
-    ).json
+    assert run_at(endpoint, "schedule", "run", "nightly").out == "done: nightly\n"
+    assert run_at(endpoint, "kv", "get", "due").out == "yes\n"
+    backfilled = run_at(endpoint, "schedule", "backfill", "nightly", "--from", "72h", "--json").json
     assert backfilled["done"] == 3
-    assert _run_at(endpoint, "schedule", "pause", "nightly").out == "paused: nightly\n"
-    assert _run_at(endpoint, "schedule", "next", "nightly", "--json").json["next_ms"] == []
-    assert _run_at(endpoint, "schedule", "resume", "nightly").out == "resumed: nightly\n"
-    assert len(_run_at(endpoint, "schedule", "next", "nightly", "--json").json["next_ms"]) == 5
-    assert _run_at(endpoint, *add, "--put", "due").out.startswith("changed: nightly")
-    assert "runs as         anonymous" in _run_at(endpoint, "schedule", "show", "nightly").out
-    assert _run_at(endpoint, "schedule", "remove", "nightly").out == "removed: nightly\n"
+    assert run_at(endpoint, "schedule", "pause", "nightly").out == "paused: nightly\n"
+    assert run_at(endpoint, "schedule", "next", "nightly", "--json").json["next_ms"] == []
+    assert run_at(endpoint, "schedule", "resume", "nightly").out == "resumed: nightly\n"
+    assert len(run_at(endpoint, "schedule", "next", "nightly", "--json").json["next_ms"]) == 5
+    assert run_at(endpoint, *add, "--put", "due").out.startswith("changed: nightly")
+    assert "runs as         anonymous" in run_at(endpoint, "schedule", "show", "nightly").out
+    assert run_at(endpoint, "schedule", "remove", "nightly").out == "removed: nightly\n"
 
 
 @pytest.mark.parametrize(
@@ -138,7 +124,7 @@ def test_a_schedule_that_never_fires_is_rejected(
     endpoint: str, arguments: list[str], expected_text: str
 ) -> None:
     """Nothing is stored."""
-    refused = _run_at(endpoint, "schedule", "add", "never", *arguments)
+    refused = run_at(endpoint, "schedule", "add", "never", *arguments)
     assert refused.code != 0
     assert expected_text in refused.err
-    assert "never" not in _run_at(endpoint, "schedule", "list").out
+    assert "never" not in run_at(endpoint, "schedule", "list").out

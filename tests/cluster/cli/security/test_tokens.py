@@ -2,30 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from cluster.core.machine.access.secrets import parse_token
-from tests.harness.cli_node import CommandResult, run, running_node
+from tests.harness.cli_node import CommandResult, run, run_at
 from tremula.client import ClientOptions, blocking
 from tremula.errors import Malformed
 
 
-@pytest.fixture
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
-def _run_at(endpoint: str, *arguments: str) -> CommandResult:
-    return run(*arguments, "--endpoints", endpoint)
-
-
 def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
     """A script can capture it. Notes go to standard error."""
-    made = _run_at(endpoint, "token", "create", "ci", "--grant", "keys.read:app")
+    made = run_at(endpoint, "token", "create", "ci", "--grant", "keys.read:app")
     assert made.code == 0, made.err
     assert parse_token(made.out.removesuffix("\n")) is not None
     assert "cannot be shown again" in made.err
@@ -35,8 +22,8 @@ def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
 
 def test_a_token_for_one_schedule(endpoint: str) -> None:
     """It sees the schedule without the nodes' details, and learns how to get a missing grant."""
-    assert _run_at(endpoint, "schedule", "add", "nightly", "@daily", "--publish", "due").code == 0
-    token = _run_at(endpoint, "token", "create", "web", "--grant", "schedules.read:nightly").out
+    assert run_at(endpoint, "schedule", "add", "nightly", "@daily", "--publish", "due").code == 0
+    token = run_at(endpoint, "token", "create", "web", "--grant", "schedules.read:nightly").out
     environment = {"TREMULA_TOKEN": token.strip()}
     shown = run("schedule", "show", "nightly", "-e", endpoint, environment=environment)
     assert "time-zone data  -\n" in shown.out
@@ -47,9 +34,7 @@ def test_a_token_for_one_schedule(endpoint: str) -> None:
 
 def test_the_life_of_a_token(endpoint: str) -> None:
     """An administrator creates, shows, changes, rotates and revokes it."""
-    admin = _run_at(
-        endpoint, "token", "create", "anna", "--role", "admin", "--expires", "never"
-    ).out
+    admin = run_at(endpoint, "token", "create", "anna", "--role", "admin", "--expires", "never").out
 
     def ask(*arguments: str) -> CommandResult:
         ran = run(*arguments, "-e", endpoint, environment={"TREMULA_TOKEN": admin.strip()})
@@ -120,15 +105,15 @@ def test_invalid_arguments_are_reported(
     endpoint: str, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     """The error has a suggestion, and nothing is created."""
-    refused = _run_at(endpoint, *arguments)
+    refused = run_at(endpoint, *arguments)
     assert refused.code != 0
     assert expected_text in " ".join(refused.err.split())
-    assert _run_at(endpoint, "token", "list", "--json").json["tokens"] == []
+    assert run_at(endpoint, "token", "list", "--json").json["tokens"] == []
 
 
 def test_a_certificate_gets_rights_of_its_own(endpoint: str) -> None:
     """There is no secret to print."""
-    made = _run_at(endpoint, "token", "create", "web", "--role", "reader", "--for-certificate")
+    made = run_at(endpoint, "token", "create", "web", "--role", "reader", "--for-certificate")
     assert made.code == 0
     assert made.out == ""
     assert "the certificate web now has exactly these permissions" in made.err

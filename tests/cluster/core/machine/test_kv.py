@@ -8,6 +8,7 @@ import pytest
 
 from cluster.core.machine import kv
 from tests.harness.entries import Driver
+from tests.rejections import rejection_code
 from tremula.limits.keys import (
     BATCH_OPERATIONS_MAX,
     HEADERS_MAX,
@@ -17,13 +18,6 @@ from tremula.limits.keys import (
     VALUE_BYTES_MAX,
 )
 from tremula.protocol import prefix_range
-from tremula.values.rejection import Rejection
-
-
-def code(result: Any) -> str:
-    """Assert that the result is a rejection, and return its code."""
-    assert isinstance(result, Rejection), result
-    return result.code
 
 
 def assert_rejected(driver: Driver, name: str, *args: Any) -> str:
@@ -33,7 +27,7 @@ def assert_rejected(driver: Driver, name: str, *args: Any) -> str:
     result = driver.do(name, *args)
     assert driver.rows() == before
     assert driver.machine.revision == revision
-    return code(result)
+    return rejection_code(result)
 
 
 def test_a_put_creates_and_updates() -> None:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from cluster.core.machine import operations, sessions, state
 from cluster.core.machine.sessions import NEW, Sessions
 from tests.harness.entries import Driver, put
+from tests.rejections import code
 from tremula.limits.keys import (
     SESSION_BYTES_MAX,
     SESSION_GAPS_MAX,
@@ -25,11 +26,6 @@ from tremula.values.rejection import Rejection
 
 EXPIRED = "session_expired"
 LIFETIME_MS = SESSION_IDLE_MS + SESSION_TOUCH_MS
-
-
-def code(result: Any) -> str | None:
-    """Return the code of a rejection, or None for any other result."""
-    return result.code if isinstance(result, Rejection) else None
 
 
 def test_a_retry_returns_the_same_result_and_applies_nothing() -> None:

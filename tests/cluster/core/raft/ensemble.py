@@ -262,10 +262,10 @@ def hold(nodes: Ensemble, kind: str) -> Callable[[Sent], Message]:
 
 
 def ensemble_with_leader(
-    voters: str = "abc", learners: str = "", bounds: Bounds | None = None
+    voters: str = "abc", learners: str = "", bounds: Bounds | None = None, outsiders: str = ""
 ) -> Ensemble:
     """Return an idle cluster in which `a` is the leader and all followers are up to date."""
-    nodes = Ensemble(voters, learners, bounds=bounds)
+    nodes = Ensemble(voters, learners, outsiders, bounds=bounds)
     nodes.elect("a")
     nodes.advance(TIMING.heartbeat)
     nodes.traffic.clear()

@@ -5,16 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cluster.core.raft.core import CATCH_UP_ENTRIES_MAX
-from tests.cluster.core.raft.ensemble import TIMING, Ensemble, hold
+from tests.cluster.core.raft.ensemble import TIMING, Ensemble, ensemble_with_leader, hold
 from tremula.errors import LeaderChanged, NoLeader, NotLeader, Rejected
-
-
-def ensemble_with_leader(voters: str = "abc", learners: str = "", outsiders: str = "") -> Ensemble:
-    nodes = Ensemble(voters, learners, outsiders)
-    nodes.elect("a")
-    nodes.advance(TIMING.heartbeat)
-    nodes.traffic.clear()
-    return nodes
 
 
 def reason(responses: list[object]) -> str:

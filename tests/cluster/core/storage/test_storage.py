@@ -26,6 +26,7 @@ from cluster.core.storage import storage
 from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.storage import Storage
 from tests.harness.entries import dump, put
+from tests.harness.faults.file_size import file_size_limit
 from tremula.errors import Overloaded
 
 INITIAL_MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "voter"]]
@@ -107,17 +108,6 @@ def send(source: SnapshotSource, to: MemberStorage) -> None:
         sink.write(source.read(offset, CHUNK))
     sink.seal()
     sink.install()
-
-
-@contextmanager
-def full_disk() -> Iterator[None]:
-    """Prevent this process from growing any file beyond a few pages."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (8192, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 @contextmanager
@@ -342,7 +332,7 @@ async def test_a_node_survives_a_full_disk_during_a_snapshot(
     home.write(*(f"key-{number}" for number in range(200)))
     assert await home.storage.checkpoint() is not None
     before = home.files()
-    with full_disk():
+    with file_size_limit(8192):
         assert await snapshot_of(home) is None
     assert home.files() == before
     source = await snapshot_of(home)
@@ -375,7 +365,7 @@ def test_failing_to_store_an_incoming_snapshot_stops_the_node(
     """The error names the file that could not be written."""
     home = homes(tmp_path / "a")
     sink = home.storage.receive_snapshot()
-    with full_disk(), pytest.raises(StorageFailed, match="incoming"):
+    with file_size_limit(8192), pytest.raises(StorageFailed, match="incoming"):
         sink.write(bytes(1 << 20))
     sink.discard()
     home.directory.incoming_path.mkdir()

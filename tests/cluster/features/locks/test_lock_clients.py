@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from pathlib import Path
@@ -11,7 +10,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tremula import testing
 from tremula.client import Client, blocking
@@ -23,13 +22,6 @@ from tremula.errors import LockLost, LockTimeout, Rejected, Vetoed
 def stored(cluster: Cluster, table: str = "lock_contenders") -> int:
     """Count the rows of a table."""
     return int(cluster.node.machine.connection.execute(f"SELECT count(*) FROM {table}").get)
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a node for the tests that need threads."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 @pytest.mark.idle_clock

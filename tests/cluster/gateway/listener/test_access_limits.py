@@ -20,7 +20,7 @@ from cluster.cli.console.outcome import Exit
 from cluster.core.net.network import HANDSHAKE_TIMEOUT_S
 from cluster.core.security.certs import create_ca, issue
 from cluster.gateway.requests.route_call import PREFIX
-from tests.harness.cli_node import run, running_node
+from tests.harness.cli_node import run
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import until_sync
@@ -35,18 +35,11 @@ LIMITS = {
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node and yield its client endpoint."""
-    with running_node(tmp_path_factory.mktemp("node")) as endpoint:
-        yield endpoint
-
-
-@pytest.fixture(scope="module")
-def small(node: str) -> Iterator[int]:
+def small(endpoint: str) -> Iterator[int]:
     """Yield the port of a gateway with small limits and one allowed CORS origin."""
     (port,) = free_port_numbers(1)
     options = [word for name, value in LIMITS.items() for word in ("--limit", f"{name}={value}")]
-    with gateway_process(node, f"127.0.0.1:{port}", "--cors-origin", SITE, *options):
+    with gateway_process(endpoint, f"127.0.0.1:{port}", "--cors-origin", SITE, *options):
         yield port
 
 
@@ -85,10 +78,10 @@ def test_invalid_options_are_refused_before_listening(options: tuple[str, ...], 
 
 
 @pytest.mark.slow
-def test_a_public_gateway_always_requires_a_token(node: str) -> None:
+def test_a_public_gateway_always_requires_a_token(endpoint: str) -> None:
     """Pages and probes need no token. Host names must be configured, but IP addresses need not."""
     (port,) = free_port_numbers(1)
-    with gateway_process(node, f"0.0.0.0:{port}", "--insecure", "--host", "api.example"):
+    with gateway_process(endpoint, f"0.0.0.0:{port}", "--insecure", "--host", "api.example"):
         refused = send_request(port, f"{PREFIX}/kv/a")
         assert (refused.status, refused.headers["WWW-Authenticate"]) == (401, "Bearer")
         assert send_request(port, f"{PREFIX}/kv/a", "PUT", b"1").status == 401
@@ -100,14 +93,14 @@ def test_a_public_gateway_always_requires_a_token(node: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_gateway_serves_tls_with_its_own_certificate(node: str, tmp_path: Path) -> None:
+def test_the_gateway_serves_tls_with_its_own_certificate(endpoint: str, tmp_path: Path) -> None:
     """Callers need no certificate, and one that never starts the handshake is disconnected."""
     now = datetime.now(UTC)
     create_ca(tmp_path, "test", now)
     issue(tmp_path, "web", kind=HolderKind.NODE, hosts=("localhost",), days=1, now=now)
     (port,) = free_port_numbers(1)
     files = ("--tls-certificate", str(tmp_path / "web.crt"), "--tls-key", str(tmp_path / "web.key"))
-    with gateway_process(node, f"0.0.0.0:{port}", *files):
+    with gateway_process(endpoint, f"0.0.0.0:{port}", *files):
         silent = socket.create_connection(("localhost", port), 2 * HANDSHAKE_TIMEOUT_S)
         context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -120,7 +113,7 @@ def test_the_gateway_serves_tls_with_its_own_certificate(node: str, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_renewed_certificate_is_reloaded(node: str, tmp_path: Path) -> None:
+def test_a_renewed_certificate_is_reloaded(endpoint: str, tmp_path: Path) -> None:
     """New connections get the renewed certificate and old ones stay open.
 
     A half-replaced pair of files changes nothing.
@@ -142,7 +135,10 @@ def test_a_renewed_certificate_is_reloaded(node: str, tmp_path: Path) -> None:
 
     files = ("--tls-certificate", str(tmp_path / "web.crt"), "--tls-key", str(tmp_path / "web.key"))
     log = tmp_path / "log"
-    with log.open("wb") as stderr, gateway_process(node, f"0.0.0.0:{port}", *files, stderr=stderr):
+    with (
+        log.open("wb") as stderr,
+        gateway_process(endpoint, f"0.0.0.0:{port}", *files, stderr=stderr),
+    ):
         first = served_subject()
         stays = HTTPSConnection("localhost", port, timeout=TIMEOUT_S, context=context)
         stays.request("GET", "/readyz")
@@ -233,11 +229,11 @@ def test_connections_are_limited_per_address(small: int) -> None:
 
 
 @pytest.mark.parametrize(("proxy", "statuses"), [("127.0.0.0/8", {401}), ("10.0.0.1", {401, 429})])
-def test_only_configured_proxies_are_trusted(node: str, proxy: str, statuses: set[int]) -> None:
+def test_only_configured_proxies_are_trusted(endpoint: str, proxy: str, statuses: set[int]) -> None:
     """Otherwise any caller could spoof its address with X-Forwarded-For."""
     (port,) = free_port_numbers(1)
     limit = ("--limit", "requests_per_s_max=2")
-    with gateway_process(node, f"127.0.0.1:{port}", "--trusted-proxy", proxy, *limit):
+    with gateway_process(endpoint, f"127.0.0.1:{port}", "--trusted-proxy", proxy, *limit):
         responses = [
             send_request(port, f"{PREFIX}/status", X_Forwarded_For=f"10.9.9.{n}") for n in range(9)
         ]
@@ -245,10 +241,10 @@ def test_only_configured_proxies_are_trusted(node: str, proxy: str, statuses: se
 
 
 @pytest.mark.slow
-def test_stopping_closes_websockets_with_service_restart(node: str) -> None:
+def test_stopping_closes_websockets_with_service_restart(endpoint: str) -> None:
     """Close code 1012 tells browsers to reconnect."""
     (port,) = free_port_numbers(1)
-    with gateway_process(node, f"127.0.0.1:{port}") as process:
+    with gateway_process(endpoint, f"127.0.0.1:{port}") as process:
         with connect(f"ws://127.0.0.1:{port}{PREFIX}/events/stream") as page:
             page.send(json.dumps({"subscribe": {"id": 1}}))
             assert json.loads(page.recv(TIMEOUT_S)) == {
@@ -263,11 +259,11 @@ def test_stopping_closes_websockets_with_service_restart(node: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_request_that_outlasts_the_shutdown_has_an_unknown_outcome(node: str) -> None:
+def test_a_request_that_outlasts_the_shutdown_has_an_unknown_outcome(endpoint: str) -> None:
     """It gets 504 as a problem, not the 500 that stands for a bug."""
     (port,) = free_port_numbers(1)
     with (
-        gateway_process(node, f"127.0.0.1:{port}") as process,
+        gateway_process(endpoint, f"127.0.0.1:{port}") as process,
         socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as caller,
     ):
         headers = "Host: 127.0.0.1\r\nContent-Length: 1\r\nExpect: 100-continue"

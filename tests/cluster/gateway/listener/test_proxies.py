@@ -25,7 +25,7 @@ from cluster.gateway.requests.route_call import PREFIX
 from tests.harness.cli_node import run, running_node
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.paths import ROOT
-from tests.harness.ports import free_port_numbers
+from tests.harness.ports import free_port_numbers, is_listening
 from tests.harness.waiting import until_sync
 from tremula.limits.keys import VALUE_BYTES_MAX
 from tremula.net.identity import HolderKind
@@ -75,17 +75,11 @@ def running_proxy(name: str, program: str, at: Path, gateway: int) -> Iterator[i
         subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process,
     ):
         try:
-            until_sync(lambda: listens(port) or process.poll() is not None, errors.read_text)
+            until_sync(lambda: is_listening(port) or process.poll() is not None, errors.read_text)
             assert process.poll() is None, errors.read_text()
             yield port
         finally:
             process.terminate()
-
-
-def listens(port: int) -> bool:
-    """Return whether the port accepts connections."""
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 class ProxyClient:

@@ -36,16 +36,9 @@ EVENT = Event(7, "live", None, (b"x", None, None), None, None, None, 0, None, 0,
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a single node and yield its client endpoint."""
-    with running_node(tmp_path_factory.mktemp("node")) as endpoint:
-        yield endpoint
-
-
-@pytest.fixture(scope="module")
-def client(node: str) -> Iterator[Client]:
+def client(endpoint: str) -> Iterator[Client]:
     """Open a native client, which can publish while the gateway is stopped."""
-    with open_client(node) as client:
+    with open_client(endpoint) as client:
         yield client
 
 
@@ -59,7 +52,7 @@ def write(client: Client, topic: str, payload: bytes, count: int) -> range:
     return range(first, first + count)
 
 
-def check_nothing_is_lost(node: str, client: Client, kind: str, mistake: str | None) -> None:
+def check_nothing_is_lost(endpoint: str, client: Client, kind: str, mistake: str | None) -> None:
     """Check that a reader sees each event once, despite repeated disconnects and a gateway
     restart."""
     before, rng = newest(client), random.Random(7)
@@ -74,13 +67,13 @@ def check_nothing_is_lost(node: str, client: Client, kind: str, mistake: str | N
     program = ("tests.cluster.gateway.routes.planted", mistake) if mistake else ("cluster.cli",)
     reader, writer = Reader(kind, port, before, topic), threading.Thread(target=work)
     with ExitStack() as stack:
-        gateway = gateway_process(node, f"127.0.0.1:{port}", program=program)
+        gateway = gateway_process(endpoint, f"127.0.0.1:{port}", program=program)
         stack.enter_context(gateway)
         writer.start()
         for _ in range(10):
             reader.read(rng.randrange(1, 40))
         stack.pop_all().close()
-        gateway = gateway_process(node, f"127.0.0.1:{port}", program=program)
+        gateway = gateway_process(endpoint, f"127.0.0.1:{port}", program=program)
         stack.enter_context(gateway)
         writer.join()
         while reader.position < written[-1]:
@@ -90,28 +83,28 @@ def check_nothing_is_lost(node: str, client: Client, kind: str, mistake: str | N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_nothing_is_lost(node: str, client: Client, kind: str) -> None:
+def test_nothing_is_lost(endpoint: str, client: Client, kind: str) -> None:
     """Events survive many reconnects and a restart of the gateway."""
-    check_nothing_is_lost(node, client, kind, None)
+    check_nothing_is_lost(endpoint, client, kind, None)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mistake", PLANTED_BUGS)
-def test_a_lost_event_would_be_noticed(node: str, client: Client, mistake: str) -> None:
+def test_a_lost_event_would_be_noticed(endpoint: str, client: Client, mistake: str) -> None:
     """The check above fails against a gateway with a planted bug."""
     with pytest.raises(AssertionError, match="not each event once"):
-        check_nothing_is_lost(node, client, "sse", mistake)
+        check_nothing_is_lost(endpoint, client, "sse", mistake)
 
 
 @pytest.mark.slow
-def test_a_stalled_reader_lags_and_uses_little_memory(node: str, client: Client) -> None:
+def test_a_stalled_reader_lags_and_uses_little_memory(endpoint: str, client: Client) -> None:
     """A stalled reader gets everything later.
 
     Meanwhile the gateway buffers only a few events for it, and other readers are not delayed.
     """
     before = newest(client)
     (port,) = free_port_numbers(1)
-    with gateway_process(node, f"127.0.0.1:{port}") as process:
+    with gateway_process(endpoint, f"127.0.0.1:{port}") as process:
         written = [*write(client, "large", LARGE, 1)]
         Reader("sse", port, before, "large").read(1)
         idle_bytes = resident_bytes(process.pid)

@@ -19,7 +19,6 @@ from types import FrameType
 import pytest
 import uvloop
 
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula import Client, ClientOptions, Closed, Unreachable, open_asyncio_client, open_client
 from tremula.client.blocking import BlockingLease
@@ -100,13 +99,6 @@ with tremula.open_client(sys.argv[1]) as client:
     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     next(client.subscribe("descriptors", revision))
 """
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run one node for all tests in this file."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 @pytest.fixture

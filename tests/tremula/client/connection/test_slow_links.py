@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 import trio
 
-from tests.harness.cli_node import running_node
 from tests.harness.job_workers import open_relay
 from tests.harness.waiting import TIMEOUT_S, until
 from tremula import ClientOptions, open_client, open_trio_client
@@ -17,13 +15,6 @@ from tremula.net.address import parse_address
 pytestmark = pytest.mark.slow
 
 PATIENT = ClientOptions(timeout=f"{TIMEOUT_S:.0f}s")
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run one node for all tests in this file."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 async def test_a_backlog_does_not_cost_a_lease(endpoint: str) -> None:

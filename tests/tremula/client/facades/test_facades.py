@@ -9,14 +9,11 @@ import subprocess
 import sys
 import threading
 import warnings
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 import tremula
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client import Client, blocking
 from tremula.client import asyncio as in_asyncio
@@ -47,15 +44,6 @@ NOT_OFFERED = {
     "is_connected", "isolates_suspects", "resize", "take_nowait", "is_suspect", "report_nowait",
     "settle_nowait", "flush", "output", "define",
 }  # fmt: skip
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    """Run a node for all tests of this file."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running_node(folder) as address:
-        host, _, port = address.rpartition(":")
-        yield host, int(port)
 
 
 @pytest.mark.parametrize(
@@ -111,18 +99,18 @@ def test_a_delivery_has_all_settlement_methods(facade: type) -> None:
         assert hasattr(Delivery, name)
 
 
-def test_a_blocking_consumer_has_a_problem_attribute(endpoint: Endpoint) -> None:
+def test_a_blocking_consumer_has_a_problem_attribute(host_and_port: Endpoint) -> None:
     """The guide refers to it for acks that cannot be committed."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         group = client.group("healthy")
         group.create("healthy.>")
         with group.consume() as consumer:
             assert consumer.problem is None
 
 
-def test_blocking_reads_and_writes(endpoint: Endpoint) -> None:
+def test_blocking_reads_and_writes(host_and_port: Endpoint) -> None:
     """Results and errors match those of the trio client."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         revision = client.put("b/1", b"v")
         entry = client.get("b/1")
         assert entry is not None
@@ -141,9 +129,9 @@ def test_blocking_reads_and_writes(endpoint: Endpoint) -> None:
         client.get("b/1")
 
 
-def test_a_blocking_lease_belongs_to_its_client_and_process(endpoint: Endpoint) -> None:
+def test_a_blocking_lease_belongs_to_its_client_and_process(host_and_port: Endpoint) -> None:
     """A forked child that leaves the block does not revoke it, but closing the client does."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         lease = client.lease("1h").__enter__()
         client.batch([put("lease/1", "v", lease=lease)])
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # threads
@@ -157,15 +145,15 @@ def test_a_blocking_lease_belongs_to_its_client_and_process(endpoint: Endpoint) 
         assert os.waitpid(child, 0)[1] == 0
         assert client.leases.info(lease)["keys"] == ["lease/1"]
         lease.check()
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         assert (lease.lost, client.get("lease/1")) == (True, None)
 
 
-def test_an_asyncio_lease_reports_its_loss(endpoint: Endpoint) -> None:
+def test_an_asyncio_lease_reports_its_loss(host_and_port: Endpoint) -> None:
     """`wait_lost` returns, and the block ends with an error."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([endpoint]) as client, client.lease("1s") as lease:
+        async with in_asyncio.open_client([host_and_port]) as client, client.lease("1s") as lease:
             with suppress(Rejected):  # on a busy machine it may have expired
                 await client.leases.revoke(lease)
             await lease.wait_lost()
@@ -174,19 +162,21 @@ def test_an_asyncio_lease_reports_its_loss(endpoint: Endpoint) -> None:
         asyncio.run(main())
 
 
-def test_a_collection_is_shared_by_the_blocking_and_asyncio_clients(endpoint: Endpoint) -> None:
+def test_a_collection_is_shared_by_the_blocking_and_asyncio_clients(
+    host_and_port: Endpoint,
+) -> None:
     """Both forms use the same keys, and raise the errors of the trio client."""
     indexes = [tremula.Index("email", lambda user: user["email"], unique=True)]
 
     async def use() -> list[tremula.Record]:
-        async with in_asyncio.open_client([endpoint]) as client:
+        async with in_asyncio.open_client([host_and_port]) as client:
             users = client.collection(tremula.Subspace("users"), indexes)
             with pytest.raises(tremula.UniqueViolation):
                 await users.put(2, {"email": "ann"})
             await users.put(2, {"email": "al"})
             return [user async for user in users.scan("email")]
 
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         users = client.collection("users", indexes)
         users.put(1, {"email": "ann"})
         assert asyncio.run(use()) == [*users.lookup("email", "al"), users.get(1)]
@@ -202,11 +192,11 @@ def test_every_error_is_exported() -> None:
         assert getattr(tremula, error.__name__) is error
 
 
-def test_veto_rules_are_managed_and_see_every_item_of_a_batch(endpoint: Endpoint) -> None:
+def test_veto_rules_are_managed_and_see_every_item_of_a_batch(host_and_port: Endpoint) -> None:
     """A rule on events or jobs rejects a whole batch while it is enabled."""
     bad_event = [put("v/1", ""), tremula.publish("v.a", "0")]
     bad_job = [put("v/1", ""), tremula.submit("v", "send", 0)]
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         for changes, scope in ((bad_event, {"topics": "v.>"}), (bad_job, {"queues": "v"})):
             assert client.vetoes.set("positive", "json > 0", reason="too low", **scope)
             assert not client.vetoes.set("positive", "json > 0", reason="too low", **scope)
@@ -225,19 +215,19 @@ def test_veto_rules_are_managed_and_see_every_item_of_a_batch(endpoint: Endpoint
             client.vetoes.info("positive")
 
 
-def test_a_watch_gets_what_another_client_writes_in_its_block(endpoint: Endpoint) -> None:
+def test_a_watch_gets_what_another_client_writes_in_its_block(host_and_port: Endpoint) -> None:
     """Its start is fixed when the block begins, although it needs a new connection."""
-    with blocking.open_client([endpoint]) as writer:
+    with blocking.open_client([host_and_port]) as writer:
         for key in ("race/1", "race/2", "race/3"):
-            with blocking.open_client([endpoint]) as client, client.watch(key) as changes:
+            with blocking.open_client([host_and_port]) as client, client.watch(key) as changes:
                 writer.put(key, "first")
                 writer.put(key, "second")
                 assert next(changes).value == b"first"
 
 
-def test_blocking_subscribes(endpoint: Endpoint) -> None:
+def test_blocking_subscribes(host_and_port: Endpoint) -> None:
     """Existing and new events arrive in order."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         first = client.publish("bs.a", b"0")
         with client.subscribe("bs.>", first) as events:
             client.publish_batch([["bs.a", None, b"%d" % n, None, None] for n in range(1, 200)])
@@ -248,9 +238,9 @@ def test_blocking_subscribes(endpoint: Endpoint) -> None:
 
 
 @pytest.mark.parametrize("mode", ["partitioned", "competing"])
-def test_blocking_consumes(endpoint: Endpoint, mode: str) -> None:
+def test_blocking_consumes(host_and_port: Endpoint, mode: str) -> None:
     """Taking the next event acks the previous one, and the member leaves when the block exits."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         group = client.group(f"bc-{mode}")
         group.create("bc.>", mode=mode)
         client.publish_batch([["bc.a", f"k{n}", b"%d" % n, None, None] for n in range(150)])
@@ -271,9 +261,9 @@ def test_blocking_consumes(endpoint: Endpoint, mode: str) -> None:
         group.delete()
 
 
-def test_blocking_manages_schedules(endpoint: Endpoint) -> None:
+def test_blocking_manages_schedules(host_and_port: Endpoint) -> None:
     """A schedule can have several effects, and each CLI operation has a method."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         schedules = client.schedules
         effects = put("s/1", b"1"), put("s/2", b"2")
         assert schedules.add("s", "@daily", *effects, zone="Europe/Riga", jitter="5s", times=3)
@@ -295,9 +285,9 @@ def test_blocking_manages_schedules(endpoint: Endpoint) -> None:
             schedules.info("s")
 
 
-def test_many_threads_share_a_blocking_client(endpoint: Endpoint) -> None:
+def test_many_threads_share_a_blocking_client(host_and_port: Endpoint) -> None:
     """Their requests are pipelined on one connection."""
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
 
         def write(name: int) -> None:
             for number in range(20):
@@ -311,7 +301,7 @@ def test_many_threads_share_a_blocking_client(endpoint: Endpoint) -> None:
         assert client.count("thread/", "thread0") == 160
 
 
-def test_an_unreachable_cluster_raises(endpoint: Endpoint) -> None:
+def test_an_unreachable_cluster_raises(host_and_port: Endpoint) -> None:
     """The call raises the trio client's error within its timeout."""
     options = ClientOptions(timeout_ms=200)
     with (
@@ -321,11 +311,11 @@ def test_an_unreachable_cluster_raises(endpoint: Endpoint) -> None:
         client.get("k")
 
 
-def test_asyncio_reads_writes_and_subscribes(endpoint: Endpoint) -> None:
+def test_asyncio_reads_writes_and_subscribes(host_and_port: Endpoint) -> None:
     """Results and errors match those of the trio client, and requests can run concurrently."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([endpoint]) as client:
+        async with in_asyncio.open_client([host_and_port]) as client:
             await asyncio.gather(*(client.put(f"a/{n}", b"v") for n in range(50)))
             assert await client.count("a/", "a0") == 50
             with pytest.raises(Rejected):
@@ -348,11 +338,11 @@ def test_asyncio_reads_writes_and_subscribes(endpoint: Endpoint) -> None:
 
 
 @pytest.mark.parametrize("mode", ["partitioned", "competing"])
-def test_asyncio_consumes(endpoint: Endpoint, mode: str) -> None:
+def test_asyncio_consumes(host_and_port: Endpoint, mode: str) -> None:
     """Automatic and manual acks work in both modes."""
 
     async def main() -> None:
-        async with in_asyncio.open_client([endpoint]) as client:
+        async with in_asyncio.open_client([host_and_port]) as client:
             group = client.group(f"ac-{mode}")
             await group.create("ac.>", mode=mode)
             await client.publish_batch(
@@ -372,11 +362,11 @@ def test_asyncio_consumes(endpoint: Endpoint, mode: str) -> None:
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_first_requests_import_no_unused_features(endpoint: Endpoint) -> None:
+def test_first_requests_import_no_unused_features(host_and_port: Endpoint) -> None:
     """Imports take most of the time of a short program."""
     program = (
         "import sys, tremula\n"
-        f"with tremula.open_client([{endpoint}]) as client:\n"
+        f"with tremula.open_client([{host_and_port}]) as client:\n"
         "    client.put('first', b'1'), client.get('first')\n"
         "print(*sys.modules)"
     )

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,6 @@ import trio
 
 from cluster.cli.dev.nodes import FIRST_PORT
 from cluster.core.config.models import ListenSection
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client import asyncio as in_asyncio
 from tremula.client import open_client as open_trio_client
@@ -51,13 +49,6 @@ else:
     except Closed as error:
         print(error)
 """
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run one node for all tests in this file."""
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
 
 
 @pytest.mark.slow

@@ -10,8 +10,8 @@ import pytest
 from cluster.core.machine.access import state as access_state
 from cluster.core.machine.access.state import AccessSnapshot, TokenView
 from tests.harness.entries import Driver
+from tests.rejections import rejection_code
 from tremula.limits.keys import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS
-from tremula.values.rejection import Rejection
 
 DAY_MS = 86_400_000
 TOKENS_MAX = 50  # in these tests
@@ -57,12 +57,6 @@ def expire(driver: Driver) -> int:
     while (due_ms := access_state.next_due(driver.connection)) and due_ms <= driver.wall_ms:
         expired += driver.do("access.expire", driver.wall_ms)
     return expired
-
-
-def rejection_code(result: Any) -> str:
-    """Assert that the result is a rejection, and return its code."""
-    assert isinstance(result, Rejection), result
-    return result.code
 
 
 def test_first_token_enables_access_control(driver: Driver) -> None:

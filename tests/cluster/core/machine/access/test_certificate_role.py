@@ -13,22 +13,16 @@ from cluster.core.server.admission import Credentials, Rights
 from tests.cluster.client_cluster import cluster_of
 from tests.cluster.core.server.test_admission import apply, token_with
 from tests.harness.entries import Driver
-from tremula.values.rejection import Rejection
+from tests.rejections import rejection_code
 
 pytestmark = pytest.mark.idle_clock
-
-
-def code_of(result: Any) -> str:
-    """Return the code of a rejection."""
-    assert isinstance(result, Rejection), result
-    return result.code
 
 
 @pytest.mark.parametrize("role", [None, "", 1, ["admin"], "a b", "x" * 10_000, "admn"])
 def test_only_an_existing_role_can_be_set(role: Any) -> None:
     """A refused request leaves the default, admin."""
     driver = Driver()
-    assert code_of(driver.do("certificate_role.set", role)) in ("malformed", "unknown_role")
+    assert rejection_code(driver.do("certificate_role.set", role)) in ("malformed", "unknown_role")
     assert access_state.certificate_role(driver.machine.connection) == "admin"
 
 
@@ -38,7 +32,7 @@ def test_the_default_role_cannot_be_removed() -> None:
     driver.do("access.role", "support", ["observe"])
     assert driver.do("certificate_role.set", "support") is True
     assert driver.do("certificate_role.set", "support") is False
-    assert code_of(driver.do("role.remove", "support")) == "role_in_use"
+    assert rejection_code(driver.do("role.remove", "support")) == "role_in_use"
     driver.do("certificate_role.set", "none")
     assert driver.do("role.remove", "support") is True
 

@@ -17,10 +17,10 @@ from tests.harness.cli_node import run, running_node
 from tests.harness.entries import Driver
 from tests.harness.gateways import TIMEOUT_S, gateway_process
 from tests.harness.ports import free_port_numbers
+from tests.rejections import code
 from tremula.client import ClientOptions
 from tremula.client.blocking import open_client
 from tremula.errors import QuotaExceeded, Rejected
-from tremula.values.rejection import Rejection
 
 CI = "token:ci"
 HASH = b"h" * 32
@@ -50,10 +50,6 @@ def used(driver: Driver, principal: str = CI) -> int:
     account = quota_table.find(driver.connection, principal, driver.wall_ms)
     assert account is not None
     return account.used_bytes
-
-
-def code(result: object) -> str | None:
-    return result.code if isinstance(result, Rejection) else None
 
 
 @pytest.mark.parametrize("name", WRITES)

@@ -7,10 +7,10 @@ import pytest
 from cluster.core.machine.access import revocations
 from cluster.core.server.admission import Credentials
 from tests.cluster.client_cluster import cluster_of
-from tests.cluster.core.machine.access.test_certificate_role import code_of
 from tests.cluster.core.machine.access.test_tickets import LATER_MS, ticket_of
 from tests.cluster.core.server.test_admission import apply, token_with
 from tests.harness.entries import Driver
+from tests.rejections import rejection_code
 
 pytestmark = pytest.mark.idle_clock
 
@@ -22,7 +22,7 @@ KEY, OTHER_KEY = "5e" * 32, "6f" * 32
 )
 def test_a_malformed_revocation_is_rejected(arguments: Any) -> None:
     """A key id has one spelling, so that a revocation cannot miss its certificate."""
-    assert code_of(Driver().do("certificate.revoke", *arguments)) == "malformed"
+    assert rejection_code(Driver().do("certificate.revoke", *arguments)) == "malformed"
 
 
 def test_a_revocation_invalidates_requests_checked_before_it() -> None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import resource
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import apsw
@@ -17,6 +14,7 @@ from cluster.core.raft.log import CorruptLog, LogEntry, StorageFailed
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DataDir, DataDirError
 from tests.cluster.core.raft.log.log_disks import Content, SqliteDisk, content, fill
+from tests.harness.faults.file_size import file_size_limit
 
 ENTRIES = 120
 FLIP_POSITIONS = 150
@@ -269,17 +267,6 @@ def test_a_locked_log_is_not_reported_as_corrupt(
         SqliteLog.open(path)
     other_program.close()
     SqliteLog.open(path).close()
-
-
-@contextmanager
-def file_size_limit(size: int) -> Iterator[None]:
-    """Simulate a full disk by limiting every file of this process to `size` bytes."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 def test_a_full_disk_fails_the_commit(tmp_path: Path) -> None:

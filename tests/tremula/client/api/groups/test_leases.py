@@ -5,33 +5,21 @@ Short leases run on virtual time, because a busy machine would let them expire.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 
-import pytest
 import trio
 
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client import Client, open_client
 from tremula.client.connection.connector import Endpoint
 from tremula.testing import Cluster, SimulatedCluster
 
 
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    """Run one node for all tests in this file."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running_node(folder) as address:
-        host, _, port = address.rpartition(":")
-        yield host, int(port)
-
-
 @asynccontextmanager
-async def group_of(endpoint: Endpoint, name: str, **options: int) -> AsyncIterator[Client]:
+async def group_of(host_and_port: Endpoint, name: str, **options: int) -> AsyncIterator[Client]:
     """Yield a client after creating a competing group with one event."""
-    async with open_client([endpoint]) as client:
+    async with open_client([host_and_port]) as client:
         await client.group(name).create(f"{name}.>", mode="competing", **options)  # type: ignore[arg-type]
         await client.publish(f"{name}.a", b"")
         with trio.fail_after(TIMEOUT_S):
@@ -73,10 +61,10 @@ def test_leases_of_in_flight_events_are_extended() -> None:
     SimulatedCluster(0).run(scenario, nodes=1)
 
 
-async def test_a_nacked_event_is_redelivered_after_its_delay(endpoint: Endpoint) -> None:
+async def test_a_nacked_event_is_redelivered_after_its_delay(host_and_port: Endpoint) -> None:
     """After `max_deliveries` it becomes a dead letter, which can be redriven."""
     async with (
-        group_of(endpoint, "sick", max_deliveries=2) as client,
+        group_of(host_and_port, "sick", max_deliveries=2) as client,
         client.group("sick").consume(auto_ack=False) as consumer,
     ):
         first = await anext(consumer)

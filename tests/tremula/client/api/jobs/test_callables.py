@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import trio
 
-from tests.harness.cli_node import running_node
 from tests.hooks.callable_kinds import NOT_RUN, REFUSED, runnable
 from tremula.client import asyncio as asyncio_client
 from tremula.client import blocking, open_client
@@ -19,13 +18,6 @@ from tremula.client.effects import put
 from tremula.errors import Closed, JobFailed, Malformed
 
 Functions = dict[str, Callable[[Any], Any]]
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Run a node for all tests of this file."""
-    with running_node(tmp_path_factory.mktemp("node")) as found:
-        yield found
 
 
 def _work(job: Any) -> object:
@@ -49,24 +41,24 @@ async def _in_block(job: Any) -> None:
         await job.complete("in block")
 
 
-def _blocking(address: str, functions: Functions, stop: threading.Event) -> None:
+def _blocking(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     def work() -> None:
         with suppress(Closed):
             client.work("blocking", functions)
 
-    with blocking.open_client(address) as client:
+    with blocking.open_client(endpoint) as client:
         thread = threading.Thread(target=work)
         thread.start()
         stop.wait()
     thread.join()
 
 
-def _asyncio(address: str, functions: Functions, stop: threading.Event) -> None:
+def _asyncio(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     async def returns_task(job: Any) -> object:
         return asyncio.create_task(_async_work(job))
 
     async def main() -> None:
-        async with asyncio_client.open_client(address) as client:
+        async with asyncio_client.open_client(endpoint) as client:
             task = asyncio.create_task(client.work("asyncio", functions | {"task": returns_task}))
             await asyncio.to_thread(stop.wait)
             task.cancel()
@@ -74,9 +66,9 @@ def _asyncio(address: str, functions: Functions, stop: threading.Event) -> None:
     asyncio.run(main())
 
 
-def _trio(address: str, functions: Functions, stop: threading.Event) -> None:
+def _trio(endpoint: str, functions: Functions, stop: threading.Event) -> None:
     async def main() -> None:
-        async with open_client(address) as client, trio.open_nursery() as nursery:
+        async with open_client(endpoint) as client, trio.open_nursery() as nursery:
             nursery.start_soon(client.work, "trio", functions)
             await trio.to_thread.run_sync(stop.wait)
             nursery.cancel_scope.cancel()
@@ -85,10 +77,10 @@ def _trio(address: str, functions: Functions, stop: threading.Event) -> None:
 
 
 @contextmanager
-def _worker(address: str, kind: str, functions: Functions) -> Iterator[None]:
+def _worker(endpoint: str, kind: str, functions: Functions) -> Iterator[None]:
     stop = threading.Event()
     target = {"blocking": _blocking, "asyncio": _asyncio, "trio": _trio}[kind]
-    thread = threading.Thread(target=target, args=(address, functions, stop))
+    thread = threading.Thread(target=target, args=(endpoint, functions, stop))
     thread.start()
     try:
         yield
@@ -99,7 +91,7 @@ def _worker(address: str, kind: str, functions: Functions) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["blocking", "asyncio", "trio"])
-def test_a_job_ends_as_the_wrapped_work_does(address: str, kind: str) -> None:
+def test_a_job_ends_as_the_wrapped_work_does(endpoint: str, kind: str) -> None:
     """Async code can await the job's methods even if a sync wrapper received the job."""
     wrappers = runnable(_work, _async_work)
     bad_effects: Functions = {
@@ -107,7 +99,7 @@ def test_a_job_ends_as_the_wrapped_work_does(address: str, kind: str) -> None:
         "effect_and_value": lambda job: [put("k", "v"), 1],
     }
     functions = wrappers | NOT_RUN | bad_effects | {"block": lambda job: _in_block(job)}
-    with blocking.open_client(address) as client, _worker(address, kind, functions):
+    with blocking.open_client(endpoint) as client, _worker(endpoint, kind, functions):
 
         def run(name: str, payload: str = "") -> object:
             return client.submit(kind, name, payload, max_attempts=1).wait(timeout="60s")
@@ -126,10 +118,10 @@ def test_a_job_ends_as_the_wrapped_work_does(address: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_callable_that_can_never_run_is_refused(address: str, name: str) -> None:
+def test_a_callable_that_can_never_run_is_refused(endpoint: str, name: str) -> None:
     """The worker takes no job."""
     with (
-        blocking.open_client(address) as client,
+        blocking.open_client(endpoint) as client,
         pytest.raises(Malformed, match=r"instead of yield|pass an instance"),
     ):
         client.work("refused", {"send": REFUSED[name]})

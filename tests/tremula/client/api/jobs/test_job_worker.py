@@ -11,13 +11,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tremula
-from tests.harness.cli_node import running_node
 from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
 from tremula.client import asyncio as in_asyncio
@@ -32,20 +30,11 @@ from tremula.runtime.api.exceptions import GiveUp, Snooze, Stopped
 LONG = f"{TIMEOUT_S:.0f}s"
 
 
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    """Run a node for all tests of this file."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running_node(folder) as address:
-        host, _, port = address.rpartition(":")
-        yield host, int(port)
-
-
 class Worker:
     """A client whose workers run in threads until the test ends."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
-        self.client = blocking.open_client([endpoint])
+    def __init__(self, host_and_port: Endpoint) -> None:
+        self.client = blocking.open_client([host_and_port])
         self._threads: list[threading.Thread] = []
 
     def start(self, queue: str, functions: Any, **options: Any) -> None:
@@ -65,9 +54,9 @@ class Worker:
 
 
 @pytest.fixture
-def worker(endpoint: Endpoint) -> Iterator[Worker]:
+def worker(host_and_port: Endpoint) -> Iterator[Worker]:
     """Provide a `Worker`, and stop it after the test."""
-    instance = Worker(endpoint)
+    instance = Worker(host_and_port)
     yield instance
     instance.stop()
 
@@ -170,9 +159,9 @@ def test_a_context_passes_for_a_job(worker: Worker, client: BlockingClient) -> N
     assert client.submit(check).wait(timeout="60s") == ["ann", True, True]
 
 
-async def test_a_refused_log_is_reported(endpoint: Endpoint, caplog: Any) -> None:
+async def test_a_refused_log_is_reported(host_and_port: Endpoint, caplog: Any) -> None:
     """Here, the cluster has taken the job from its worker."""
-    async with tremula.open_trio_client([endpoint]) as client, client.jobs("late_log") as jobs:
+    async with tremula.open_trio_client([host_and_port]) as client, client.jobs("late_log") as jobs:
         handle = await client.submit("late_log", "any")
         job = await jobs.take()
         await handle.cancel(grace="0s")
@@ -233,11 +222,11 @@ def test_a_slow_job_does_not_keep_other_jobs_from_other_workers(
 
 @pytest.mark.slow
 def test_leases_are_renewed_while_a_function_blocks_the_event_loop(
-    worker: Worker, endpoint: Endpoint
+    worker: Worker, host_and_port: Endpoint
 ) -> None:
     """The function blocks until its lease is two seconds longer. A job that arrives meanwhile is
     not lost either."""
-    with blocking.open_client([endpoint]) as other:
+    with blocking.open_client([host_and_port]) as other:
 
         def deadline_ms() -> int:
             leases = other.group("job.blocked").describe()["competing"]["leases"]
@@ -278,7 +267,7 @@ def test_a_function_that_holds_the_gil_is_named_as_the_cause(
     assert "To allow for such pauses" in caplog.text
 
 
-def test_a_worker_runs_under_asyncio(endpoint: Endpoint) -> None:
+def test_a_worker_runs_under_asyncio(host_and_port: Endpoint) -> None:
     """Async functions run in the program's own loop."""
 
     async def main() -> object:
@@ -289,7 +278,7 @@ def test_a_worker_runs_under_asyncio(endpoint: Endpoint) -> None:
             await job.progress(10)
             return int(job.payload()) + 1
 
-        async with in_asyncio.open_client([endpoint]) as client:
+        async with in_asyncio.open_client([host_and_port]) as client:
             working = asyncio.create_task(client.work("loops", run))
             result = await (await client.submit("loops", "any", 1)).wait()
             working.cancel()
@@ -335,20 +324,28 @@ else:
 @pytest.mark.slow
 @pytest.mark.parametrize("flavour", ["blocking", "asyncio"])
 def test_a_signal_delivered_to_another_thread_stops_the_worker(
-    flavour: str, endpoint: Endpoint, client: BlockingClient
+    flavour: str, host_and_port: Endpoint, client: BlockingClient
 ) -> None:
     """The main thread still handles the signal, and the worker exits."""
     job = client.submit("threads", "any")
-    arguments = [sys.executable, "-c", IN_A_THREAD, f"{endpoint[0]}:{endpoint[1]}", flavour]
+    arguments = [
+        sys.executable,
+        "-c",
+        IN_A_THREAD,
+        f"{host_and_port[0]}:{host_and_port[1]}",
+        flavour,
+    ]
     assert subprocess.run(arguments, timeout=TIMEOUT_S, cwd=ROOT, check=False).returncode == 0
     assert job.info()["state"] == "completed"
 
 
 @contextmanager
-def worker_process(endpoint: Endpoint, queue: str, grace: str) -> Iterator[subprocess.Popen[str]]:
+def worker_process(
+    host_and_port: Endpoint, queue: str, grace: str
+) -> Iterator[subprocess.Popen[str]]:
     """Run a worker process, wait until it has started two jobs, and kill it afterwards."""
     with subprocess.Popen(
-        [sys.executable, "-c", PROGRAM, f"{endpoint[0]}:{endpoint[1]}", queue, grace],
+        [sys.executable, "-c", PROGRAM, f"{host_and_port[0]}:{host_and_port[1]}", queue, grace],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT,
     ) as process:  # fmt: skip
         try:
@@ -361,12 +358,12 @@ def worker_process(endpoint: Endpoint, queue: str, grace: str) -> Iterator[subpr
 
 @pytest.mark.slow
 def test_a_worker_recovers_from_a_long_suspension(
-    endpoint: Endpoint, client: BlockingClient
+    host_and_port: Endpoint, client: BlockingClient
 ) -> None:
     """It loses its leases while suspended, and takes jobs again after SIGCONT."""
     client.queue("signals").define(lease="1s", backoff=["0s"])
     jobs = [client.submit("signals", "any", 0) for _ in range(2)]  # the worker's concurrency
-    with worker_process(endpoint, "signals", LONG) as process:
+    with worker_process(host_and_port, "signals", LONG) as process:
         process.send_signal(signal.SIGSTOP)
         until_sync(lambda: all(job.info()["failures"] for job in jobs))
         process.send_signal(signal.SIGCONT)
@@ -382,12 +379,17 @@ def test_a_worker_recovers_from_a_long_suspension(
     [(0.3, LONG, "completed", 1), (600, "500ms", "ready", 0)],
 )
 def test_a_worker_shuts_down_gracefully_on_sigterm(
-    endpoint: Endpoint, client: BlockingClient, work_s: float, grace: str, state: str, attempt: int
+    host_and_port: Endpoint,
+    client: BlockingClient,
+    work_s: float,
+    grace: str,
+    state: str,
+    attempt: int,
 ) -> None:
     """Jobs that finish within the grace period complete. The rest are released without penalty."""
     queue = f"sigterm-{state}"
     jobs = [client.submit(queue, "any", work_s) for _ in range(2)]
-    with worker_process(endpoint, queue, grace) as process:
+    with worker_process(host_and_port, queue, grace) as process:
         process.send_signal(signal.SIGTERM)
         assert process.communicate(timeout=TIMEOUT_S)[0] == "left\n"
         assert process.returncode == 0

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import trio
 
-from tests.harness.cli_node import running_node
 from tests.harness.waiting import until_sync
 from tremula.client import asyncio as in_asyncio
 from tremula.client import blocking
@@ -20,19 +18,10 @@ from tremula.client.effects import put, submit
 from tremula.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 
 
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    """Run one node for all tests in this file."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running_node(folder) as address:
-        host, _, port = address.rpartition(":")
-        yield host, int(port)
-
-
 @pytest.fixture
-def client(endpoint: Endpoint) -> Iterator[blocking.BlockingClient]:
+def client(host_and_port: Endpoint) -> Iterator[blocking.BlockingClient]:
     """Open a new client for each test."""
-    with blocking.open_client([endpoint]) as opened:
+    with blocking.open_client([host_and_port]) as opened:
         yield opened
 
 
@@ -87,15 +76,15 @@ def test_an_exception_fails_the_job_and_not_its_worker(client: blocking.Blocking
         job.wait()
 
 
-def test_an_uncaught_exception_is_recorded_on_the_job(endpoint: Endpoint) -> None:
+def test_an_uncaught_exception_is_recorded_on_the_job(host_and_port: Endpoint) -> None:
     """An exception that leaves both the loop and the client's block is recorded on the job."""
 
     def work(error: BaseException) -> None:
-        with blocking.open_client([endpoint]) as client:
+        with blocking.open_client([host_and_port]) as client:
             for _ in client.jobs("left"):
                 raise error
 
-    with blocking.open_client([endpoint]) as client:
+    with blocking.open_client([host_and_port]) as client:
         client.queue("left").define(backoff=["1h"])
         job = client.submit("left", "any")
         with pytest.raises(ZeroDivisionError):
@@ -196,11 +185,11 @@ def test_invalid_input_is_explained(client: blocking.BlockingClient) -> None:
         client.submit("slow", "any").wait(timeout="50ms")
 
 
-def test_under_asyncio(endpoint: Endpoint) -> None:
+def test_under_asyncio(host_and_port: Endpoint) -> None:
     """The asyncio client has the same job API."""
 
     async def work() -> list[object]:
-        async with in_asyncio.open_client([endpoint]) as client:
+        async with in_asyncio.open_client([host_and_port]) as client:
             submitted = [await client.submit("aio", "n", n) for n in range(5)]
             got = []
             async with client.jobs("aio") as jobs:
@@ -237,9 +226,9 @@ def test_a_transaction_submits_jobs_atomically(client: blocking.BlockingClient) 
     assert entry.value == b"1"
 
 
-async def test_a_fetch_that_does_not_wait_gets_jobs_too(endpoint: Endpoint) -> None:
+async def test_a_fetch_that_does_not_wait_gets_jobs_too(host_and_port: Endpoint) -> None:
     """A retried fetch does not wait. It must not treat job ids as event revisions."""
-    async with open_trio_client([endpoint]) as client:
+    async with open_trio_client([host_and_port]) as client:
         job = await client.submit("by-hand", "any")
         await client.request("group.join", ["job.by-hand", "me", 10_000])
         session = await client.request("session.open")
@@ -268,11 +257,11 @@ def test_leaving_the_loop_releases_the_job(client: blocking.BlockingClient) -> N
     assert job.wait() == "mine"
 
 
-def test_waiters_follow_a_moved_job(endpoint: Endpoint) -> None:
+def test_waiters_follow_a_moved_job(host_and_port: Endpoint) -> None:
     """A worker waiting on the target queue gets the job, and the submitter gets the result."""
 
     async def main() -> None:
-        async with open_trio_client([endpoint]) as client, client.jobs("arrival") as jobs:
+        async with open_trio_client([host_and_port]) as client, client.jobs("arrival") as jobs:
             job = await client.submit("departure", "any")
             results = []
 

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.harness.cli_node import running_node
 from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tremula.client.api.jobs.stop_signals import on_stop_signal
@@ -42,12 +41,6 @@ if flavour == "trio":
 """
 
 
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with running_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
 @pytest.fixture
 def calls() -> Iterator[list[str]]:
     """Install a SIGTERM handler of the program, which adds to the list."""
@@ -59,9 +52,9 @@ def calls() -> Iterator[list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flavour", ["blocking", "asyncio", "trio"])
-def test_a_job_can_fork(address: str, flavour: str) -> None:
+def test_a_job_can_fork(endpoint: str, flavour: str) -> None:
     """Its children die of SIGTERM, and the worker still drains on it."""
-    command = [sys.executable, "-c", FORKING_WORKER, address, flavour]
+    command = [sys.executable, "-c", FORKING_WORKER, endpoint, flavour]
     assert subprocess.check_output(command, cwd=ROOT, timeout=TIMEOUT_S) == b"done\n"
 
 
