@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from tests.cluster.features.space.test_defrag import fill_and_free
+from tests.harness.free_pages import fill_and_free
 from tests.harness.processes import RealCluster
 from tremula.client import Client
 

@@ -15,8 +15,8 @@ from statistics import median
 
 import trio
 
-from tests.cluster.features.vetoes.test_veto_real import hosts_of
 from tests.harness.cleanup import scratch_folder
+from tests.harness.process_state import hosts_of
 from tests.harness.processes import RealCluster
 from tremula.client import Client
 

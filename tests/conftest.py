@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
+    "tests.assertions",
     "tests.clocks",
     "tests.harness.forking",
     "tests.harness.node_fixtures",

@@ -19,6 +19,7 @@ import pytest
 from tests.conformance import functions
 from tests.conformance import typed_jobs as jobs
 from tests.conformance.cases import CASES, OVERRAN, Case
+from tests.conformance.outcomes import LONG, PATIENT, failure_of
 from tests.harness.cli_node import run as run_command
 from tests.harness.cli_node import running_node
 from tests.harness.paths import ROOT
@@ -30,10 +31,7 @@ from tremula import Client, JobFailed, Rejected, job, open_client, submit
 from tremula.outbox import rows
 
 ORDER = jobs.Order(UUID(int=7), Decimal("1.10"))
-LONG = "90s"
 APP = "tests.conformance.app"
-# On a busy machine, a hook that obeys its stop may need more than the default grace period.
-PATIENT = "[limits.hooks]\nhost_grace_ms = 10000\nlease_margin_ms = 10000\nmember_ttl_ms = 60000\n"
 LIMITS = PATIENT + "handlers_max = 128\n"  # the cases exceed the default
 
 
@@ -85,12 +83,6 @@ def run_case(client: Client, place: str, case: Case, trace: Path) -> object:
 
     until_sync(has_ended)
     return client.group(f"hook.{case.name}").dead_letters(result - 1)
-
-
-def failure_of(handle: Any) -> dict[str, Any]:
-    with pytest.raises(JobFailed) as raised:
-        handle.wait(timeout=LONG)
-    return {**handle.info(), "text": str(raised.value)}
 
 
 @pytest.mark.parametrize("case", CASES, ids=str)

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.conformance.test_conformance import LONG, PATIENT
+from tests.conformance.outcomes import LONG, PATIENT
 from tests.harness.cli_node import running_node
 from tests.harness.servers.databases import Postgres
 from tests.harness.waiting import until_sync

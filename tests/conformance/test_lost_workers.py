@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance.test_conformance import LONG
+from tests.conformance.outcomes import LONG
 from tests.harness.cli_node import running_node
 from tests.harness.waiting import TIMEOUT_S
-from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tests.tremula.worker.test_hooks import SHORT_LEASE
+from tests.harness.worker_processes import SHORT_LEASE, SUPERVISED, WorkerProcess
 from tremula import open_client
 
 APP = """

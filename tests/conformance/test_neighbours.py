@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.conformance.test_conformance import LONG, failure_of
+from tests.conformance.outcomes import LONG, failure_of
 from tests.harness.cli_node import running_node
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import until_sync

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.gateway.etcd.test_access import certificate, tls_node
+from tests.cluster.gateway.etcd.tls_port import certificate, tls_node
 from tests.harness.etcd.ports import HOST, live_port
 from tests.harness.etcd.processes import run
 from tests.harness.etcd.programs import program

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proofs.slow_handler import prove
-from tests.system_events.test_every_event import in_order
+from tests.system_events.ordering import in_order
 
 SECONDS = 8.0
 SLOWER_MAX = 3  # a generous factor: other load affects the rate more than the handler does

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pubsub.reader_index import ReaderIndex
-from tests.tremula.events.test_topics import patterns, topics
+from tests.tremula.events.strategies import patterns, topics
 from tremula.events.topics import Pattern
 
 keys = st.text("ab/", max_size=4)

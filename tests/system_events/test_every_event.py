@@ -13,6 +13,7 @@ from hooks.control.stage import Row, merge
 from tests.harness.processes import NAMES
 from tests.harness.waiting import until
 from tests.system_events.all_events import EventScenario, reload, settings
+from tests.system_events.ordering import in_order
 from tremula.client import Client
 from tremula.errors import Rejected
 from tremula.events.catalogue import CATALOGUE
@@ -177,14 +178,3 @@ async def all_recorded(scenario: EventScenario, handlers: Iterable[str]) -> None
 
 def types(scenario: EventScenario, revisions: Iterable[int]) -> set[str]:
     return {scenario.events[revision].topic for revision in revisions}
-
-
-def in_order(revisions: Iterable[int], keys: Mapping[int, str]) -> bool:
-    """Return whether the first deliveries of each key's events are in log order."""
-    newest: dict[str, int] = {}
-    for revision in dict.fromkeys(revisions):
-        key = keys[revision]
-        if newest.get(key, 0) > revision:
-            return False
-        newest[key] = revision
-    return True

@@ -13,7 +13,7 @@ from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
 from tests.upgrades import older_submitter
 from tests.upgrades.older_submitter import DECLARED, WAYS
-from tests.upgrades.test_workflow_upgrade import uses_new_entries
+from tests.upgrades.releases import uses_new_entries
 from tremula import submit
 
 

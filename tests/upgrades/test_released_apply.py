@@ -22,7 +22,7 @@ from tests.fuzz.examples import EXAMPLES, Id
 from tests.fuzz.values import damage, encode
 from tests.harness.entries import Driver
 from tests.harness.previous_release import previous_release
-from tests.upgrades.test_released_wording import EFFECTS
+from tests.upgrades.invalid_effects import EFFECTS
 from tremula.limits.keys import SESSION_BYTES_MAX
 from tremula.requests import REQUESTS
 

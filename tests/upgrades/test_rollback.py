@@ -19,6 +19,7 @@ from tests.harness.ports import HOST, free_ports
 from tests.harness.previous_release import ENTRY_VERSION, previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
+from tests.upgrades.releases import restart
 from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
 from tremula.requests import REQUESTS, Kind
@@ -31,12 +32,6 @@ NEVER_LEADS = {
 OLDER_VERSIONS = [pytest.param(version, marks=pytest.mark.full) for version in (9, 10, 11, 12)]
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
-
-
-async def restart(cluster: RealCluster, label: str, environment: dict[str, str]) -> None:
-    await cluster.stop(label)
-    cluster.nodes[label].environment = environment
-    await cluster.start(label)
 
 
 async def send_every_request(client: Client, entry_version: int) -> None:

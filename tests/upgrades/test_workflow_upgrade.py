@@ -17,6 +17,7 @@ from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.tremula.workflows.workers import LONG, connect, fails, suspended
 from tests.upgrades import upgraded_flows
+from tests.upgrades.releases import uses_new_entries
 from tests.upgrades.upgraded_flows import QUEUE
 from tremula import JobFailed, TrioClient
 
@@ -158,10 +159,6 @@ async def test_timers_pass_between_workers_of_0_5_and_this_release(tmp_path: Pat
                 await suspended(run)
                 job_id = run.id
     assert calls_of(tmp_path / "0") == calls_of(tmp_path / "1") == "remind"
-
-
-async def uses_new_entries(client: TrioClient) -> bool:
-    return bool((await client.status())["entry_version"] > 11)
 
 
 @pytest.mark.slow

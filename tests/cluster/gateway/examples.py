@@ -25,6 +25,13 @@ _DATA: Final = ("-d", "--data-binary")
 _OPTIONS: Final = "--silent --show-error --write-out '\\n%{http_code}'"
 RECEIVER: Final = "127.0.0.1:5000"
 """The webhook address in the examples. Tests replace it with their own."""
+HANDLER = """
+[[hooks.handlers]]
+name = "charge_card"
+pattern = "cards.charged"
+type = "shell"
+command = ["true"]
+"""
 
 
 class Example(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from cluster.core.node.node import Node
 from cluster.gateway.requests.route_call import PREFIX
-from tests.cluster.gateway.routes.test_api import Api, HttpResponse
+from tests.cluster.gateway.http_client import Api, HttpResponse
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import TIMEOUT_S
 from tests.harness.ports import free_port_numbers

@@ -15,7 +15,7 @@ from websockets.sync.client import connect
 from cluster.core.config.gateway import browser_origin
 from cluster.gateway.requests.route_call import PREFIX
 from tests.cluster.core.access.providers import ISSUER, PUBLIC, signed_token
-from tests.cluster.gateway.routes.test_api import Api
+from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.ui.browser import Page
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process

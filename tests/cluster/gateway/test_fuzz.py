@@ -31,10 +31,16 @@ from cluster.gateway.requests.route_call import PREFIX, STREAM_PATH
 from cluster.gateway.routes.table import ROUTES, Route
 from hooks.configuration import keys
 from hooks.configuration import vetoes as veto_config
-from tests.cluster.gateway.examples import METHODS, RECEIVER, Example, ExampleRunner, parse_example
+from tests.cluster.gateway.examples import (
+    HANDLER,
+    METHODS,
+    RECEIVER,
+    Example,
+    ExampleRunner,
+    parse_example,
+)
+from tests.cluster.gateway.http_client import HttpResponse
 from tests.cluster.gateway.live import INCOMING, LiveGateway, live_gateway, request, signature
-from tests.cluster.gateway.routes.test_api import HttpResponse
-from tests.cluster.gateway.routes.test_examples import HANDLER
 from tests.harness.gateways import TIMEOUT_S
 from tremula.values import exact_json
 from tremula.values.exact_json import Number as Verbatim

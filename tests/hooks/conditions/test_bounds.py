@@ -22,7 +22,7 @@ from hooks.limits import (
     CONDITION_TOKENS_MAX,
     REGEX_WEIGHT_MAX,
 )
-from tests.hooks.conditions.test_conditions import evaluate_condition, written
+from tests.hooks.conditions.evaluation import evaluate_condition, written
 
 MANY = 100_000
 
@@ -99,7 +99,7 @@ def test_the_longest_chains_need_little_stack() -> None:
     program = (
         "import json, sys, threading\n"
         "from hooks.conditions.condition import Condition\n"
-        "from tests.hooks.conditions.test_conditions import written\n"
+        "from tests.hooks.conditions.evaluation import written\n"
         "def ask():\n"
         "    for text in json.load(sys.stdin):\n"
         "        try:\n"

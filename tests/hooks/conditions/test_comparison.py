@@ -8,7 +8,7 @@ import pytest
 from hooks.conditions.clauses import clauses_of
 from hooks.conditions.comparison import comparison
 from hooks.conditions.condition import Condition, ConditionFailed, problem
-from tests.hooks.conditions.test_conditions import written
+from tests.hooks.conditions.evaluation import written
 
 VALUES = [
     *(0, 1, 7, 2**53, 2**63 - 1, 2**63, 2**64, -1, -(2**63)), *(None, True, False, 7.0, 0.5),

@@ -1,28 +1,12 @@
 """Evaluating conditions against events, and the error messages for invalid conditions."""
 
-import json
-from typing import Any
-
 import pytest
 
 from hooks.conditions.condition import Condition, ConditionFailed, condition, problem
+from tests.hooks.conditions.evaluation import evaluate_condition, written
 from tests.hooks.workbench import write_event
 from tremula.events.event import Event
 from tremula.runtime.api.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, to_delivery
-
-ORDER = {"total": 120, "main": "b", "items": [{"sku": "a", "n": 1}, {"sku": "b", "n": 2}]}
-
-
-def written(value: object = ORDER, key: str = "orders/1", **fields: Any) -> Delivery:
-    """Return the delivery of a write of `value`, which is encoded as JSON unless it is bytes."""
-    stored = value if isinstance(value, bytes) else json.dumps(value).encode()
-    return to_delivery(write_event(7, key, stored, **fields))
-
-
-def evaluate_condition(text: str, delivery: Delivery | None = None) -> bool | str:
-    """Evaluate a condition, and return its result or its error message."""
-    result = Condition(text).decide(delivery or written())
-    return result.text if isinstance(result, ConditionFailed) else result
 
 
 @pytest.mark.parametrize(

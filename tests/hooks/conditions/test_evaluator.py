@@ -19,7 +19,7 @@ from hooks.conditions.evaluator import WorkerEvaluator
 from hooks.conditions.variables import TooCostly
 from hooks.control import backtest, explain
 from hooks.execution.reading import filters
-from tests.hooks.conditions.test_conditions import ORDER, written
+from tests.hooks.conditions.evaluation import ORDER, written
 from tests.hooks.fleet import assert_in_order, returns_immediately, running_fleet, takes_10_ms
 from tests.hooks.workbench import ListLog
 

@@ -22,7 +22,7 @@ from hooks.conditions.schema import schema_problem
 from hooks.conditions.variables import TooCostly
 from hooks.configuration.vetoes import KEYS, parse_veto
 from hooks.limits import CONDITION_ERROR_BYTES_MAX
-from tests.hooks.conditions.test_conditions import written
+from tests.hooks.conditions.evaluation import written
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_FUZZ_SEEDS", "0:2").split(":")))
 CASES = 300

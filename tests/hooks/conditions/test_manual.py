@@ -19,7 +19,8 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.cli_node import running_node
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
-from tests.hooks.conditions.test_conditions import evaluate_condition, written
+from tests.hooks.conditions.evaluation import evaluate_condition, written
+from tests.hooks.manual import MANUAL, blocks, load
 from tests.hooks.workbench import write_event
 from tremula import HookContext, hook, outbox, publish, put
 from tremula.client.blocking import open_client
@@ -27,8 +28,6 @@ from tremula.errors import Vetoed
 from tremula.runtime.api.delivery import Delivery, to_delivery
 from tremula.testing import FakeCluster
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("[a-z]*.md"))]
-MANUAL = "\n".join(page.read_text() for page in PAGES)
 REFERENCE = (ROOT / "docs/reference/conditions.md").read_text()
 EXAMPLES = [
     path
@@ -41,10 +40,6 @@ ORDER = {
     "total": 120, "name": "tea", "a": {"b": 1}, "items": [{"price": 11}],
     "at": "2025-06-01T12:00:00Z",
 }  # fmt: skip
-
-
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", MANUAL, re.DOTALL)
 
 
 def quoted(text: str) -> list[str]:
@@ -138,17 +133,6 @@ def test_a_handler_table_is_valid(table: dict[str, Any]) -> None:
     """The files and programs that it names need not exist."""
     handler, problems = parse_handler(table)
     assert handler is not None, problems
-
-
-def load(function: str, folder: Path) -> list[Any]:
-    """Return a function from each program of the manual that defines it."""
-    found = []
-    for block in blocks("python"):
-        if f"def {function}(" in block:
-            (folder / "recipe.py").write_text(f"from tremula import HookContext, hook\n{block}")
-            found.append(runpy.run_path(str(folder / "recipe.py"), run_name="recipe")[function])
-    assert found, f"the manual no longer defines {function}"
-    return found
 
 
 RECIPES = {

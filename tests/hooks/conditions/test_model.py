@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.conditions.condition import Condition, ConditionFailed, load_problem
-from tests.hooks.conditions.test_conditions import written
+from tests.hooks.conditions.evaluation import written
 
 ERROR = "error"
 Value = bool | int | str | list[int] | None

@@ -3,7 +3,7 @@
 import pytest
 
 from hooks.conditions.condition import ConditionFailed, condition, load_problem, problem
-from tests.hooks.conditions.test_conditions import evaluate_condition, written
+from tests.hooks.conditions.evaluation import evaluate_condition, written
 
 VALUES = {
     "at": "2026-03-01T23:30:00-05:00",

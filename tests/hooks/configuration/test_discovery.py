@@ -10,10 +10,8 @@ import pytest
 from hooks.configuration.discovery import read_directory
 from hooks.configuration.sections import LoadProblem
 from hooks.limits import HookLimits
+from tests.hooks.configuration.hook_files import HANDLER, HOOK, write
 from tremula.runtime.loading.sources import CodeSources, load_code
-
-HOOK = "from hooks.registry import hook\n\n@hook('orders.*')\ndef {name}(context): ...\n"
-HANDLER = '[[handlers]]\npattern = "orders.*"\ntype = "shell"\ncommand = "true"\n'
 
 
 @pytest.fixture(autouse=True)
@@ -24,11 +22,6 @@ def _as_before() -> Iterator[None]:
     sys.path[:] = path
     for name in set(sys.modules) - known:
         del sys.modules[name]
-
-
-def write(folder: Path, **files: str) -> None:
-    for name, text in files.items():
-        (folder / name.replace("__", ".")).write_text(text)
 
 
 def fake_package(folder: Path, points: str) -> None:

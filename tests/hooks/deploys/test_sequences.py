@@ -11,7 +11,8 @@ from trio.testing import MockClock
 from hooks.replicated import deploys
 from pubsub.group_state import group_settings
 from tests.harness.waiting import until
-from tests.hooks.fleet import Body, Fleet, Node, returns_immediately, running_fleet
+from tests.hooks.deploys.declaring import declare, start
+from tests.hooks.fleet import Node, running_fleet
 from tremula import GiveUp, HookContext
 
 SHAPES: list[dict[str, Any]] = [
@@ -24,21 +25,6 @@ SHAPES: list[dict[str, Any]] = [
     {"scope": "node", "partitions": 4},
 ]
 RENAMED: dict[str, Any] = {"name": "g", "renamed_from": "h"}
-
-
-def declare(fleet: Fleet, body: Body = returns_immediately, name: str = "h", **keys: Any) -> None:
-    """Replace the handlers for the nodes that start or reload next."""
-    fleet.handlers = []
-    fleet.add_handler(name, body, start="latest", **keys)
-
-
-async def start(fleet: Fleet, *names: str, version: int = deploys.SINCE) -> list[Node]:
-    fleet.cluster.version = version
-    fleet.cluster.set_leader("a")
-    nodes = await fleet.start(*names)
-    for node in nodes:
-        await node.service.wait_settled()
-    return nodes
 
 
 def delay_of(node: Node) -> str:

@@ -2,33 +2,27 @@
 
 import json
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 from hooks.configuration.config import parse_hooks
 from hooks.configuration.sections import LoadProblem
 from hooks.control.queries import list_handlers
 from hooks.execution.generation import HookEnvironment, problems_by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused
-from hooks.limits import HookLimits
 from hooks.registry import Registry
 from pubsub import groups
 from tests.harness.process_state import is_alive
-from tests.harness.waiting import TIMEOUT_S, until
+from tests.harness.waiting import until
+from tests.hooks.execution.runtimes import LIMITS, running
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 
 SAMPLES = "tests.hooks.sample_handlers"
-LIMITS = HookLimits(
-    host_grace_ms=100, checkpoint_ms=20, floor_checkpoint_ms=50, assignments_poll_ms=10
-)
 
 
 def runtime(cluster: FakeCluster, table: dict[str, Any], **options: Any) -> HookRuntime:
@@ -38,16 +32,6 @@ def runtime(cluster: FakeCluster, table: dict[str, Any], **options: Any) -> Hook
     options = {"environment": os.environ, "limits": LIMITS, **options}
     surroundings = HookEnvironment(port=FakePort(cluster, "a"), **options)
     return HookRuntime(surroundings, config, boot_id="1", registry=registry)
-
-
-@asynccontextmanager
-async def running(hooks: HookRuntime) -> AsyncIterator[HookRuntime]:
-    with trio.fail_after(TIMEOUT_S):
-        async with trio.open_nursery() as nursery:
-            await nursery.start(hooks.run)
-            await hooks.serve()
-            yield hooks
-            await hooks.stop()
 
 
 def floor(cluster: FakeCluster, handler: str) -> int:

@@ -12,7 +12,7 @@ from hooks.handlers.inprocess import InlineRunner
 from hooks.limits import HookLimits
 from hooks.registry import Registry
 from tests.harness.waiting import TIMEOUT_S, until
-from tests.hooks.handlers.test_host import TIMED_OUT, overrun, run, running
+from tests.hooks.handlers.host_attempts import TIMED_OUT, overrun, run, running, write
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition
 from tremula import HookContext, hook, put
@@ -72,12 +72,6 @@ async def fails(): raise OSError("already gone")
 @hook()
 def uses_pool(context): return put("calls", " ".join(calls))
 """
-
-
-def write(folder: Path, **modules: str) -> list[str]:
-    for name, text in modules.items():
-        (folder / f"{name}.py").write_text(text)
-    return [str(folder / f"{name}.py") for name in modules]
 
 
 async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:

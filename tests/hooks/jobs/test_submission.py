@@ -7,36 +7,15 @@ from typing import Any
 import msgpack
 import pytest
 
-from hooks.attempts.attempt import Attempt
-from hooks.attempts.job_submission import EVENT_TYPE, delivery_of, submission
+from hooks.attempts.job_submission import EVENT_TYPE, delivery_of
 from hooks.configuration.handlers import parse_handler
 from pubsub.group_state.job_tables import event_of
 from tests.harness.entries import Driver
-from tests.hooks.workbench import CLUSTER_ID, write_event
+from tests.hooks.jobs.submissions import TABLE, submitted
+from tests.hooks.workbench import write_event
 from tremula.events.event import Event
 from tremula.limits.keys import HEADERS_MAX, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tremula.runtime.api.delivery import Delivery, to_delivery
-
-TABLE = {
-    "name": "notify", "pattern": ">", "type": "shell", "command": "x", "execution_mode": "job",
-}  # fmt: skip
-
-
-def submitted(delivery: Delivery, coalesced: int = 0, **keys: Any) -> list[Any]:
-    """Return the arguments of the `job.submit` operation for a delivery."""
-    handler, problems = parse_handler({**TABLE, **keys})
-    assert handler is not None, problems
-    attempt = Attempt(
-        handler=handler,
-        deliveries=(delivery,),
-        number=1,
-        token=1,
-        cluster_id=CLUSTER_ID,
-        coalesced=coalesced,
-    )
-    name, arguments = submission(attempt)
-    assert name == "job.submit"
-    return list(arguments)
 
 
 def job(arguments: list[Any]) -> Event:

@@ -7,7 +7,7 @@ import pytest
 from pubsub.consumer_groups import dead_letters
 from pubsub.group_state.failed_changes import SUPERSEDED_ERROR
 from tests.harness.entries import Driver
-from tests.hooks.jobs.test_submission import submitted
+from tests.hooks.jobs.submissions import submitted
 from tremula.runtime.api.delivery import to_delivery
 
 GROUP = "job.hooks"

@@ -18,7 +18,7 @@ from hooks.outgoing.address_guard import networks
 from hooks.outgoing.http_client import NotSent, Sender
 from tests.harness.servers.receiver import LOOPBACK, running_receiver
 from tests.harness.waiting import until
-from tests.hooks.webhooks.test_sending import running, sent, webhook
+from tests.hooks.webhooks.sending import running, sent, webhook
 from tremula.runtime.calls.outcomes import Succeeded
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

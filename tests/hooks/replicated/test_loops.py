@@ -9,7 +9,7 @@ import pytest
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from pubsub import chains, groups, loops
 from tests.harness.entries import Driver
-from tests.hooks.jobs.test_submission import submitted
+from tests.hooks.jobs.submissions import submitted
 from tremula.events import sources
 from tremula.events.event import Event, expand_meta
 from tremula.events.topics import Pattern

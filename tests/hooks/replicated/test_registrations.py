@@ -17,21 +17,10 @@ from hooks.replicated.trigger import matching_handlers
 from pubsub import groups
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
+from tests.hooks.replicated.registering import define, policy, register
 from tremula.events.topics import Pattern
 
 MEMBERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
-
-
-def policy(name: str = "audit", **keys: Any) -> dict[str, Any]:
-    """Return the policy of a handler, by default one for `orders.>`."""
-    pattern = Pattern(keys.pop("pattern", "orders.>"))
-    given = {"name": name, "pattern": pattern, "type": HandlerType.IN_PROCESS, **keys}
-    return HandlerDefinition(**given).policy()
-
-
-def register(driver: Driver, node: str, *policies: dict[str, Any]) -> Any:
-    """Register `policies` as the node's complete set of handlers, all enabled and loaded."""
-    return driver.do("hook.register", node, [[item, True, None] for item in policies])
 
 
 def registration_of(driver: Driver, name: str = "audit") -> Registration:
@@ -46,12 +35,6 @@ def hook_events(driver: Driver) -> list[tuple[Any, ...]]:
         for event in driver.events()
         if event.topic.startswith("hooks.hook.")
     ]
-
-
-def define(driver: Driver, group: str, partitions: int = 16) -> None:
-    """Define a handler's group, as a node's hook service does."""
-    floor = driver.do("group.define", group, "orders.>", partitions, "latest", 0)
-    assert isinstance(floor, int)
 
 
 def is_protected(driver: Driver, group: str) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from pubsub import groups
 from tests.harness.entries import Driver
-from tests.hooks.replicated.test_registrations import define, policy, register
+from tests.hooks.replicated.registering import define, policy, register
 from tremula.values.rejection import Rejection
 
 

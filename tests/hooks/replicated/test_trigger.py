@@ -8,7 +8,7 @@ import pytest
 
 from hooks.conditions.condition import condition
 from tests.harness.entries import Driver
-from tests.hooks.replicated.test_registrations import define, policy, register
+from tests.hooks.replicated.registering import define, policy, register
 from tests.hooks.workbench import CLUSTER_ID
 from tremula.events import publisher
 from tremula.events.event import Event

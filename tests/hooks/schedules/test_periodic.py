@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from hooks.schedules import periodic, state
-from tests.hooks.schedules.test_state import PUBLISH, advance_and_fire
-from tests.pubsub.jobs.test_jobs import GROUP, Queue
+from tests.hooks.schedules.firing import PUBLISH, advance_and_fire
+from tests.pubsub.jobs.mail_queue import GROUP, Queue
 from tremula import JobContext, Schedule, job
 from tremula.jobs.periodic import decode_schedules, encode_schedules
 from tremula.runtime.loading.routes import policy_of

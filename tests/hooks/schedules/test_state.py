@@ -12,12 +12,10 @@ from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import firings, moves, next_times
 from hooks.schedules.timing import local_time_ms, parse, upcoming
 from tests.harness.entries import Driver
+from tests.hooks.schedules.firing import PUBLISH, SECOND, advance_and_fire
 from tremula.effects import submit
 from tremula.jobs.options import JobOptions
 from tremula.values.rejection import Rejection
-
-SECOND = 1_000
-PUBLISH = ["publish", ["ticks", None, b"x"]]
 
 
 def driver_with_schedule(
@@ -36,13 +34,6 @@ def state(driver: Driver) -> schedule_state.ScheduleRow:
     found = schedule_state.find(driver.connection, "s")
     assert found is not None
     return found
-
-
-def advance_and_fire(driver: Driver, seconds: int) -> int:
-    """Advance the clock and run one round of the leader; return the number of firings applied."""
-    driver.wall_ms += seconds * SECOND
-    planned = firings(driver.connection, driver.wall_ms)
-    return int(driver.do("schedule.fire", planned)) if planned else 0
 
 
 def test_a_slot_that_two_leaders_propose_fires_once() -> None:

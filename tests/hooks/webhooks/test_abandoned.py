@@ -5,8 +5,7 @@ from __future__ import annotations
 from hooks.replicated import abandoned
 from pubsub import groups
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_sleeping import GROUP, publish
-from tests.hooks.webhooks.test_state import add, arguments
+from tests.hooks.webhooks.stored_webhook import GROUP, add, arguments, publish
 
 
 def reports(driver: Driver) -> list[tuple[object, ...]]:

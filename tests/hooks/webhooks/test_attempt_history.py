@@ -14,7 +14,8 @@ from hooks.replicated import attempt_log
 from pubsub import groups
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver, serving
+from tests.hooks.webhooks.served_webhook import Receiver, serving
+from tests.hooks.webhooks.stored_webhook import GROUP
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 
 LARGE_RESPONSE = {"headers": {f"x-{number}": "v" * 100 for number in range(20)}}, b"b" * 1_000

@@ -13,7 +13,7 @@ from hooks.replicated import registrations
 from hooks.webhooks.failure_reports import REPORTS_PER_PERIOD, FailureReporter
 from hooks.webhooks.failure_state import is_failing
 from tests.harness.entries import Driver
-from tests.hooks.replicated.test_registrations import policy, register
+from tests.hooks.replicated.registering import policy, register
 from tests.hooks.workbench import definition
 from tremula.runtime.calls.outcomes import Failed, Succeeded
 

@@ -17,7 +17,7 @@ import pytest
 
 from tests.harness.ports import is_listening
 from tests.harness.waiting import until
-from tests.hooks.webhooks.test_sending import running, sent, webhook
+from tests.hooks.webhooks.sending import running, sent, webhook
 from tremula.runtime.calls.outcomes import Failed, Succeeded
 
 NGINX = os.environ.get("TREMULA_NGINX") or shutil.which("nginx")

@@ -6,8 +6,7 @@ import json
 import socket
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -18,52 +17,23 @@ import tomli
 import trio
 
 from hooks.configuration.config import parse_hooks
-from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.sections import WebhookRules
 from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.handlers.host import PythonRunner
 from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
-from hooks.webhooks.loader import webhook_factory
 from pubsub.groups import Assignment
 from tests.harness.paths import ROOT
-from tests.harness.servers.receiver import LOOPBACK, Responder, responding, running_receiver
-from tests.hooks.handlers.test_host import LIMITS
-from tests.hooks.hosts import make_host
-from tests.hooks.workbench import ListLog, attempt, write_event
+from tests.harness.servers.receiver import Responder, responding, running_receiver
+from tests.hooks.handlers.host_attempts import LIMITS
+from tests.hooks.webhooks.sending import running, sent, webhook
+from tests.hooks.workbench import attempt, write_event
 from tremula.runtime.api.delivery import to_delivery
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Succeeded
 
 SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
 EXAMPLES = ROOT / "configs" / "webhooks"
-
-
-def webhook(url: str, **keys: object) -> HandlerDefinition:
-    """Parse a webhook definition as it would appear in a file."""
-    table = {"name": "tell", "type": "webhook", "pattern": "hooks.kv.*", "url": url, **keys}
-    found, problems = parse_handler(table)
-    assert found is not None, problems
-    return found
-
-
-@asynccontextmanager
-async def running(rules: WebhookRules | None = None) -> AsyncIterator[PythonRunner]:
-    """Run a handler host that by default may send to loopback."""
-    rules = rules or WebhookRules(open_networks=LOOPBACK)
-    built_in = {"webhook": webhook_factory(rules)}
-    host = make_host((), ListLog(), limits=LIMITS, built_in=built_in)
-    async with trio.open_nursery() as nursery:
-        with trio.fail_after(60):
-            await nursery.start(host.run)
-            yield host
-        nursery.cancel_scope.cancel()
-
-
-async def sent(host: PythonRunner, handler: HandlerDefinition, number: int = 1) -> Outcome:
-    """Run one delivery attempt for a write to the key "a"."""
-    return await host.execute(attempt(handler, write_event(key="a", value=b"1"), number=number))
 
 
 async def test_an_event_is_a_signed_request(tmp_path: Path) -> None:

@@ -16,12 +16,10 @@ from pubsub import groups, retention
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_state import add, arguments
+from tests.hooks.webhooks.stored_webhook import GROUP, add, arguments, publish
 from tests.pubsub.floors import floor_min
 from tremula.limits.events import RETENTION_SLICE_GROUPS_MAX
 from tremula.values.rejection import Rejection
-
-GROUP = "hook.ep_shop"
 
 
 def is_awake(driver: Driver) -> bool:
@@ -32,10 +30,6 @@ def is_awake(driver: Driver) -> bool:
 
 def floor(driver: Driver) -> int:
     return groups.progress(driver.connection, GROUP, 0)[0]
-
-
-def publish(driver: Driver, topic: str) -> int:
-    return int(driver.do("publish", topic, None, b""))
 
 
 def checkpoint_all(driver: Driver) -> Any:

@@ -10,8 +10,8 @@ from hooks.execution.service import HookService
 from pubsub import groups
 from tests.harness.entries import Driver
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.webhooks.test_stale_definitions import GROUP, Receiver
-from tests.hooks.webhooks.test_state import arguments
+from tests.hooks.webhooks.served_webhook import Receiver
+from tests.hooks.webhooks.stored_webhook import GROUP, arguments
 
 
 class MachineCluster(FakeCluster):

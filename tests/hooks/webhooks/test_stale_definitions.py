@@ -2,56 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
 from trio.testing import MockClock
 
-from hooks import authors
-from hooks.attempts.attempt import Attempt
-from hooks.attempts.runner import Runner
-from hooks.configuration.definition import HandlerType
-from hooks.execution.service import HookService
-from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from tests.harness.entries import Driver
 from tests.harness.waiting import until
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.webhooks.test_state import add, arguments
-from tremula.runtime.calls.outcomes import Outcome, Succeeded
-
-GROUP = "hook.ep_shop"
-
-
-class Receiver(Runner):
-    """Accepts every request, and records the revisions."""
-
-    def __init__(self) -> None:
-        self.revisions: list[int] = []
-
-    async def execute(self, attempt: Attempt) -> Outcome:
-        self.revisions.append(attempt.delivery.revision)
-        return Succeeded()
-
-
-@asynccontextmanager
-async def serving(
-    port: FakePort, receiver: Receiver | None = None, **settings: Any
-) -> AsyncIterator[Receiver]:
-    """Create a webhook, and run a hook service for it."""
-    port.cluster._operations |= {"define": webhook_state.define, "delete": webhook_state.delete}
-    port.cluster.connection.execute(authors.SCHEMA)
-    port.cluster.do("define", *arguments(**settings))
-    receiver = receiver or Receiver()
-    service = HookService(
-        port, [], {HandlerType.WEBHOOK: receiver}, boot_id="1", sends_webhooks=True
-    )
-    async with trio.open_nursery() as nursery:
-        await nursery.start(service.run)
-        yield receiver
-        nursery.cancel_scope.cancel()
+from tests.hooks.webhooks.served_webhook import serving
+from tests.hooks.webhooks.stored_webhook import GROUP, add, arguments
 
 
 def test_a_late_node_does_not_recreate_the_group_of_a_deleted_webhook() -> None:

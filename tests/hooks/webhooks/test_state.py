@@ -21,25 +21,8 @@ from hooks.webhooks.stored_handlers import build_handler
 from pubsub import groups
 from pubsub.group_state import group_settings
 from tests.harness.entries import Driver
+from tests.hooks.webhooks.stored_webhook import CONTENTS, SECRET, URL, add, arguments
 from tremula.values.rejection import Rejection
-
-SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-CONTENTS = {"secret_file": [[SECRET, None]]}
-URL = "https://shop.example/hook"
-
-
-def arguments(
-    webhook: str = "ep_shop", version: int = 1, *, contents: Any = CONTENTS, **keys: Any
-) -> list[Any]:
-    """Build the arguments that a node proposes for a webhook request."""
-    table = {"url": URL, "pattern": "orders.>", **keys}
-    handler, problems = build_handler(webhook, version, table, contents, DEFAULT_LIMITS)
-    assert handler is not None, problems
-    return [webhook, "a", handler.policy(), table, contents]
-
-
-def add(driver: Driver, *, is_verified: bool | None = None, **keys: Any) -> Any:
-    return driver.do("webhook.add", *arguments(**keys), is_verified, actor="ann")
 
 
 def reported(driver: Driver, node: str, version: int = 1) -> Any:

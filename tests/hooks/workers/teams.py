@@ -109,3 +109,7 @@ def simulated(
         return test
 
     return decorate
+
+
+async def hang(request: AttemptRequest, delivery: Delivery) -> Outcome:
+    await trio.sleep_forever()

@@ -6,8 +6,7 @@ from typing import Any
 
 import trio
 
-from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
-from tests.hooks.workers.test_sessions import hang
+from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed
 from tremula.runtime.runner.protocol import AttemptRequest

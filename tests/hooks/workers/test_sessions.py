@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.effects import put
 from tremula.errors import Overloaded, Stopping, Timeout
 from tremula.runtime.api.delivery import Delivery
@@ -19,10 +19,6 @@ WITHIN_GRACE_S = 4  # on the simulator's clock; `member_ttl` is 10 s
 async def store_slowly(request: AttemptRequest, delivery: Delivery) -> Outcome:
     await trio.sleep(0.5)  # sleep: a slow handler, on the simulator's clock
     return Succeeded((put(f"shop/{delivery.revision}", b""),))
-
-
-async def hang(request: AttemptRequest, delivery: Delivery) -> Outcome:
-    await trio.sleep_forever()
 
 
 @simulated(nodes=3)

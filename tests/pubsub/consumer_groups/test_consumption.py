@@ -9,37 +9,13 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups, log
+from pubsub import groups
 from pubsub.consumer_groups import checkpoint, group_control, membership
 from pubsub.consumption import Consumption, PumpOutput
-from pubsub.log import Compacted
+from tests.pubsub.consumer_groups.member_stream import TTL, Source
 from tests.pubsub.small_machine import SmallMachine
-from tremula.events.event import Event
 from tremula.groups.assignment import partition_of
 from tremula.limits import events as limits
-
-TTL = 10_000
-
-
-class Source:
-    """An event source that reads the log of a `SmallMachine`."""
-
-    def __init__(self, machine: SmallMachine) -> None:
-        self.machine = machine
-
-    def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        return log.read(self.machine.connection, from_revision, events_max, bytes_max)
-
-    def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
-        return None
-
-
-def items_of(sent: PumpOutput) -> list[Any]:
-    """Return the items of a pump, whether or not they are packed."""
-    if sent.packed is None:
-        return sent.events
-    numbers, tokens, events = sent.packed
-    return list(zip(numbers, tokens, events.decode(Event), strict=True))
 
 
 class Member:

@@ -17,7 +17,7 @@ from pubsub import groups, log
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups import membership, split_batches
 from pubsub.consumption import Consumption
-from tests.pubsub.consumer_groups.test_consumption import Source, items_of
+from tests.pubsub.consumer_groups.member_stream import Source, items_of
 from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import ASSIGNED, RELEASING
 from tremula.groups.cursor import CheckpointBudget, Cursor

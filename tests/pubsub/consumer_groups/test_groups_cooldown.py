@@ -8,7 +8,7 @@ from pubsub import groups
 from pubsub.consumer_groups import membership
 from tests.pubsub.consumer_groups.ownership import partitions, release_all
 from tests.pubsub.small_machine import SmallMachine
-from tests.tremula.groups.test_assignment import groups as assignments
+from tests.tremula.groups.strategies import groups as assignments
 from tremula.groups.assignment import assign
 
 TTL = 3_600_000

@@ -9,7 +9,7 @@ from pubsub import groups, log
 from pubsub.consumer_groups import membership
 from pubsub.consumer_groups.split_batches import SplitBatches
 from pubsub.consumption import Consumption
-from tests.pubsub.consumer_groups.test_consumption import TTL, Source, items_of
+from tests.pubsub.consumer_groups.member_stream import TTL, Source, items_of
 from tests.pubsub.small_machine import SmallMachine
 from tremula.events.event import GROUP_EVENT_REPLAYED, KV_DELETE_COMMITTED, Event
 

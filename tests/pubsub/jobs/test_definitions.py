@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pubsub.jobs import backfill
-from tests.pubsub.jobs.test_jobs import GROUP, WORKER, Queue
+from tests.pubsub.jobs.mail_queue import GROUP, WORKER, Queue
 from tremula import job, submit
 from tremula.jobs.defaults import with_defaults
 from tremula.jobs.definition import encode_defaults

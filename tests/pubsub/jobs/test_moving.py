@@ -8,7 +8,7 @@ import pytest
 
 from pubsub import groups
 from pubsub.jobs import listing
-from tests.pubsub.jobs.test_jobs import WORKER, Queue
+from tests.pubsub.jobs.mail_queue import WORKER, Queue
 from tremula.values.rejection import Rejection
 
 OTHER = "job.urgent"

@@ -7,7 +7,7 @@ import pytest
 from hooks.configuration.schedules import parse_schedule
 from hooks.limits import HookLimits
 from pubsub.jobs import changes, queues
-from tests.pubsub.jobs.test_jobs import Queue
+from tests.pubsub.jobs.mail_queue import Queue
 from tremula.jobs.options import merge_job_options, parse_job_options
 from tremula.jobs.validation import JOB_OPTIONS_SINCE_12, upgrade_advice
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.pubsub.jobs.test_jobs import Queue
+from tests.pubsub.jobs.mail_queue import Queue
 from tremula.values.rejection import Rejection
 
 

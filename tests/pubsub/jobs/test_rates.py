@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pubsub.jobs import changes
-from tests.pubsub.jobs.test_jobs import Queue
+from tests.pubsub.jobs.mail_queue import Queue
 
 RATE: dict[str, Any] = {"rate_jobs": 2, "rate_ms": 1_000}
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pubsub.jobs import listing
-from tests.pubsub.jobs.test_jobs import Queue
+from tests.pubsub.jobs.mail_queue import Queue
 from tremula.values.rejection import Rejection
 
 

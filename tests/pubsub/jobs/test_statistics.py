@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pubsub.job_statistics import INTERVAL_MS, INTERVALS, OTHERS, JobStatistics
-from tests.pubsub.jobs.test_jobs import Queue
+from tests.pubsub.jobs.mail_queue import Queue
 from tremula.limits.events import JOB_SERIES_MAX, JOB_SERIES_PER_QUEUE_MAX
 
 

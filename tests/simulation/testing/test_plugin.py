@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,6 +15,7 @@ import trio
 
 from simulation.testing import Cluster, SimulatedCluster, expectations
 from tests.harness.paths import ROOT
+from tests.harness.pytest_process import run_pytest
 from tests.simulation.testing import remembering_hooks
 from tremula.events.event import Event
 from tremula.runtime.api.context import HookContext
@@ -25,23 +25,6 @@ EXAMPLES = ROOT / "docs" / "examples"
 BUGGY, FIXED = "test_each_order_is_charged_once", "test_each_order_is_charged_once_when_fixed"
 
 Scenario = Callable[[Cluster], Awaitable[None]]
-
-
-def run_pytest(
-    folder: Path, *arguments: str, hash_seed: str = "1", plugin: str = "tremula.pytest_plugin"
-) -> tuple[int, str]:
-    """Run pytest with this checkout's plugin in a subprocess; return its exit code and output."""
-    plugins = ["-p", "no:tremula", "-p", plugin, "-p", "no:cacheprovider"]
-    plugins += ["-p", "no:schemathesis", "-p", "no:hypothesispytest"]  # slow to import
-    # Do not pass on the settings of the outer pytest or its workers.
-    outer = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", *plugins, *arguments],
-        cwd=folder,
-        env={**outer, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": hash_seed, "COLUMNS": "200"},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    return done.returncode, done.stdout + done.stderr
 
 
 def play(scenario: Scenario, outside: dict[str, object], seed: int = 1, nodes: int = 3) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.paths import ROOT
-from tests.simulation.testing.test_plugin import run_pytest
+from tests.harness.pytest_process import run_pytest
 from tremula import BlockingRun, HookContext, Run, current_step, job, publish, workflow
 
 _charged: set[str] = set()

@@ -5,7 +5,7 @@ from shutil import copy
 
 import pytest
 
-from tests.simulation.testing.test_plugin import run_pytest
+from tests.harness.pytest_process import run_pytest
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from tests.tremula.events.test_publisher import SYSTEM_DATA
+from tests.tremula.events.system_data import SYSTEM_DATA
 from tremula.events import catalogue
 from tremula.events.catalogue import CATALOGUE
 from tremula.events.event import SYSTEM_TOPICS

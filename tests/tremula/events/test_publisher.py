@@ -9,61 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
+from tests.tremula.events.system_data import SYSTEM_DATA
 from tremula.events.catalogue import CATALOGUE, pattern_problem
 from tremula.events.cloudevents import timestamp
 from tremula.events.event import Event
 from tremula.events.publisher import binary_cloud_event, cloud_event, payload
-
-SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
-    "hooks.kv.write_committed": (b"v", 3, 2, 5, None),
-    "hooks.kv.delete_committed": (5, 2),
-    "hooks.kv.ttl_expired": (5, 2, 99_000),
-    "hooks.cluster.leader_elected": ("b", None, 4, ("a", "b", "c"), ()),
-    "hooks.cluster.membership_changed": (("a", "b"), ("c",), "c", "added_learner"),
-    "hooks.cluster.node_added": ("c", "10.0.0.3:7000", "learner"),
-    "hooks.cluster.node_removed": ("c",),
-    "hooks.system.retention_capped": (70, ("g", "h")),
-    "hooks.system.snapshot_created": ("a", 900, 4, 65_536),
-    "hooks.system.snapshot_installed": ("c", 900, 4, 65_536, None),
-    "hooks.system.health_changed": ("c", "healthy", "unreachable", "a has no connection to it"),
-    "hooks.system.state_repaired": ("c", "it is out of order", "a"),
-    "hooks.system.node_started": ("c", "0.1.0", "00ff00ff00ff00ff"),
-    "hooks.system.node_stopped": ("c", None),
-    "hooks.system.config_reloaded": ("c", False, ("handler x",), ("raft: needs a restart",)),
-    "hooks.system.settings_changed": ("publish_topics", ("hooks.kv.>",), "ann"),
-    "hooks.hook.triggered": (b'{"a": [1]}', "application/json", {"triggered-topic": "orders.new"}),
-    "hooks.hook.registered": ("mail", 2, "a", "changed"),
-    "hooks.hook.failed": ("mail", 5, "orders.new", "k", 4, "exit 1", "a", "dead_letter"),
-    "hooks.hook.executed": ("mail", 5, "orders.new", "k", 2, 1, "a", 12),
-    "hooks.hook.disabled": ("mail", "too many letters"),
-    "hooks.hook.enabled": ("mail",),
-    "hooks.hook.removed": ("mail", "a"),
-    "hooks.hook.load_failed": ("mail", "a", "no module named mail"),
-    "hooks.group.event_replayed": ("g", 5),
-    "hooks.group.event_redriven": ("g", 5, "orders.created", (b"v", None, None), 2, 99, None),
-    "hooks.group.key_changed": ("hook.h", 5, "written", b"new", 4, b"\xff", 0),
-    "hooks.group.called": ("hook.h", "t", (b"v", None, None), 1_000),
-    "hooks.group.timer_fired": ("hook.h", "t", (b"v", None, None), "idle"),
-    "hooks.group.reset": ("hook.h", "accounts/"),
-    "hooks.job.submitted": ("mail", 7, "send"),
-    "hooks.job.completed": ("mail", 7, "send", 1),
-    "hooks.job.dead": ("mail", 7, "send", 5, "boom"),
-    "hooks.job.cancelled": ("mail", 7, "send", 0),
-    "hooks.job.cancelling": ("mail", 7, "send"),
-    "hooks.job.moved": ("urgent", 7, "send", "mail"),
-    "hooks.audit.changed": (None, "token.revoke", "ci"),
-    "hooks.audit.refused": ("a", "token:ci", "keys.write:app/", 12),
-    "hooks.audit.commands_ran": ("a", "backup", 12, 1),
-    "hooks.webhook.disabling": ("tell", 1_000, 2_000, "it answered 500"),
-    "hooks.webhook.abandoned": ("tell", 7),
-    "hooks.webhook.gap": ("tell", 7, 9),
-    "hooks.veto.refused": ("totals", "put", "orders/1", "no total", "enforce", 3),
-    "hooks.veto.changed": ("totals", "set", "a"),
-    "hooks.veto.overridden": ("put", "orders/1", "repair after the outage"),
-    "hooks.lock.acquired": ("election", "web", 7, "web/1f", "ann", b"10.0.0.7"),
-    "hooks.lock.released": ("lock", "web", 7, "web/1f", None, b"\xff"),
-    "hooks.lock.lost": ("semaphore", "web", 7, "web/1f", "ann", None, "lease_expired"),
-}
 
 
 def make_event(topic: str, data: tuple[Any, ...], **fields: Any) -> Event:

@@ -2,8 +2,8 @@
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
+from tests.tremula.events.strategies import patterns, topics
 from tremula.events.topics import (
     Pattern,
     closest,
@@ -13,14 +13,6 @@ from tremula.events.topics import (
     validate_topic,
 )
 from tremula.limits.events import SEGMENT_BYTES_MAX, TOPIC_SEGMENTS_MAX
-
-segments = st.sampled_from(["a", "b", "ab", "orders", "a+b", "é"])
-topics = st.lists(segments, min_size=1, max_size=5).map(".".join)
-patterns = st.builds(
-    lambda parts, rest: ".".join([*parts, *rest]),
-    st.lists(segments | st.just("*"), min_size=1, max_size=4),
-    st.sampled_from([[], [], [">"]]),
-) | st.just(">")
 
 
 def naive_matches(pattern: list[str], topic: list[str]) -> bool:

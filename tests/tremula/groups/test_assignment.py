@@ -7,22 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.tremula.groups.strategies import groups
 from tremula.groups.assignment import Partition, assign, partition_of, partitions_of, rendezvous
-
-MEMBERS = ("a", "b", "c")
-owners = st.none() | st.sampled_from(MEMBERS)
-
-
-@st.composite
-def groups(draw: st.DrawFn) -> tuple[list[Partition], list[str]]:
-    count = draw(st.sampled_from([1, 2, 4]))
-    partitions = []
-    for number in range(count):
-        owner = draw(owners)
-        next_owner = draw(owners) if owner is not None else None
-        next_owner = None if next_owner == owner else next_owner
-        partitions.append(Partition(number, owner, number + 1, next_owner, 0))
-    return partitions, draw(st.lists(st.sampled_from(MEMBERS), unique=True))
 
 
 def fresh(count: int) -> list[Partition]:

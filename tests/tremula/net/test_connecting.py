@@ -6,15 +6,13 @@ import errno
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, aclosing, contextmanager
+from contextlib import ExitStack, aclosing
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 import trio
 import trio.testing
-from trio.abc import HostnameResolver
 
 from cluster.cli.processes.health_checks import make_probes
 from hooks.outgoing.address_guard import networks
@@ -22,52 +20,16 @@ from hooks.outgoing.http_client import Sender
 from tests.harness.servers.collector import decode_spans
 from tests.harness.servers.receiver import LOOPBACK, running_receiver
 from tests.harness.waiting import TIMEOUT_S
+from tests.tremula.net.addresses import (
+    GOOD,
+    OTHER,
+    listening,
+    resolving,
+    unresponsive_server,
+)
 from tremula.net import connecting
 
 pytestmark = pytest.mark.idle_clock
-
-GOOD, OTHER = "127.0.0.1", "127.0.0.2"
-
-
-class FakeResolver(HostnameResolver):
-    """Resolves every name to these addresses."""
-
-    def __init__(self, *addresses: tuple[str, int]) -> None:
-        self.addresses = addresses
-
-    async def getaddrinfo(
-        self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
-    ) -> list[Any]:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in self.addresses]
-
-    async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
-        raise NotImplementedError
-
-
-@contextmanager
-def resolving(*addresses: tuple[str, int]) -> Iterator[None]:
-    before = trio.socket.set_custom_hostname_resolver(FakeResolver(*addresses))
-    try:
-        yield
-    finally:
-        trio.socket.set_custom_hostname_resolver(before)
-
-
-def listening(stack: ExitStack, host: str, backlog: int = 10) -> socket.socket:
-    server = stack.enter_context(socket.socket())
-    server.bind((host, 0))
-    server.listen(backlog)
-    return server
-
-
-def unresponsive_server(stack: ExitStack) -> socket.socket:
-    """Return a server whose backlog is full, so that it ignores new connections."""
-    server = listening(stack, OTHER, backlog=0)
-    for _ in range(2):
-        waiting = stack.enter_context(socket.socket())
-        waiting.setblocking(False)
-        waiting.connect_ex(server.getsockname())
-    return server
 
 
 def refusing(host: str) -> tuple[str, int]:

@@ -9,8 +9,8 @@ from shutil import copytree
 import pytest
 
 import tremula
+from tests.harness.pytest_process import run_pytest
 from tests.harness.waiting import until_sync
-from tests.simulation.testing.test_plugin import run_pytest
 from tremula.testing import LocalCluster
 
 pytestmark = pytest.mark.slow

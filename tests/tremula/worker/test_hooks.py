@@ -15,12 +15,11 @@ from tests.harness.ports import free_port_numbers
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import TIMEOUT_S, until, until_sync
-from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
+from tests.harness.worker_processes import HOOKS_READY, SHORT_LEASE, SUPERVISED, WorkerProcess
 from tremula import Client, ClientOptions, open_client
 
 pytestmark = pytest.mark.slow
 LONG = "90s"
-SHORT_LEASE = "[limits.hooks]\nmember_ttl_ms = 4000\nkeepalive_ms = 500\n"
 
 HOOK = """
 import ctypes, fcntl, os, time

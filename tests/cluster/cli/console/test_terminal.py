@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import io
 import json
-import os
-import pty
 import re
 import subprocess
 import sys
-import unicodedata
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from collections.abc import Iterator
+from contextlib import redirect_stderr
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.cli.app import app
 from cluster.cli.console.output import Output
 from cluster.core.system.logs import NodeLog
 from cluster.core.system.terminal import escape, escape_line, protect_streams
+from tests.cluster.cli.console.pseudo_terminal import (
+    controls_in,
+    on_terminal,
+    run_on_terminal,
+)
 from tests.harness.cli_node import all_commands, run, running_node
 from tests.harness.paths import ROOT
 from tests.harness.servers.receiver import responding, running_receiver
@@ -30,7 +30,6 @@ from tremula.client import blocking
 
 EVIL = "\x9b2J\x1b]0;x\x07\x1b[5A\x7f\u202e\u2066\x08\r[/b]"
 ESCAPED = "\\u009b2J"
-OUR_SEQUENCES = re.compile(r"\r?\x1b\[([\d;]*m|\?25[hl]|2K|1A)")  # colours, progress displays
 CONFIG = """
 [hooks.webhooks]
 open_networks = ["127.0.0.0/8"]
@@ -44,47 +43,6 @@ retry_count = 0
 """
 SERVERS = ("dev", "gateway", "bench", "job work", "kv watch", "sub", "request listen")
 """Commands that run until they are stopped."""
-
-
-def controls_in(text: str) -> set[str]:
-    """Return the characters that could change what a terminal shows, by Unicode's own tables."""
-    overrides = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
-    return {
-        each
-        for each in text.replace("\r\n", "\n")
-        if unicodedata.category(each) == "Cc" or unicodedata.bidirectional(each) in overrides
-    } - {"\n", "\t"}
-
-
-def on_terminal(write: Callable[[io.TextIOWrapper], object]) -> str:
-    """Call `write` with a pseudo-terminal, and return what arrives there."""
-    reader, writer = pty.openpty()
-
-    def read() -> bytes:
-        data = b""
-        with suppress(OSError):  # Linux reports the end of the output as EIO
-            while chunk := os.read(reader, 65_536):
-                data += chunk
-        os.close(reader)
-        return data
-
-    with ThreadPoolExecutor(1) as pool:
-        received = pool.submit(read)
-        with open(writer, "w", encoding="utf-8", errors="surrogateescape") as terminal:
-            write(terminal)
-        return received.result().decode().replace("\r\n", "\n")
-
-
-def run_on_terminal(*arguments: str) -> str:
-    """Run a command on a terminal, check that its output is harmless, and return it."""
-
-    def command(terminal: io.TextIOWrapper) -> None:
-        with redirect_stdout(terminal), redirect_stderr(terminal), suppress(SystemExit):
-            app(list(arguments))
-
-    text = OUR_SEQUENCES.sub("", on_terminal(command))
-    assert controls_in(text) == set(), (arguments, text)
-    return text
 
 
 @pytest.fixture

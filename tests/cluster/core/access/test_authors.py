@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from cluster.core.access.author_findings import orphan_findings
 from hooks.schedules import state as schedule_state
+from tests.cluster.core.access.authored_schedules import define
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_state import arguments
+from tests.hooks.webhooks.stored_webhook import arguments
 from tremula.limits.keys import TOKENS_KEPT_MS
-
-LATER_MS = 1 << 50
 
 
 def create(driver: Driver, name: str, lifetime_ms: int = 0) -> None:
     driver.do("access.create", name, name, b"h" * 32, ["observe"], [], lifetime_ms)
-
-
-def define(driver: Driver, actor: str, *effect: Any, name: str = "s") -> None:
-    definition = {"timing": {}, "effects": [effect or ["delete", ["k"]]], "pause_after": 1}
-    driver.do("schedule.define", name, definition, LATER_MS, LATER_MS, actor=actor)
 
 
 def stored(driver: Driver) -> schedule_state.ScheduleRow:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.cluster.features.webhooks.test_stored_webhooks_real import OPENED, arrived
+from tests.cluster.features.webhooks.deliveries import OPENED, arrived
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import running_receiver
 from tests.harness.waiting import until

@@ -30,7 +30,7 @@ from tests.cluster.core.access.providers import (
 )
 from tests.cluster.served_node import served
 from tests.harness.waiting import until
-from tests.tremula.net.test_connecting import GOOD, resolving, unresponsive_server
+from tests.tremula.net.addresses import GOOD, resolving, unresponsive_server
 from tremula.client import ClientOptions, open_client
 from tremula.errors import Unreachable
 

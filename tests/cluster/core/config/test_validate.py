@@ -9,7 +9,7 @@ import trio
 from cluster.core.config.validate import validate_path
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import until
-from tests.hooks.configuration.test_discovery import HANDLER, HOOK, write
+from tests.hooks.configuration.hook_files import HANDLER, HOOK, write
 
 NODE = '[node]\nname = "a"\ndata_dir = "data"\n'
 PYTHON = (

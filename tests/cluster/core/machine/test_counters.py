@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from cluster.core.access.permissions import needs_for_effects
-from tests.cluster.core.machine.access.test_quotas import CI, limited, used
-from tests.cluster.features.erasure.test_erasure_operations import erase
+from tests.cluster.core.machine.access.quotas import CI, limited, used
+from tests.cluster.features.erasure.stored_secret import erase
 from tests.harness.entries import Driver
 from tests.rejections import code
 from tremula.values.counters import COUNTER_MAX, COUNTER_MIN

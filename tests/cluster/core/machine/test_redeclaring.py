@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_state import arguments
+from tests.hooks.webhooks.stored_webhook import arguments
 from tremula.values.rejection import Rejection
 
 EFFECTS = [["put", ["k", b"v"]]]

@@ -15,7 +15,7 @@ from cluster.core.net import descriptors
 from cluster.core.net.network import CONNECTIONS_MAX
 from cluster.gateway.etcd import messages as pb
 from tests.cluster.gateway.etcd.grpc_client import GrpcClient
-from tests.cluster.gateway.etcd.test_access import WATCH, eventually
+from tests.cluster.gateway.etcd.tls_port import WATCH, eventually
 from tests.harness.etcd.ports import JsonClient, add_etcd_ports, live_port
 from tests.harness.leaders import status_of
 from tests.harness.ports import HOST, free_port_numbers

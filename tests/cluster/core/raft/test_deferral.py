@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from unittest.mock import patch
 
 import pytest
@@ -16,8 +16,10 @@ from cluster.core.raft.leader import (
     DEFER_S,
     STREAM_ENTRY_S,
     STREAM_S,
+    Replicator,
 )
 from tests.cluster.core.raft.ensemble import Ensemble, ensemble_with_leader
+from tests.simulation.mutants.mutant import Plant, edit
 
 INTERVAL_S = STREAM_S / 3
 
@@ -159,3 +161,33 @@ def test_followers_that_respond_to_entries_wait_for_no_timer() -> None:
         write(nodes, f"k{number}", through)
         assert all(f"k{number}" in nodes.values(name) for name in "bc")
     assert stream(nodes)
+
+
+# The simulator cannot observe these planted bugs, because it checks no delay below a heartbeat.
+DEFERRAL_MUTANTS = [
+    (
+        edit("a_busy_follower_counts_as_idle", Replicator._defer_peers,
+             "if not peer.is_idle:", "if False:"),
+        test_only_an_idle_follower_is_deferred_for_longer,
+    ),
+    (
+        edit("uncommitted_entries_extend_a_deferral", Replicator._record_append,
+             " and self.commit_index + 1 == self.log.last.index", ""),
+        test_entries_that_do_not_commit_do_not_extend_a_deferral,
+    ),
+    (
+        edit("an_idle_follower_misses_the_last_commit", Replicator._announce_commit,
+             " or self._deferred_until == inf", ""),
+        test_idle_followers_apply_the_end_of_a_stream_without_a_heartbeat,
+    ),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("plant", "test"), DEFERRAL_MUTANTS)
+def test_a_bug_in_the_deferral_of_idle_followers_is_caught(
+    plant: Plant, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test of the broken rule fails."""
+    plant(monkeypatch)
+    with pytest.raises(AssertionError):
+        test()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.core.raft.ensemble import TIMING, Ensemble, ensemble_with_leader, hold
-from tests.cluster.core.raft.test_snapshot import caught_up, with_lagging_peer
+from tests.cluster.core.raft.lagging_peer import caught_up, with_lagging_peer
 
 
 def trickle(nodes: Ensemble, source: str, target: str) -> None:

@@ -13,34 +13,14 @@ import pytest
 from trio.to_thread import run_sync as in_thread
 
 from cluster.core.access.operator_token import read_token
-from tests.harness.cli_node import CommandResult, run
+from tests.cluster.core.security.certificate_users import FORWARD, HOOKS, MODULE, cli
+from tests.harness.cli_node import run
 from tests.harness.leaders import stable_leader
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import CLIENT, RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client, ClientOptions, open_client
 from tremula.errors import Forbidden, Unauthorized
-
-HOOKS = '[hooks]\nmodules = ["copying"]\n'
-FORWARD = """
-[[hooks.handlers]]
-name = "mirror"
-type = "forward"
-pattern = "orders.>"
-target_cluster = "{endpoint}"
-target_token_file = "{token_file}"
-target_ca = "{files}/ca.crt"
-target_certificate = "{files}/tests.crt"
-target_key = "{files}/tests.key"
-start = "earliest"
-"""
-MODULE = """
-from tremula import hook
-
-@hook("orders.>", start="earliest")
-async def copy(context):
-    await context.client.put("copied", b"yes")
-"""
 
 
 def client_of(
@@ -49,12 +29,6 @@ def client_of(
     """Open a client that presents the tests' certificate and a token."""
     options = ClientOptions(token=token)
     return open_client([cluster.endpoint(label)], tls=cluster.context(), options=options)
-
-
-async def cli(cluster: RealCluster, *arguments: str, token: str = "") -> CommandResult:
-    """Run a command in this process with the tests' certificate."""
-    environment = {**cluster.cli_environment(("a",)), "TREMULA_TOKEN": token}
-    return await in_thread(partial(run, *arguments, environment=environment))
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from trio.to_thread import run_sync as in_thread
 
 from cluster.core.security.certs import read_info
-from tests.cluster.core.security.test_certificate_role_real import FORWARD, HOOKS, MODULE, cli
+from tests.cluster.core.security.certificate_users import FORWARD, HOOKS, MODULE, cli
 from tests.harness.cli_node import run
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import CLIENT, RealCluster

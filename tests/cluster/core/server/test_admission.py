@@ -8,15 +8,14 @@ from typing import Any
 import pytest
 
 from cluster.core.access.permissions import needs_of
-from cluster.core.machine.access import secrets
 from cluster.core.machine.access.grants import Grant
-from cluster.core.machine.operations import pack
 from cluster.core.server.admission import Credentials, Rights
 from cluster.core.server.connection import Connection
-from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
+from tests.cluster.client_cluster import cluster_of
+from tests.cluster.tokens import apply, client_with, token_with
 from tests.harness.entries import Driver
 from tests.harness.waiting import until
-from tremula.client import Client, ClientOptions, open_client
+from tremula.client import Client
 from tremula.errors import (
     Forbidden,
     LimitExceeded,
@@ -29,7 +28,6 @@ from tremula.errors import (
 )
 from tremula.requests import REQUESTS, Kind
 from tremula.requests.grants import SCOPES
-from tremula.runtime.tasks.callback_result import await_callback
 
 pytestmark = pytest.mark.idle_clock
 
@@ -39,30 +37,6 @@ FREE = {
     "group.renew", "reply.wait", "reply.forget", "etcd.watches", "etcd.progress", "etcd.status",
 }  # fmt: skip
 """Requests that need no grant, because they affect only the caller and name nothing else."""
-
-
-async def apply(cluster: Cluster, name: str, *args: Any) -> Any:
-    """Apply an operation directly, bypassing the client port."""
-    operation = pack(0, 0, name, list(args), "test")
-    return await await_callback(lambda done: cluster.node.submit(operation, done))
-
-
-async def token_with(cluster: Cluster, *grants: str, name: str = "t") -> str:
-    """Create a token with the given grants and return its secret."""
-    text = secrets.generate_token(bytes)  # all zero bytes
-    presented = secrets.parse_token(text)
-    assert presented is not None
-    await apply(cluster, "access.create", name, presented.id, presented.hash, list(grants), [], 0)
-    return text
-
-
-def client_with(cluster: Cluster, token: str | None) -> Any:
-    """Open a client that presents the token."""
-    options = ClientOptions(**{
-        name: getattr(QUICK, name)
-        for name in ("backoff_s", "backoff_s_max", "ping_after_s", "silence_s_max")
-    }, token=token)  # fmt: skip
-    return open_client(cluster.endpoints, options=options)
 
 
 async def outcome(client: Client, name: str, args: list[Any]) -> str:

@@ -16,7 +16,7 @@ from cluster.core.server.reads import read_in_thread
 from cluster.core.server.request_tasks import CONNECTION_THREADS_MAX
 from cluster.core.system.blocking import THREADS_MAX, in_thread
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.core.storage.test_storage import MemberStorage
+from tests.cluster.core.storage.member_storage import MemberStorage
 from tests.harness.waiting import until
 from tremula import ClientOptions
 

@@ -21,7 +21,7 @@ from cluster.core.storage.datadir import DataDir
 from cluster.core.storage.stamp import STAMP
 from cluster.core.storage.storage import Storage
 from cluster.core.system.logs import NodeLog
-from tests.cluster.core.storage.test_recovery import interrupt
+from tests.cluster.core.storage.interruption import interrupt
 
 A, B = (["a", "uid", "a:1", "voter"], ["b", "uid-b", "b:1", "voter"])
 

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from cluster.core.machine import state
+from tests.cluster.core.storage.damage import caught_up, corrupt
 from tests.harness.faults.small_disk import DISK_BYTES, small_disk
 from tests.harness.leaders import make_leader, slow_down_elections, stable_leader, status_of
 from tests.harness.load import open_load
@@ -346,26 +347,6 @@ async def refused(client: Client) -> list[str]:
         except DiskFull as error:
             return error.nodes
     raise AssertionError("the disks are full, and everything was taken")
-
-
-def corrupt(file: Path, needle: bytes) -> None:
-    """Flip one bit in the first occurrence of `needle` in the file."""
-    data = bytearray(file.read_bytes())
-    offset = data.find(needle)
-    assert offset >= 0, f"{file} does not hold {needle[:20]!r}"
-    data[offset + 1] ^= 0x10
-    file.write_bytes(data)
-
-
-async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
-    """Wait until a node has applied everything that was written before."""
-    revision = await client.put("mark", b"")
-
-    async def ask() -> bool:
-        status = await cluster.status(label)
-        return status is not None and status["revision"] >= revision
-
-    await until(ask, f"{label} has applied revision {revision}")
 
 
 async def marked(cluster: RealCluster, label: str) -> None:

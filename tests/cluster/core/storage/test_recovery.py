@@ -15,8 +15,9 @@ from cluster.core.storage.datadir import DataDir, DataDirError
 from cluster.core.storage.recovery import RecoveryPlan, preview, recover
 from cluster.core.storage.storage import Storage
 from pubsub import log as event_log
+from tests.cluster.core.storage.interruption import interrupt
 from tests.harness.entries import put
-from tests.hooks.webhooks.test_state import arguments
+from tests.hooks.webhooks.stored_webhook import arguments
 from tests.pubsub.floors import floor_min
 
 FOUNDERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
@@ -137,10 +138,6 @@ def test_interrupted_recovery_can_be_repeated(copy: Path, monkeypatch: pytest.Mo
     assert Machine(connection).cluster_id == directory.identity.cluster_id
     connection.close()
     directory.close()
-
-
-def interrupt(*arguments: object) -> None:
-    raise KeyboardInterrupt
 
 
 def test_unusable_directory_is_refused(copy: Path, tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.core.machine import state
-from tests.cluster.core.storage.test_disks_real import caught_up, corrupt
+from tests.cluster.core.storage.damage import caught_up, corrupt
 from tests.harness.processes import RealCluster, RealNode
 from tests.harness.waiting import until
 from tremula.errors import NodeFault

@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
-import apsw
 import msgpack
 import pytest
 import trio
@@ -19,56 +18,15 @@ import trio
 from cluster.core.machine import kv, operations, state
 from cluster.core.machine.corruption import CorruptState
 from cluster.core.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
-from cluster.core.machine.results import Applied
 from cluster.core.raft.log import StorageFailed
 from cluster.core.raft.snapshot import SnapshotSource
 from cluster.core.storage import storage
-from cluster.core.storage.datadir import DataDir
-from cluster.core.storage.storage import Storage
-from tests.harness.entries import dump, put
+from tests.cluster.core.storage.member_storage import INITIAL_MEMBERS, MemberStorage, add_free_pages
+from tests.harness.entries import dump
 from tests.harness.faults.file_size import file_size_limit
 from tremula.errors import Overloaded
 
-INITIAL_MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "voter"]]
 CHUNK = 1500
-
-
-class MemberStorage:
-    """A member's data directory and storage, with the storage's callbacks recorded."""
-
-    def __init__(self, path: Path, name: str = "a", cluster_id: str = "cluster") -> None:
-        self.directory = DataDir.open(path, name, lambda: f"uid-{name}")
-        if self.directory.identity.cluster_id is None:
-            self.directory.join(cluster_id, INITIAL_MEMBERS)
-        self.applied: list[Applied] = []
-        self.installed = 0
-        self.storage = self.open()
-
-    def open(self, applied_index_min: int = 0) -> Storage:
-        storage = Storage(self.directory, self.applied.append, applied_index_min=applied_index_min)
-        storage.on_installed = self._count
-        return storage
-
-    def _count(self) -> None:
-        self.installed += 1
-
-    def write(self, *keys: str, value: bytes = b"v" * 100) -> list[object]:
-        """Apply one entry with a put for each key."""
-        machine = self.storage.machine
-        body = operations.seal([put(key, value) for key in keys], 1_000_000, 1000)
-        return self.storage.apply(machine.applied_index + 1, 1, bytes([operations.REGULAR]) + body)
-
-    def files(self) -> set[str]:
-        return {path.name for path in self.directory.path.iterdir()}
-
-    def crash(self, path: Path, *, lost: str = "") -> apsw.Connection:
-        """Open a copy of the files as a crash would leave them, without the file named `lost`."""
-        shutil.copytree(self.directory.path, path, ignore=shutil.ignore_patterns(lost))
-        return state.open_state(path / "state.db")
-
-    def close(self) -> None:
-        self.storage.machine.connection.close()
-        self.directory.close()
 
 
 @pytest.fixture
@@ -274,17 +232,6 @@ async def test_a_snapshot_becomes_the_state_of_a_peer(
     peer.write("after the copy")
     assert dump(machine.connection) == dump(home.storage.machine.connection)
     assert machine.digest == home.storage.machine.digest
-
-
-def add_free_pages(home: MemberStorage) -> int:
-    """Leave 4 MB of free pages in the state, as retention does, and return the file's size."""
-    connection = home.storage.machine.connection
-    home.storage.machine.commit()
-    connection.execute("CREATE TABLE filler(data)").fetchall()
-    connection.execute("INSERT INTO filler VALUES(zeroblob(4000000))").fetchall()
-    connection.execute("DROP TABLE filler").fetchall()
-    state.checkpoint(connection)
-    return home.directory.state_path.stat().st_size
 
 
 async def test_a_snapshot_has_no_free_pages(

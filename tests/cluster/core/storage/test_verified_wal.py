@@ -20,7 +20,7 @@ from cluster.core.machine.corruption import CorruptState
 from cluster.core.machine.dense_copy import copy_rows
 from cluster.core.raft import wal_format, wal_tail
 from cluster.core.storage.scan import scan_stopped
-from tests.cluster.core.storage.test_storage import MemberStorage
+from tests.cluster.core.storage.member_storage import MemberStorage
 
 GOOD, BAD = b"balance=1", b"balance=0"
 FRAME_BYTES = wal_format.FRAME_HEADER_BYTES + state.PAGE_BYTES

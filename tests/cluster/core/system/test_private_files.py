@@ -16,7 +16,7 @@ from cluster.cli.dev.nodes import prepare
 from cluster.cli.framework.dev_file import DevCluster, write_dev_file
 from cluster.core.machine import state
 from cluster.core.storage.datadir import DataDir
-from tests.cluster.core.storage.test_storage import MemberStorage, add_free_pages
+from tests.cluster.core.storage.member_storage import MemberStorage, add_free_pages
 from tests.harness.cli_node import run, running_node
 from tests.harness.paths import ROOT
 

@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from cluster.features.forwarding.plan import CLOSED, POSITION_PREFIX
+from tests.cluster.features.backup.commands import back_up, restore
 from tests.harness.ports import HOST, free_port_numbers
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import Receiver, running_receiver
@@ -65,21 +66,6 @@ name = "ask"
 keys = "guarded/"
 url = "{url}"
 """
-
-
-async def back_up(cluster: RealCluster, file: Path) -> None:
-    done = await cluster.cli("backup", "create", str(file), via="a")
-    assert done.returncode == 0, done.stderr
-
-
-async def restore(cluster: RealCluster, file: Path, *options: str) -> None:
-    """Lose node a, and restore it."""
-    node = cluster.nodes["a"]
-    await cluster.kill("a")
-    shutil.rmtree(node.data_dir)
-    done = await cluster.cli("backup", "restore", str(file), "--config", str(node.file), *options)
-    assert done.returncode == 0, done.stderr
-    await cluster.start("a")
 
 
 def messages(receiver: Receiver) -> set[tuple[str, str]]:

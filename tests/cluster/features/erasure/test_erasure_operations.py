@@ -17,47 +17,18 @@ from hooks.configuration.vetoes import parse_veto
 from hooks.limits import ERASURE_PAUSE_MS
 from pubsub import log, retention
 from pubsub.group_state import job_tables
+from tests.cluster.features.erasure.stored_secret import (
+    SECRET,
+    VALUE,
+    WRITES,
+    erase,
+    fail,
+    tables_with_secret,
+    with_handler,
+)
 from tests.harness.entries import Driver, put
 from tremula.events import publisher
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
-
-SECRET = "s3cr3t"
-VALUE = SECRET.encode()
-WRITES = "hooks.kv.write_committed"
-
-
-def erase(driver: Driver, *target: Any) -> table.Erasure:
-    erasure_id = driver.do("erasure.start", *target)
-    while table.running(driver.connection):
-        driver.do("erasure.step", 0)
-    erasure = table.find(driver.connection, erasure_id)
-    assert erasure is not None
-    return erasure
-
-
-def tables_with_secret(driver: Driver) -> set[str]:
-    names = driver.connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")
-    return {
-        name
-        for (name,) in names.fetchall()
-        if SECRET in repr(driver.connection.execute(f"SELECT * FROM {name}").fetchall())
-    }
-
-
-def fail(driver: Driver, group: str, revision: int) -> None:
-    """Dead-letter an event in a handler's group, with an error and a response that quote it."""
-    token = driver.connection.execute("SELECT token FROM group_partitions").get
-    dead = [[revision, 1, SECRET, [[1, 1, 0, SECRET, SECRET]]]]
-    attempt = [revision, 1, driver.wall_ms, 1, {"error": SECRET, "headers": {"a": SECRET}}, VALUE]
-    row = [0, token, 0, [revision], False, 1, dead, [], [], [attempt]]
-    assert driver.do("group.checkpoint", group, "a/1", [row], []) == []
-
-
-def with_handler(pattern: str) -> Driver:
-    driver = Driver()
-    driver.do("group.define", "hook.h", pattern, 1, "earliest", 0)
-    driver.do("group.join", "hook.h", "a/1", 60_000)
-    return driver
 
 
 def test_a_key_loses_its_past_and_keeps_its_current_value() -> None:

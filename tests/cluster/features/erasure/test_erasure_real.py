@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.features.erasure.secret_files import SECRET, files_with_secret
 from tests.runbooks.conftest import site  # noqa: F401
 from tests.runbooks.runbook import Step
 from tests.runbooks.site import Site
-from tests.runbooks.test_erase_secret import SECRET, files_with_secret
 
 QUOTING = """
 [[hooks.handlers]]

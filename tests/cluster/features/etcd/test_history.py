@@ -13,7 +13,7 @@ from cluster.core.machine.weights import weigh
 from cluster.core.raft.proposals import EXCLUSIVE_WEIGHT
 from cluster.features.etcd import ranges
 from cluster.features.etcd.operations import next_trim
-from tests.cluster.features.erasure.test_erasure_operations import VALUE, erase, tables_with_secret
+from tests.cluster.features.erasure.stored_secret import VALUE, erase, tables_with_secret
 from tests.cluster.features.etcd.model import URL, put, with_history
 from tests.harness.entries import Driver
 from tremula.events import ancestry

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -11,25 +9,18 @@ import pytest
 from cluster.core.config.server_limits import ServerLimits
 from cluster.core.machine.growth import additions
 from cluster.features.etcd import queries, ranges
-from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
-from tests.cluster.core.server.test_admission import apply, client_with, token_with
-from tests.cluster.features.etcd.model import URL, put
-from tests.cluster.features.vetoes.test_gate import rule
-from tests.cluster.features.vetoes.test_stale_state import commit_elsewhere, through_gate
+from tests.cluster.client_cluster import client_of, outcome_of
+from tests.cluster.features.etcd.history_node import etcd_cluster
+from tests.cluster.features.etcd.model import put
+from tests.cluster.features.vetoes.rules import rule
+from tests.cluster.features.vetoes.stale_state import commit_elsewhere, through_gate
+from tests.cluster.tokens import apply, client_with, token_with
 from tremula.errors import Forbidden, QuotaExceeded, Vetoed
 from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
 
 DELETE_ALL = ["delete", b"\0", b"\0", False]
-
-
-@asynccontextmanager
-async def etcd_cluster(limits: ServerLimits | None = None) -> AsyncIterator[Cluster]:
-    """Run a node whose key history is on."""
-    async with cluster_of(1, limits) as cluster:
-        assert await apply(cluster, "etcd.declare", "n1", URL) is True
-        yield cluster
 
 
 @pytest.mark.parametrize("sort", ["key", "version", "create", "mod", "value"])

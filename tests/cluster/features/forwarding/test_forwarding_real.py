@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.core.access.operator_token import read_token
-from tests.cluster.features.backup.test_restore_real import back_up, restore
+from tests.cluster.features.backup.commands import back_up, restore
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client, ClientOptions, Entry, open_client

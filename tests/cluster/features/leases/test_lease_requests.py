@@ -9,8 +9,8 @@ import pytest
 from cluster.core.server.key_rows import without_leases
 from tests.cluster.client_cluster import client_of, cluster_of, outcome_of
 from tests.cluster.core.access.tenants import NEVER
-from tests.cluster.core.server.test_admission import apply, client_with, token_with
-from tests.cluster.features.vetoes.test_gate import rule
+from tests.cluster.features.vetoes.rules import rule
+from tests.cluster.tokens import apply, client_with, token_with
 from tremula.errors import Forbidden, Vetoed
 
 pytestmark = pytest.mark.idle_clock

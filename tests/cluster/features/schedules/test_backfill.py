@@ -7,7 +7,7 @@ import pytest
 from cluster.features.schedules import admin
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX
 from hooks.schedules.timing import parse
-from tests.cluster.features.webhooks.test_partial_failures import node_that_loses_its_leader
+from tests.cluster.features.lost_leader import node_that_loses_its_leader
 from tests.harness.entries import Driver
 from tremula.errors import NoLeader, PartlyApplied
 

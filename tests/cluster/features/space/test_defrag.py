@@ -13,31 +13,11 @@ from cluster.core.node.node import Node
 from cluster.core.storage.disk_space import Disk
 from cluster.core.storage.scan import scan_stopped
 from tests.harness.cli_node import run, running_node
+from tests.harness.free_pages import MIB, SECRET, fill_and_free
 from tests.harness.load import open_load
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tremula.client import Client
 from tremula.errors import TremulaError
-
-MIB = 1 << 20
-SECRET = b"a value that was deleted;"
-
-
-async def fill_and_free(client: Client, *, freed_mib: int, kept_mib: int) -> int:
-    """Leave free pages that hold SECRET, and keys under `kept/`. Return the first revision left."""
-    await client.request("capture.set", ["kept/", "none"])
-    for number in range(2 * kept_mib):
-        await client.put(f"kept/{number}", bytes(MIB // 2))
-    for _ in range(2 * freed_mib):
-        last = await client.request("publish", ["bulk", None, SECRET * (MIB // 2 // len(SECRET))])
-    await client.request("publish", ["bulk", None, b""])
-    await client.request("retention.set", ["bulk", None, 1])
-
-    async def is_trimmed() -> bool:
-        return bool((await client.request("retention.list"))[0]["trimmed_to"] >= last)
-
-    await until(is_trimmed)
-    return int(last) + 1
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.features.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
+from tests.cluster.features.vetoes.rules import BAD, GOOD, TOTALS, rule, stored
 from tremula.effects import put
 from tremula.errors import Rejected
 

@@ -9,32 +9,16 @@ import pytest
 from cluster.core.machine.access import secrets
 from cluster.core.machine.operations import pack
 from cluster.features.vetoes.operations import OPERATIONS, RuleCache
-from hooks.configuration.vetoes import parse_veto
 from hooks.vetoes.state import listing
-from tests.cluster.client_cluster import Cluster, client_of, cluster_of
-from tests.cluster.core.server.test_admission import apply, client_with
+from tests.cluster.client_cluster import client_of, cluster_of
+from tests.cluster.features.vetoes.rules import BAD, GOOD, TOTALS, rule, stored
+from tests.cluster.tokens import apply, client_with
 from tests.harness.entries import Driver
-from tremula.client import Client
 from tremula.effects import publish, put, submit
 from tremula.errors import Malformed, Rejected, Vetoed
 from tremula.requests import REQUESTS
 
 pytestmark = pytest.mark.idle_clock
-
-TOTALS = {"name": "totals", "keys": "orders/", "require": "json.total > 0", "reason": "no total"}
-GOOD, BAD = b'{"total": 1}', b'{"total": 0}'
-
-
-async def rule(cluster: Cluster, **table: Any) -> None:
-    """Define a veto rule directly in the state."""
-    declared, problems = parse_veto(table)
-    assert declared is not None, problems
-    assert await apply(cluster, "veto.define", declared.rule.as_map()) is True
-
-
-async def stored(client: Client, key: str) -> bytes | None:
-    entry = await client.get(key)
-    return None if entry is None else entry.value
 
 
 async def test_a_rule_covers_every_write_path() -> None:

@@ -10,7 +10,7 @@ from tests.harness.cli_node import running_node
 from tests.harness.entries import Driver
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
-from tests.hooks.execution.transactions.test_apply import WRITE, Owner
+from tests.hooks.execution.transactions.partition_owner import WRITE, Owner
 from tremula import JobFailed, TrioClient, open_client, publish
 from tremula.errors import Rejected
 from tremula.testing import Cluster, SimulatedCluster

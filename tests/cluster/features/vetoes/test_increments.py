@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.features.vetoes.test_gate import rule, stored
+from tests.cluster.features.vetoes.rules import rule, stored
 from tests.harness.cli_node import running_node
 from tremula.client import Client
 from tremula.client.blocking import open_client

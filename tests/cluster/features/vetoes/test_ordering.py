@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.features.vetoes.test_gate import rule
+from tests.cluster.features.vetoes.rules import rule
 from tremula.effects import delete, put
 from tremula.errors import Vetoed
 

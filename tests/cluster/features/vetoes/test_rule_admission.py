@@ -11,7 +11,7 @@ from cluster.features.vetoes.evaluation import Rules, VetoVerdict
 from cluster.features.vetoes.gate import OwnRules
 from hooks.limits import VETO_SLOTS
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.features.vetoes.test_gate import rule
+from tests.cluster.features.vetoes.rules import rule
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.idle_clock

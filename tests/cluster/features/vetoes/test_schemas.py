@@ -7,8 +7,8 @@ import pytest
 from cluster.core.machine.access import secrets
 from cluster.core.machine.operations import pack
 from tests.cluster.client_cluster import client_of, cluster_of
-from tests.cluster.core.server.test_admission import client_with
-from tests.cluster.features.vetoes.test_gate import rule
+from tests.cluster.features.vetoes.rules import rule
+from tests.cluster.tokens import client_with
 from tremula.errors import Malformed, Vetoed
 from tremula.runtime.tasks.callback_result import await_callback
 

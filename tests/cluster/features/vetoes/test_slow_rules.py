@@ -14,8 +14,8 @@ from cluster.features.vetoes.gate import OwnRules
 from hooks.conditions import evaluator
 from hooks.conditions.evaluation import Evaluation
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
-from tests.cluster.core.server.test_admission import apply
-from tests.cluster.features.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
+from tests.cluster.features.vetoes.rules import BAD, GOOD, TOTALS, rule, stored
+from tests.cluster.tokens import apply
 from tests.harness.waiting import until
 from tremula.effects import put
 from tremula.errors import LimitExceeded, Overloaded, Vetoed

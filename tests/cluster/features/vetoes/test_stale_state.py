@@ -7,18 +7,17 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.core.machine.operations import pack
 from cluster.features.vetoes.evaluation import Rules, VetoVerdict
 from cluster.features.vetoes.gate import OwnRules
 from cluster.features.vetoes.proposed_changes import ProposedItem, effects_of
 from hooks.vetoes.state import listing
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
-from tests.cluster.core.server.test_admission import apply
-from tests.cluster.features.vetoes.test_gate import rule, stored
+from tests.cluster.features.vetoes.rules import rule, stored
+from tests.cluster.features.vetoes.stale_state import commit_elsewhere, through_gate
+from tests.cluster.tokens import apply
 from tests.harness.waiting import until
 from tremula.effects import delete, put
 from tremula.errors import Malformed, Vetoed
-from tremula.runtime.tasks.callback_result import await_callback
 from tremula.values.rejection import Rejection
 
 pytestmark = pytest.mark.idle_clock
@@ -33,17 +32,6 @@ CHANGES = [
     ("veto.define", {**NEVER, "require": "true"}),
     ("veto.define", {**NEVER, "require": "false", "mode": "warn"}),
 ]
-
-
-def commit_elsewhere(cluster: Cluster, name: str, *args: Any) -> None:
-    """Put an operation into the log that the node applies only with its next entry."""
-    cluster.node.submit(pack(0, 0, name, list(args)), lambda result: None)
-
-
-async def through_gate(cluster: Cluster, name: str, args: list[Any]) -> Any:
-    """Submit a request before the node applies anything else, and return its result."""
-    operation = pack(0, 0, name, args, "test")
-    return await await_callback(lambda done: cluster.servers[0].gate.submit(operation, done))
 
 
 def counts(cluster: Cluster) -> list[tuple[int, int]]:

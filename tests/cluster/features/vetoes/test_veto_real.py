@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from tests.harness.calls import run_cli
+from tests.harness.process_state import hosts_of
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
@@ -68,30 +69,6 @@ name = "fruit"
 topics = "prices.*"
 schema = "fruit.json"
 """
-
-
-def hosts_of(pid: int) -> list[int]:
-    """Return the pids of the processes that run a node's handlers."""
-    return [
-        runner
-        for template in children_of(pid)
-        for keeper in children_of(template)
-        for runner in children_of(keeper)
-    ]
-
-
-def children_of(pid: int) -> list[int]:
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                parent = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-                command = (entry / "cmdline").read_text()
-            except (OSError, IndexError):
-                continue
-            if parent == pid and "host_main" in command:
-                found.append(int(entry.name))
-    return found
 
 
 def states_of(pid: int) -> set[str]:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 from trio.lowlevel import checkpoint
 
 from cluster.features.webhooks import admin
+from tests.cluster.features.lost_leader import node_that_loses_its_leader
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_state import add
+from tests.hooks.webhooks.stored_webhook import add
 from tremula.errors import NoLeader, PartlyApplied, Rejected, partly_applied_if
 from tremula.values.rejection import format_hint
 
@@ -18,19 +16,6 @@ from tremula.values.rejection import format_hint
 async def pass_challenge(*_: object) -> None:
     """Simulate a receiver that passes the verification challenge."""
     await checkpoint()
-
-
-def node_that_loses_its_leader(driver: Driver, commits: int) -> Any:
-    """Return a fake node that commits `commits` operations and then raises `NoLeader`."""
-    allowed = iter(range(commits))
-
-    async def submit_as(principal: str, name: str, arguments: list[Any]) -> Any:
-        await checkpoint()
-        if next(allowed, None) is None:
-            raise NoLeader
-        return driver.do(name, *arguments)
-
-    return SimpleNamespace(machine=driver.machine, client=SimpleNamespace(submit_as=submit_as))
 
 
 @pytest.mark.parametrize(

@@ -11,13 +11,13 @@ from hooks.execution.membership.on_demand import (
     HOST_STARTED_FROM_SHARING,
     HOST_STARTED_FROM_WEBHOOKS,
 )
-from tests.cluster.features.webhooks.test_stored_webhooks_real import OPENED, arrived
+from tests.cluster.features.webhooks.deliveries import OPENED, arrived
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.servers.endpoints import for_each
 from tests.harness.servers.receiver import running_receiver
 from tests.harness.waiting import until
-from tests.upgrades.test_rollback import restart
+from tests.upgrades.releases import restart
 
 SETTINGS = OPENED + "[limits.hooks]\nwebhook_idle_ms = 200\n"
 COUNT = 9

@@ -14,10 +14,10 @@ import trio
 from standardwebhooks import Webhook, WebhookAsymmetric, WebhookVerificationError
 
 from hooks.webhooks.signing import CHALLENGE, RESPONSE
+from tests.cluster.features.webhooks.deliveries import OPENED, arrived
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import (
     Received,
-    Receiver,
     Responder,
     responding,
     running_receiver,
@@ -26,11 +26,6 @@ from tests.harness.waiting import until
 from tremula.client import Client
 from tremula.errors import Malformed, Rejected
 
-OPENED = """
-[hooks.webhooks]
-open_networks = ["127.0.0.0/8"]
-"""
-
 
 @asynccontextmanager
 async def one_node(folder: Path) -> AsyncIterator[Client]:
@@ -38,16 +33,6 @@ async def one_node(folder: Path) -> AsyncIterator[Client]:
     cluster = RealCluster(folder, names=("a",), settings=OPENED)
     async with cluster, cluster.client() as client:
         yield client
-
-
-async def arrived(receiver: Receiver, number: int) -> list[Received]:
-    """Wait for `number` distinct events, and return them without duplicates."""
-
-    async def ask() -> list[Received] | None:
-        found = {each.headers["webhook-id"]: each for each in list(receiver.received)}
-        return list(found.values()) if len(found) >= number else None
-
-    return await until(ask, f"{number} events have arrived")
 
 
 async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str, Any]]:

@@ -10,14 +10,10 @@ import pytest
 from cluster.core.machine import operations
 from cluster.core.machine.weights import weigh
 from cluster.core.raft.proposals import Proposals
-from cluster.features.workflows import background, journal, lifecycle, node_plugin, signals
+from cluster.features.workflows import journal, lifecycle, node_plugin, signals
 from cluster.features.workflows.wait_index import WaitIndex
-from tests.cluster.features.erasure.test_erasure_operations import (
-    SECRET,
-    VALUE,
-    erase,
-    tables_with_secret,
-)
+from tests.cluster.features.erasure.stored_secret import SECRET, VALUE, erase, tables_with_secret
+from tests.cluster.features.workflows.journal_state import drain, select
 from tests.harness.entries import Driver
 from tremula.jobs.options import EVENT_HEADER
 from tremula.jobs.states import NAMES
@@ -68,20 +64,6 @@ class Worker:
     @property
     def state(self) -> str:
         return NAMES[select(self.driver, f"state FROM jobs WHERE id = {self.id}")]
-
-
-def select(driver: Driver, query: str) -> Any:
-    return driver.connection.execute(f"SELECT {query}").get
-
-
-def drain(driver: Driver) -> int:
-    slices = 0
-    while (
-        due_ms := background.next_due(driver.connection)
-    ) is not None and due_ms <= driver.wall_ms:
-        driver.do("workflow.due", driver.wall_ms)
-        slices += 1
-    return slices
 
 
 def complete_child(driver: Driver, result: str) -> int:

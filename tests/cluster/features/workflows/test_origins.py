@@ -16,7 +16,7 @@ from cluster.features.workflows.origins import origin_of
 from hooks.vetoes.rule import question_header
 from pubsub import log
 from pubsub.group_state.job_tables import event_of
-from tests.cluster.features.erasure.test_erasure_operations import (
+from tests.cluster.features.erasure.stored_secret import (
     SECRET,
     VALUE,
     WRITES,
@@ -25,7 +25,7 @@ from tests.cluster.features.erasure.test_erasure_operations import (
     tables_with_secret,
     with_handler,
 )
-from tests.cluster.features.workflows.test_journal_operations import drain, select
+from tests.cluster.features.workflows.journal_state import drain, select
 from tests.harness.entries import Driver
 from tremula.errors import Forbidden
 from tremula.jobs.options import EVENT_HEADER, PARENT_HEADER

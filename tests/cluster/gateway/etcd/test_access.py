@@ -4,65 +4,41 @@ from __future__ import annotations
 
 import shutil
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 
-from cluster.core.security.certs import create_ca, issue
+from cluster.core.security.certs import create_ca
 from cluster.gateway.etcd import messages as pb
-from tests.cluster.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.harness.etcd.ports import HOST, JsonClient, add_etcd_ports
-from tests.harness.processes import RealCluster, make_certificate
-from tests.harness.waiting import until_sync
+from tests.cluster.gateway.etcd.grpc_client import GrpcClient
+from tests.cluster.gateway.etcd.tls_port import (
+    OK,
+    certificate,
+    context,
+    eventually,
+    put,
+    tls_node,
+    watch,
+)
+from tests.harness.etcd.ports import HOST, JsonClient
+from tests.harness.processes import make_certificate
 from tremula.client import ClientOptions, open_client
 from tremula.errors import Unauthorized
-from tremula.net.identity import HolderKind, key_id_of
+from tremula.net.identity import key_id_of
 from tremula.net.tls import client_context
 
 pytestmark = pytest.mark.slow
 
-OK = 0, ""
 DENIED = 7, "etcdserver: permission denied"
 NO_USER = 3, "etcdserver: user name is empty"
 INVALID_TOKEN = 16, "etcdserver: invalid auth token"
 WRONG_PASSWORD = 3, "etcdserver: authentication failed, invalid user ID or password"
-WATCH = framed(pb.WatchRequest(create_request={"key": b"app/k"}))
-
-
-def certificate(folder: Path, name: str) -> tuple[Path, Path]:
-    issue(folder, name, kind=HolderKind.CLIENT, hosts=(), days=1, now=datetime.now(UTC))
-    return folder / f"{name}.crt", folder / f"{name}.key"
-
-
-def context(ca: Path, *files: Path, protocol: str = "h2") -> ssl.SSLContext:
-    """Return a context like that of etcd 3.4's clients, which stop at TLS 1.2."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.maximum_version = ssl.TLSVersion.TLSv1_2
-    made.load_verify_locations(ca)
-    made.set_alpn_protocols([protocol])
-    if files:
-        made.load_cert_chain(*files)
-    return made
 
 
 def key_id(file: Path) -> str:
     return key_id_of(ssl.PEM_cert_to_DER_cert(file.read_text()))
-
-
-def put(client: GrpcClient, key: bytes = b"app/k", **metadata: str) -> tuple[int, str]:
-    return client.error("KV/Put", pb.PutRequest(key=key), **metadata)
-
-
-def watch(client: GrpcClient, **metadata: str) -> int:
-    stream = client.open("Watch/Watch", **metadata)
-    client.send(stream, WATCH)
-    assert client.receive(stream, pb.WatchResponse).created
-    return stream
 
 
 async def curl(port: int, ca: Path, crt: Path, key: Path, request: str) -> str:
@@ -71,22 +47,6 @@ async def curl(port: int, ca: Path, crt: Path, key: Path, request: str) -> str:
     command += ["--cacert", str(ca), "--cert", str(crt), "--key", str(key)]
     command += ["-d", request, f"https://{HOST}:{port}/v3/kv/range"]
     return (await trio.run_process(command, capture_stdout=True)).stdout.decode()
-
-
-@asynccontextmanager
-async def tls_node(
-    folder: Path, settings: str = ""
-) -> AsyncIterator[tuple[RealCluster, int, Path]]:
-    """Run one node with TLS, and yield it with its etcd port and its CA certificate."""
-    cluster = RealCluster(folder, ["a"], tls=True)
-    port, ca = add_etcd_ports(cluster, settings)["a"], folder / "certificates" / "ca.crt"
-    async with cluster:
-        await eventually(JsonClient(port, context(ca, protocol="http/1.1")).is_healthy)
-        yield cluster, port, ca
-
-
-async def eventually(check: Callable[[], Any]) -> None:
-    await trio.to_thread.run_sync(until_sync, check)
 
 
 async def test_certificates_and_tokens_get_their_own_grants(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 import pytest
 from jh2.errors import ErrorCodes
-from jh2.hpack import Encoder, NeverIndexedHeaderTuple
 
 from benchmarks.peers.grpc_wire import (
     DATA,
@@ -28,16 +27,20 @@ from benchmarks.peers.grpc_wire import (
 from cluster.features.etcd.supervisor import EtcdSupervisor
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.listener.connections import REFUSED_MAX
+from tests.cluster.gateway.etcd.frames import (
+    ALTSVC,
+    CALL,
+    CONTINUATION,
+    GET,
+    GREETING,
+    PADDED,
+    PRIORITY,
+    block,
+    body,
+    headers,
+)
 from tests.cluster.gateway.etcd.grpc_client import GrpcClient, framed
 from tests.harness.etcd.ports import HOST, TIMEOUT_S, LivePort, live_port
-
-PRIORITY, CONTINUATION, ALTSVC, PADDED = 2, 9, 10, 8
-GREETING = frame(SETTINGS, 0, 0, b"")
-GET = framed(pb.RangeRequest(key=b"absent"))
-CALL = [
-    (":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range"),
-    ("content-type", "application/grpc"),
-]  # fmt: skip
 
 
 class Frame(NamedTuple):
@@ -47,20 +50,8 @@ class Frame(NamedTuple):
     body: bytes
 
 
-def block(fields: list[tuple[str, str]]) -> bytes:
-    return Encoder().encode([NeverIndexedHeaderTuple(*each) for each in fields])
-
-
-def headers(fields: list[tuple[str, str]] = CALL, flags: int = 0, stream: int = 1) -> bytes:
-    return frame(HEADERS, END_HEADERS | flags, stream, block(fields))
-
-
 def call_of(method: str) -> bytes:
     return headers([*CALL[:2], (":path", f"/etcdserverpb.{method}"), CALL[3]])
-
-
-def body(data: bytes = GET, stream: int = 1) -> bytes:
-    return frame(DATA, END_STREAM, stream, data)
 
 
 class Wire:

@@ -19,7 +19,7 @@ from cluster.gateway.etcd.http2_state import WINDOW_BYTES
 from cluster.gateway.etcd.json_mapping import to_json
 from cluster.gateway.etcd.value_count import REQUEST_VALUES_MAX
 from tests.cluster.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.cluster.gateway.etcd.test_access import watch
+from tests.cluster.gateway.etcd.tls_port import watch
 from tests.harness.etcd.ports import HOST, TIMEOUT_S, LivePort
 
 GET = pb.RangeRequest(key=b"absent")

@@ -16,7 +16,7 @@ from cluster.core.config.etcd import missing_packages
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.errors import Code
 from tests.cluster.gateway.etcd.grpc_client import GrpcClient, framed
-from tests.cluster.gateway.etcd.test_access import OK, eventually, put, watch
+from tests.cluster.gateway.etcd.tls_port import OK, eventually, put, watch
 from tests.harness.etcd.ports import JsonClient, add_etcd_ports
 from tests.harness.processes import RealCluster
 from tremula.client import ClientOptions

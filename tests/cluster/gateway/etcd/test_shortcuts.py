@@ -19,7 +19,7 @@ from benchmarks.peers.grpc_wire import (
 from cluster.core.config.gateway_limits import GatewayLimits
 from cluster.gateway.etcd.http2 import Http2Connection, Stream
 from cluster.gateway.etcd.http2_state import GRPC_HEADERS, GRPC_OK
-from tests.cluster.gateway.etcd.test_frames import (
+from tests.cluster.gateway.etcd.frames import (
     CALL,
     CONTINUATION,
     GREETING,

@@ -14,7 +14,7 @@ from openapi_spec_validator import validate
 
 from cluster.gateway.pages.openapi import document
 from cluster.gateway.routes.table import ROUTES
-from tests.cluster.gateway.routes.test_api import Api
+from tests.cluster.gateway.http_client import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
 from tests.harness.paths import ROOT

@@ -14,9 +14,8 @@ from cluster.gateway.protocol.bodies import JSON
 from cluster.gateway.requests.route_call import PREFIX
 from cluster.gateway.routes.table import ROUTES
 from cluster.gateway.schemas.jobs import JobContent, JobSubmission, QueueDefinition
-from tests.cluster.gateway.examples import METHODS, ExampleRunner
+from tests.cluster.gateway.examples import HANDLER, METHODS, ExampleRunner
 from tests.cluster.gateway.live import live_gateway
-from tests.cluster.gateway.routes.test_examples import HANDLER
 from tests.strict_schema import StrictSchemas
 from tremula.jobs.options import JobOptions, QueueOptions
 

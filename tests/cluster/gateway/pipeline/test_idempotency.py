@@ -15,10 +15,9 @@ from trio.to_thread import run_sync as in_thread
 from cluster.gateway.pages import openapi
 from cluster.gateway.requests.route_call import PREFIX
 from cluster.gateway.routes.table import ROUTES
-from tests.cluster.gateway.examples import METHODS, ExampleRunner, parse_example
+from tests.cluster.gateway.examples import HANDLER, METHODS, ExampleRunner, parse_example
+from tests.cluster.gateway.http_client import Api, HttpResponse
 from tests.cluster.gateway.live import INCOMING, LiveGateway, live_gateway, request, signature
-from tests.cluster.gateway.routes.test_api import Api, HttpResponse
-from tests.cluster.gateway.routes.test_examples import HANDLER
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.processes import RealCluster

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from threading import Thread
-from typing import Any, NamedTuple
 
 import pytest
 from websockets.exceptions import InvalidStatus
@@ -14,41 +13,9 @@ from websockets.sync.client import connect
 from websockets.typing import Origin
 
 from cluster.gateway.requests.route_call import PREFIX
+from tests.cluster.gateway.http_client import TIMEOUT_S, Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import running_gateway
-
-TIMEOUT_S = 30
-
-
-class HttpResponse(NamedTuple):
-    """An HTTP response."""
-
-    status: int
-    headers: dict[str, str]
-    body: bytes
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-
-class Api:
-    """A minimal HTTP client for the gateway."""
-
-    def __init__(self, port: int) -> None:
-        self.port = port
-
-    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> HttpResponse:
-        """Send one request. A `body` that is not bytes is encoded as JSON."""
-        sent = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)
-        connection.request(method, PREFIX + path, sent, named)
-        response = connection.getresponse()
-        found = {name.lower(): value for name, value in response.getheaders()}
-        answer = HttpResponse(response.status, found, response.read())
-        connection.close()
-        return answer
 
 
 @pytest.fixture(scope="module")

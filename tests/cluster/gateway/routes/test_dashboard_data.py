@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from hooks.attempts.job_submission import EVENT_TYPE
+from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.live import live_gateway
-from tests.cluster.gateway.routes.test_api import Api
 from tests.harness.servers.receiver import responding, running_receiver
 from tests.harness.waiting import until_sync
 

@@ -13,19 +13,11 @@ from trio.to_thread import run_sync as in_thread
 from cluster.core.security.certs import issue
 from cluster.gateway.requests.route_call import PREFIX
 from cluster.gateway.routes.table import ROUTES
-from tests.cluster.gateway.examples import ExampleRunner
+from tests.cluster.gateway.examples import HANDLER, ExampleRunner
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers
 from tests.harness.processes import CLIENT, RealCluster
 from tremula.net.identity import HolderKind
-
-HANDLER = """
-[[hooks.handlers]]
-name = "charge_card"
-pattern = "cards.charged"
-type = "shell"
-command = ["true"]
-"""
 
 
 def test_every_route_has_an_example() -> None:

@@ -15,9 +15,9 @@ import pytest
 
 from cluster.gateway.backend.service import Service
 from cluster.gateway.routes.streams import CREDITS, messages
+from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.routes.planted import PLANTED_BUGS
 from tests.cluster.gateway.routes.readers import KINDS, Reader
-from tests.cluster.gateway.routes.test_api import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers

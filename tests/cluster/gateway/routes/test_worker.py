@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.gateway.routes.test_api import Api
+from tests.cluster.gateway.http_client import Api
 from tests.harness.cli_node import running_node
 from tests.harness.gateways import running_gateway
 from tests.harness.paths import ROOT

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.cluster.gateway.routes.test_api import Api
+from tests.cluster.gateway.http_client import Api
 from tests.cluster.gateway.ui.browser import Page
+
+WIDTHS = (400, 800, 1280)
+MARKUP = "<img src=x onerror=document.title=1><b>bold</b>"
 
 
 class Dashboard:
@@ -52,3 +55,9 @@ class DashboardWithTokens:
         """Create a token."""
         found: str = self.api("POST", "/tokens", {"name": name, **rights})["token"]
         return found
+
+
+def first_cells(table: str) -> str:
+    """Return an expression for the first line of each row of a table."""
+    cells = f"document.querySelectorAll('[aria-label=\"{table}\"] td:first-child')"
+    return f"[...{cells}].map((cell) => cell.innerText.split('\\n')[0]).join(' ')"

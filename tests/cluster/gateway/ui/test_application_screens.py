@@ -7,9 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.gateway.ui.browser import Page
-from tests.cluster.gateway.ui.dashboard import Dashboard, DashboardWithTokens
-from tests.cluster.gateway.ui.test_dashboard import MARKUP, WIDTHS
-from tests.cluster.gateway.ui.test_list_screens import first_cells
+from tests.cluster.gateway.ui.dashboard import (
+    MARKUP,
+    WIDTHS,
+    Dashboard,
+    DashboardWithTokens,
+    first_cells,
+)
 from tests.harness.cli_node import run, running_node
 from tests.harness.gateways import gateway_process
 from tests.harness.ports import free_port_numbers

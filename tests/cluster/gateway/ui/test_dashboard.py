@@ -10,15 +10,11 @@ import pytest
 from trio.to_thread import run_sync as in_thread
 
 from tests.cluster.gateway.ui.browser import Page
-from tests.cluster.gateway.ui.dashboard import Dashboard
+from tests.cluster.gateway.ui.dashboard import MARKUP, WIDTHS, Dashboard
 from tests.harness.gateways import gateway_process, running_gateway
 from tests.harness.ports import free_port_numbers
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import responding, running_receiver
-
-WIDTHS = (400, 800, 1280)
-MARKUP = "<img src=x onerror=document.title=1><b>bold</b>"
-
 
 HANDLERS = f"""
 [[hooks.handlers]]

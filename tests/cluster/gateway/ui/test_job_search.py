@@ -7,8 +7,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.cluster.gateway.live import LiveGateway
-from tests.cluster.gateway.ui.dashboard import DashboardWithTokens
-from tests.cluster.gateway.ui.test_list_screens import first_cells
+from tests.cluster.gateway.ui.dashboard import DashboardWithTokens, first_cells
 
 pytestmark = pytest.mark.slow
 

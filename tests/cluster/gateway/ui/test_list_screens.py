@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.gateway.ui.dashboard import Dashboard, DashboardWithTokens
-from tests.cluster.gateway.ui.test_dashboard import MARKUP
+from tests.cluster.gateway.ui.dashboard import MARKUP, Dashboard, DashboardWithTokens, first_cells
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "mail.py", line 7\n    send()\nOSError'
-
-
-def first_cells(table: str) -> str:
-    """Return an expression for the first line of each row of a table."""
-    cells = f"document.querySelectorAll('[aria-label=\"{table}\"] td:first-child')"
-    return f"[...{cells}].map((cell) => cell.innerText.split('\\n')[0]).join(' ')"
 
 
 @pytest.mark.slow

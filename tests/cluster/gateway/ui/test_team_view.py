@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli.console.test_terminal import run_on_terminal
+from tests.cluster.cli.console.pseudo_terminal import run_on_terminal
 from tests.cluster.gateway.ui.browser import Page
 from tests.cluster.gateway.ui.dashboard import Dashboard, DashboardWithTokens
 from tests.harness.cli_node import running_node

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.gateway.ui.dashboard import DashboardWithTokens
-from tests.cluster.gateway.ui.test_dashboard import MARKUP
+from tests.cluster.gateway.ui.dashboard import MARKUP, DashboardWithTokens
 from tests.harness.ports import free_port_numbers
 from tests.harness.servers.receiver import responding, running_receiver
 

@@ -11,8 +11,7 @@ import pytest
 
 from tests.cluster.gateway.live import LiveGateway, live_gateway
 from tests.cluster.gateway.ui.browser import Page
-from tests.cluster.gateway.ui.dashboard import Dashboard
-from tests.cluster.gateway.ui.test_dashboard import MARKUP
+from tests.cluster.gateway.ui.dashboard import MARKUP, Dashboard
 from tests.harness.cli_node import CommandResult, run
 from tests.harness.waiting import until_sync
 

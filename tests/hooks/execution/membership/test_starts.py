@@ -14,7 +14,7 @@ from tests.harness.entries import Driver
 from tests.harness.waiting import until, until_sync
 from tests.hooks.fake_cluster import FakeCluster
 from tests.hooks.fleet import Fleet, returns_immediately, running_fleet
-from tests.hooks.webhooks.test_state import add
+from tests.hooks.webhooks.stored_webhook import add
 from tremula.client.blocking import open_client
 
 SCOPES: dict[str, dict[str, Any]] = {

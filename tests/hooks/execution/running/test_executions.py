@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from hooks.execution.events.partition import Item
 from hooks.execution.work.progress import HandlerProgress
 from tests.harness.waiting import until
-from tests.hooks.execution.scheduling.test_shaping import FAILURE, one_partition, read, take_all
+from tests.hooks.execution.single_partition import FAILURE, one_partition, read, take_all
 from tests.hooks.fleet import Fleet, returns_immediately, running_fleet, takes_10_ms
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
 from tremula.effects import put

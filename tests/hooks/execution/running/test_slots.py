@@ -7,7 +7,7 @@ from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.running.slots import SLOW_MS, Slots
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
-from tests.hooks.webhooks.test_sending import webhook
+from tests.hooks.webhooks.sending import webhook
 from tests.hooks.workbench import definition, write_event
 from tremula.runtime.api.delivery import to_delivery
 

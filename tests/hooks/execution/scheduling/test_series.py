@@ -14,7 +14,7 @@ from hooks.execution.running.running_series import RunningSeries
 from hooks.execution.scheduling.batches import FILL_MS
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
-from tests.hooks.execution.scheduling.test_shaping import FAILURE, MINE, one_partition, read, take
+from tests.hooks.execution.single_partition import FAILURE, MINE, one_partition, read, take
 from tests.hooks.fleet import Body, Fleet, Node, assert_in_order, running_fleet
 from tests.hooks.workbench import write_event
 from tremula.runtime.api.context import HookContext

@@ -13,7 +13,7 @@ from hooks.replicated import folds
 from pubsub import groups
 from pubsub.group_state import inheritance
 from tests.harness.waiting import until
-from tests.hooks.deploys.test_sequences import declare, start
+from tests.hooks.deploys.declaring import declare, start
 from tests.hooks.fleet import Fleet, running_fleet
 from tremula import HookContext, Snooze, publish
 from tremula.values.rejection import Rejection

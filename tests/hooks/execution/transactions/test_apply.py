@@ -4,40 +4,13 @@ from typing import Any
 
 import pytest
 
-from pubsub import groups
 from pubsub.group_state import reservations
-from tests.hooks.execution.transactions.fleet import GROUP, Cluster
+from tests.hooks.execution.transactions.partition_owner import WRITE, Owner
 from tremula.limits.keys import RESERVATION_MS_MAX, TRANSACTION_READS_MAX
 from tremula.values.read_sets import CHECK, CONFLICT, RESERVED, fingerprint
-from tremula.values.rejection import Rejection
 
 STALE = [CHECK, [[["total", b"stale"]], 1_000]]
 CURRENT = [CHECK, [[["total", b"1"]], 1_000]]
-WRITE = ["put", ["total", b"2"]]
-
-
-class Owner(Cluster):
-    """A cluster with four events, whose only partition the test owns."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**options)
-        self.do("put", "total", b"1")
-        self.do("group.join", GROUP, "a", 60_000)
-        self.sent = [self.publish("k", []) for _ in range(4)]
-
-    def checkpoint(self, units: dict[int, list[Any]], chains: Any = None, **row: Any) -> Any:
-        """Complete the events of `units`. Return the code for each that was rejected."""
-        (owned,) = groups.assignments(self.connection, "a")
-        fields = [0, owned.token, row.get("floor", 0), [*units], False, len(units)]
-        effects = [[0, revision, unit] for revision, unit in units.items() if unit]
-        if chains is None:
-            chains = [[0, revision] for revision in units]
-        rows = [[*fields, row.get("dead", [])]]
-        result = self.do("group.checkpoint", GROUP, "a", rows, effects, chains)
-        return result.code if isinstance(result, Rejection) else {r[1]: r[2] for r in result}
-
-    def completions(self) -> list[int]:
-        return list(groups.completions(self.connection, GROUP, 0))
 
 
 def test_a_conflict_cuts_its_chain_and_lowers_the_floor() -> None:

@@ -11,7 +11,7 @@ from cluster.core.machine import indexed_records
 from cluster.core.machine.compared_values import with_digests
 from hooks.execution.transactions.uncommitted import Chain, Uncommitted
 from tests.hooks.execution.transactions.fleet import Cluster, Context
-from tests.hooks.execution.transactions.test_apply import WRITE, Owner
+from tests.hooks.execution.transactions.partition_owner import WRITE, Owner
 from tremula import AsyncStore, Index, Store, delete, put
 from tremula.limits.keys import MIB, TRANSACTION_RANGE_KEYS_MAX
 from tremula.runtime.api.async_store import AsyncStoreCollection

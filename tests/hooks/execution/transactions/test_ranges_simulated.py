@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.hooks.conditions.test_manual import load
+from tests.hooks.manual import load
 from tremula import Index, UniqueViolation, current_step, hook, job, publish, workflow
 from tremula.testing import Cluster, SimulatedCluster
 

@@ -8,8 +8,7 @@ import trio
 from hooks.handlers.host import PythonRunner
 from hooks.limits import HookLimits
 from tests.harness.waiting import until
-from tests.hooks.handlers.test_asyncio import write
-from tests.hooks.handlers.test_host import KILL_SOON_MS, LONG_MS, run, running
+from tests.hooks.handlers.host_attempts import KILL_SOON_MS, LONG_MS, run, running, write
 from tests.hooks.hosts import make_host
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.runtime.api.delivery import Delivery

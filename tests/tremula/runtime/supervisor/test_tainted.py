@@ -10,8 +10,7 @@ import trio
 from hooks.handlers.host import PythonRunner
 from tests.harness.process_state import is_alive
 from tests.harness.waiting import until
-from tests.hooks.handlers.test_asyncio import write
-from tests.hooks.handlers.test_host import (
+from tests.hooks.handlers.host_attempts import (
     LONG_MS,
     cancel_once_it_hangs,
     overrun,
@@ -19,6 +18,7 @@ from tests.hooks.handlers.test_host import (
     run,
     run_attempt,
     running,
+    write,
 )
 from tests.hooks.workbench import ListLog, attempt, definition
 from tremula.runtime.calls.outcomes import Failed, Succeeded

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AliasChoices, AliasPath, Field
 
-from tests.tremula.values.typed_json.test_typed_json import PARIS, Color, Size, store_and_restore
+from tests.tremula.values.typed_json.samples import PARIS, Color, Size, store_and_restore
 from tremula.values.typed_json import decode, encode_as
 
 pytestmark = pytest.mark.slow

@@ -1,14 +1,13 @@
 """Typed values survive JSON."""
 
-import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag, StrEnum
+from enum import Enum, Flag
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -16,17 +15,21 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
+from tests.tremula.values.typed_json.samples import (
+    PARIS,
+    REPEATED,
+    Color,
+    Login,
+    Size,
+    T,
+    store_and_restore,
+)
 from tremula import Run, WithEffects, put, start_workflow, workflow
 from tremula.values.typed_json import decode, encode, encode_as
 
-T = TypeVar("T")
-Color = Enum("Color", "RED")
 Answer = Enum("Answer", {"UNKNOWN": None})
-Size = StrEnum("Size", "BIG")
 Access = Flag("Access", "READ WRITE")
 Planet = Enum("Planet", {"EARTH": (5.97, date.min)})
-PARIS = ZoneInfo("Europe/Paris")
-REPEATED = datetime(2027, 10, 31, 2, 30, tzinfo=PARIS)  # the clocks go back at 3:00
 
 
 class UserId(str):
@@ -78,14 +81,6 @@ class Page(Generic[T]):
 
 class Leaves(Page[Leaf]):
     pass
-
-
-class Login(pydantic.BaseModel):
-    password: pydantic.SecretStr
-
-
-def store_and_restore(value: Any, hint: Any) -> Any:
-    return decode(json.loads(json.dumps(encode_as(value, hint), allow_nan=False)), hint)
 
 
 @pytest.mark.parametrize(

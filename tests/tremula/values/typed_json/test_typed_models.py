@@ -16,13 +16,7 @@ import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, PrivateAttr, RootModel
 from typing_extensions import TypedDict
 
-from tests.tremula.values.typed_json.test_typed_json import (
-    REPEATED,
-    Login,
-    Size,
-    T,
-    store_and_restore,
-)
+from tests.tremula.values.typed_json.samples import REPEATED, Login, Size, T, store_and_restore
 from tremula import Effect, put
 from tremula.values.typed_json import decode, encode, encode_as_own_type
 from tremula.workflows.starting import signal_job

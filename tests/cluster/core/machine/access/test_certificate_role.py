@@ -11,7 +11,7 @@ from cluster.core.machine.access.grants import Grant
 from cluster.core.node.token_findings import certificate_role_finding
 from cluster.core.server.admission import Credentials, Rights
 from tests.cluster.client_cluster import cluster_of
-from tests.cluster.core.server.test_admission import apply, token_with
+from tests.cluster.tokens import apply, token_with
 from tests.harness.entries import Driver
 from tests.rejections import rejection_code
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cluster.core.machine.access import quota_table
-from tests.cluster.core.access.test_authors import define
-from tests.cluster.core.machine.access.test_quotas import CI, HASH, limited, used
+from tests.cluster.core.access.authored_schedules import define
+from tests.cluster.core.machine.access.quotas import CI, HASH, limited, used
 from tests.harness.entries import Driver
 from tests.rejections import code
 from tremula.limits.keys import TOKENS_KEPT_MS

@@ -27,13 +27,13 @@ from tests.cluster.core.access.tenants import (
     Tenants,
     two_tenants,
 )
-from tests.cluster.core.server.test_admission import apply, client_with, token_with
-from tests.cluster.features.etcd.test_requests import etcd_cluster
-from tests.cluster.features.vetoes.test_gate import rule
-from tests.cluster.features.vetoes.test_stale_state import commit_elsewhere, through_gate
+from tests.cluster.features.etcd.history_node import etcd_cluster
+from tests.cluster.features.vetoes.rules import rule
+from tests.cluster.features.vetoes.stale_state import commit_elsewhere, through_gate
 from tests.cluster.served_node import ERROR
+from tests.cluster.tokens import apply, client_with, token_with
 from tests.harness.entries import Driver
-from tests.hooks.webhooks.test_state import arguments as webhook_arguments
+from tests.hooks.webhooks.stored_webhook import arguments as webhook_arguments
 from tremula.errors import DefiniteError, Vetoed
 from tremula.requests import REQUESTS
 from tremula.runtime.tasks.callback_result import Done

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from cluster.core.machine import operations
-from cluster.core.machine.access import quota_table
 from cluster.core.machine.access.quota_table import DAY_MS
 from cluster.core.machine.operations import EACH
+from tests.cluster.core.machine.access.quotas import CI, HASH, limited, used
 from tests.harness.cli_node import run, running_node
 from tests.harness.entries import Driver
 from tests.harness.gateways import TIMEOUT_S, gateway_process
@@ -22,8 +22,6 @@ from tremula.client import ClientOptions
 from tremula.client.blocking import open_client
 from tremula.errors import QuotaExceeded, Rejected
 
-CI = "token:ci"
-HASH = b"h" * 32
 PAYLOAD = bytes(1_000)
 PUT = ["put", "k", PAYLOAD]
 WRITES: dict[str, list[Any]] = {
@@ -38,18 +36,6 @@ WRITES: dict[str, list[Any]] = {
     "lock.acquire": ["lock/1", PAYLOAD, 5_000],
     "veto.override": ["why", "put", ["k", PAYLOAD]],
 }
-
-
-def limited(quota_bytes: int, path: Path | str = ":memory:") -> Driver:
-    driver = Driver(path)
-    assert driver.do("access.create", "ci", "id", HASH, ["admin"], [], 0, quota_bytes) is True
-    return driver
-
-
-def used(driver: Driver, principal: str = CI) -> int:
-    account = quota_table.find(driver.connection, principal, driver.wall_ms)
-    assert account is not None
-    return account.used_bytes
 
 
 @pytest.mark.parametrize("name", WRITES)

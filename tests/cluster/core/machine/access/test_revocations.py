@@ -7,8 +7,8 @@ import pytest
 from cluster.core.machine.access import revocations
 from cluster.core.server.admission import Credentials
 from tests.cluster.client_cluster import cluster_of
-from tests.cluster.core.machine.access.test_tickets import LATER_MS, ticket_of
-from tests.cluster.core.server.test_admission import apply, token_with
+from tests.cluster.core.machine.access.tickets import LATER_MS, ticket_of
+from tests.cluster.tokens import apply, token_with
 from tests.harness.entries import Driver
 from tests.rejections import rejection_code
 

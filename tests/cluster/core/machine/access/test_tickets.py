@@ -7,24 +7,14 @@ from typing import Any
 
 import pytest
 
-from cluster.core.machine.access import secrets, tickets
+from cluster.core.machine.access import tickets
 from cluster.core.machine.access.grants import Grant
 from cluster.core.server.admission import Credentials
-from tests.cluster.client_cluster import Cluster, cluster_of
-from tests.cluster.core.server.test_admission import apply, token_with
+from tests.cluster.client_cluster import cluster_of
+from tests.cluster.core.machine.access.tickets import LATER_MS, ticket_of
+from tests.cluster.tokens import apply, token_with
 from tests.harness.entries import Driver
 from tremula.values.rejection import Rejection
-
-LATER_MS = 2**50
-
-
-async def ticket_of(cluster: Cluster, requester: Credentials, expires_ms: int) -> Credentials:
-    """Store a ticket for the pattern `a.*`, and return what its holder presents."""
-    text = secrets.generate_token(os.urandom, prefix=secrets.TICKET_PREFIX)
-    presented = secrets.parse_token(text, secrets.TICKET_PREFIX)
-    assert presented is not None
-    await apply(cluster, "access.ticket", presented.hash, requester.pack(), "a.*", expires_ms)
-    return Credentials("gateway", text, for_others=True)
 
 
 @pytest.mark.idle_clock

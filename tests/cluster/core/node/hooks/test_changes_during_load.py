@@ -17,7 +17,7 @@ from cluster.core.system.blocking import in_thread
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from tests.harness.waiting import until
-from tests.hooks.execution.test_runtime import LIMITS, running
+from tests.hooks.execution.runtimes import LIMITS, running
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import ListLog
 from tremula.runtime.supervisor.source_files import REWRITES_MAX

@@ -9,25 +9,13 @@ import pytest
 
 from hooks.limits import DEFAULT_LIMITS
 from proofs.real_data.verify import Change, check_runs, read_runs
+from tests.cluster.core.node.hooks.node_settings import SETTINGS
 from tests.harness.leaders import status_of
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
 
 FAULTY_HANDLERS = ("loops", "blocks", "kills")
-SETTINGS = """
-[raft]
-election_timeout_min_ms = 600
-election_timeout_max_ms = 1200
-
-[limits.hooks]
-member_ttl_ms = 3000
-keepalive_ms = 500
-lease_margin_ms = 500
-
-[hooks]
-modules = ["tests.cluster.core.node.hooks.sample_handlers"]
-"""
 EVENTS = 600
 KEYS = 30
 REPEATS_MAX = DEFAULT_LIMITS.unsettled_events_max + DEFAULT_LIMITS.attempts_in_flight_max

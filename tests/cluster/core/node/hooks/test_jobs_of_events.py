@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.core.node.hooks.test_hooks_real import SETTINGS as HANDLERS
+from tests.cluster.core.node.hooks.node_settings import SETTINGS as HANDLERS
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client, Event

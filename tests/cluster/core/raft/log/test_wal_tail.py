@@ -12,6 +12,7 @@ import pytest
 from cluster.core.raft.log import CorruptLog, LogEntry
 from cluster.core.raft.sqlite_log import SqliteLog
 from tests.cluster.core.raft.log.log_disks import Content, SqliteDisk, content, fill
+from tests.simulation.mutants.mutant import edit
 
 HEADER, FRAME = 32, 24 + 4096
 STRADDLING = 42
@@ -216,3 +217,13 @@ def test_a_file_without_frames_is_not_corrupt(tmp_path: Path, wal: bytes) -> Non
     path.parent.mkdir()
     shutil.copy(tmp_path / "0.db", path)
     assert reopened(path, wal) is not None
+
+
+def test_preallocation_that_overwrites_the_log_is_caught(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The zeros must follow the transactions that the file already has. The simulator cannot
+    observe this planted bug, because it does not preallocate files."""
+    edit("zeros_overwrite_the_log", SqliteLog.preallocate, '"ab"', '"r+b"')(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_a_preallocated_file_is_recovered_and_checked(tmp_path)

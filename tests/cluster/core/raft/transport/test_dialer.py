@@ -6,8 +6,8 @@ from __future__ import annotations
 import pytest
 from trio.testing import MockClock
 
+from tests.cluster.core.raft.transport.linked_nodes import Node, linked, running
 from tests.cluster.core.raft.transport.memory_network import MemoryNetwork
-from tests.cluster.core.raft.transport.test_transport import Node, linked, running
 from tests.harness.waiting import until
 
 NO_ADDRESSES = [

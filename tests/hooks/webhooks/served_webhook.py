@@ -1,0 +1,48 @@
+"""Run a hook service that delivers a stored webhook to a recording receiver."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import trio
+
+from hooks import authors
+from hooks.attempts.attempt import Attempt
+from hooks.attempts.runner import Runner
+from hooks.configuration.definition import HandlerType
+from hooks.execution.service import HookService
+from hooks.webhooks import state as webhook_state
+from tests.hooks.fake_cluster import FakePort
+from tests.hooks.webhooks.stored_webhook import arguments
+from tremula.runtime.calls.outcomes import Outcome, Succeeded
+
+
+class Receiver(Runner):
+    """Accepts every request, and records the revisions."""
+
+    def __init__(self) -> None:
+        self.revisions: list[int] = []
+
+    async def execute(self, attempt: Attempt) -> Outcome:
+        self.revisions.append(attempt.delivery.revision)
+        return Succeeded()
+
+
+@asynccontextmanager
+async def serving(
+    port: FakePort, receiver: Receiver | None = None, **settings: Any
+) -> AsyncIterator[Receiver]:
+    """Create a webhook, and run a hook service for it."""
+    port.cluster._operations |= {"define": webhook_state.define, "delete": webhook_state.delete}
+    port.cluster.connection.execute(authors.SCHEMA)
+    port.cluster.do("define", *arguments(**settings))
+    receiver = receiver or Receiver()
+    service = HookService(
+        port, [], {HandlerType.WEBHOOK: receiver}, boot_id="1", sends_webhooks=True
+    )
+    async with trio.open_nursery() as nursery:
+        await nursery.start(service.run)
+        yield receiver
+        nursery.cancel_scope.cancel()
