@@ -1,5 +1,5 @@
 """Check the rules of ARCHITECTURE.md that `.importlinter` cannot express, such as the separation
-of pure code from I/O. The checks parse the source code."""
+of pure code from I/O. The checks parse the source code. test_layout.py checks the tests."""
 
 import ast
 import re
