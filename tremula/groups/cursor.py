@@ -18,12 +18,18 @@ Everything up to `reached` was received. After `forget`, `reached` may be lower 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tremula.groups.steps import DEAD_LETTER_STEPS, operation_steps
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, COMPLETIONS_MAX
 
 Operations = Sequence[Any]  # [[operation, [argument, ...]], ...] as `group.checkpoint` takes them
+
+# Positions in `CheckpointRow.fields`.
+ROW_FLOOR: Final = 2
+ROW_DONE: Final = 3
+ROW_RELEASE: Final = 4
+ROW_DEAD: Final = 6
 
 
 class Verdict(NamedTuple):
@@ -214,7 +220,7 @@ class Cursor(OwnedPartition):
     def on_confirmed(self) -> None:
         """Record that the checkpoint in flight was applied."""
         row = self._end()
-        self.record(row.fields[2], row.fields[3])
+        self.record(row.fields[ROW_FLOOR], row.fields[ROW_DONE])
 
     def on_refused(self) -> None:
         """Requeue the events of a checkpoint that was not applied, in their order."""

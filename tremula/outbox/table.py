@@ -209,27 +209,31 @@ class RelayTable(Table):
         return self._query(
             f"SELECT id, nonce, {size}, CASE WHEN {size} <= {_SMALL_ROW_BYTES} THEN effect END"
             f" FROM tremula_outbox WHERE error IS NULL AND {self._is_claimed}"
-            f" AND NOT ({self._are(without) if without else 'false'})"
+            f" AND NOT ({self._is_one_of(without) if without else 'false'})"
             f" ORDER BY id LIMIT {OUTBOX_SCAN_ROWS_MAX}"
         )
 
     def read(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Read scanned rows again, with effects of any size."""
         columns = f"id, nonce, {self._sql.effect_bytes}, effect"
-        return sorted(self._query(f"SELECT {columns} FROM tremula_outbox WHERE {self._are(rows)}"))
+        return sorted(
+            self._query(f"SELECT {columns} FROM tremula_outbox WHERE {self._is_one_of(rows)}")
+        )
 
     def delete(self, rows: Sequence[Row]) -> None:
         """Delete delivered rows. This is safe for any relay at any time."""
         if not rows:
             return
         target = "tremula_outbox" if self.database.dialect == "mysql" else ""
-        deleted = self._change(f"DELETE {target} FROM {self._sql.by_id} WHERE {self._are(rows)}")
+        deleted = self._change(
+            f"DELETE {target} FROM {self._sql.by_id} WHERE {self._is_one_of(rows)}"
+        )
         if deleted < len(rows) and self.read(rows):  # they would be delivered again and again
             raise OutboxError("a trigger or policy prevents deletes in tremula_outbox; remove it")
 
     def delete_unlocked(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Delete the delivered rows that no other transaction has locked, and return the rest."""
-        select = f"SELECT id, nonce FROM {self._sql.by_id} WHERE {self._are(rows)}"
+        select = f"SELECT id, nonce FROM {self._sql.by_id} WHERE {self._is_one_of(rows)}"
         self.delete(self._query(f"{select} FOR UPDATE SKIP LOCKED"))
         return self._query(select)
 
@@ -238,7 +242,7 @@ class RelayTable(Table):
         placeholder = "?" if self.database.dialect == "sqlite" else "%s"
         self._change(
             f"UPDATE {self._sql.by_id} SET error = {placeholder}"
-            f" WHERE {self._are(rows)} AND {self._is_claimed}",
+            f" WHERE {self._is_one_of(rows)} AND {self._is_claimed}",
             shorten(error, OUTBOX_ERROR_BYTES_MAX),
         )
 
@@ -260,7 +264,7 @@ class RelayTable(Table):
         elif is_idle:
             time.sleep(POLL_S)
 
-    def _are(self, rows: Sequence[Row]) -> str:
+    def _is_one_of(self, rows: Sequence[Row]) -> str:
         """Return the SQL condition that selects exactly these rows."""
         ids, nonces = [row[0] for row in rows], self._is_in("nonce", [row[1] for row in rows])
         # A dense range costs half as much, but MySQL would wait for the uncommitted rows in it.

@@ -167,7 +167,7 @@ class FakeJobs:
         due_ms = self._log.elapsed_ms + delay_ms
         self._times[job_id] = _Times(self._log.elapsed_ms, due_ms, due_ms)
         known = self._find_duplicate(job)
-        if known is not None and self._absorbs(known, job):
+        if known is not None and self._apply_if_exists(known, job):
             return [known.id, False]
         self.by_id[job_id] = job
         return [self._log.next_revision(self._log.trace.after(delay_ms)), True]
@@ -183,7 +183,7 @@ class FakeJobs:
                 return known
         return None
 
-    def _absorbs(self, known: SubmittedJob, job: SubmittedJob) -> bool:
+    def _apply_if_exists(self, known: SubmittedJob, job: SubmittedJob) -> bool:
         """Apply `if_exists`, and return whether the known job takes the place of the new one."""
         is_debounced = job.options.get("debounce_ms") is not None
         if is_debounced and (known.started_ms is not None or "debounce_ms" not in known.options):

@@ -46,8 +46,8 @@ def failure_of(
     if isinstance(first, TryAgain):
         return replace(
             failed,
-            retry_after_ms=_whole(first.retry_after_ms),
-            hold_handler_ms=_whole(first.hold_handler_ms),
+            retry_after_ms=_rounded_up(first.retry_after_ms),
+            hold_handler_ms=_rounded_up(first.hold_handler_ms),
         )
     return failed
 
@@ -62,7 +62,7 @@ def with_loop_advice(failed: Failed, advice: str) -> Failed:
     return replace(failed, error=f"{failed.error}; {advice}", final=True)
 
 
-def _whole(delay_ms: float | None) -> int | None:
+def _rounded_up(delay_ms: float | None) -> int | None:
     """Round a delay up to an integer, which is what an outcome can carry."""
     return ceil(min(REDELIVERY_DELAY_MS_MAX, delay_ms)) if isinstance(delay_ms, float) else delay_ms
 

@@ -8,7 +8,7 @@ from tremula.runtime.loading.decisions import choose_loop, depends_on
 from tremula.runtime.tasks.callables import is_async
 
 Callback = Callable[[], object]
-CallBack = Callable[[Callback], object]
+RunCallback = Callable[[Callback], object]
 """Runs a callback to its end, in the right thread or event loop."""
 
 
@@ -32,7 +32,7 @@ class Callbacks:
                 return error
         return None
 
-    def start_up(self, call: CallBack) -> None:
+    def start_up(self, call: RunCallback) -> None:
         """Run the start-up callbacks that have not succeeded yet, in order."""
         for position, (when, function) in enumerate(CALLBACKS):
             if when != "startup" or position in self._succeeded:
@@ -52,7 +52,7 @@ class Callbacks:
     def has_shutdown(self) -> bool:
         return any(when == "shutdown" for when, _ in CALLBACKS)
 
-    def shut_down(self, call: CallBack) -> list[CallbackFailed]:
+    def shut_down(self, call: RunCallback) -> list[CallbackFailed]:
         """Run the shut-down callbacks in reverse order, and return their errors."""
         functions = [function for when, function in CALLBACKS[::-1] if when == "shutdown"]
         errors = [_error_of(call, each) for each in functions if not self.error_for(each)]
@@ -64,7 +64,7 @@ def name_of(function: object) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def _error_of(call: CallBack, function: Callback) -> CallbackFailed | None:
+def _error_of(call: RunCallback, function: Callback) -> CallbackFailed | None:
     try:
         call(function)
     except CallbackFailed as failed:

@@ -139,7 +139,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
         found.problems.append(SourceProblem(name=name, text=_reason(error)))
         # Drop the start-up and shut-down callbacks that the failed import has registered.
         imported = sys.modules.keys() - {name}
-        CALLBACKS[:] = [each for each in CALLBACKS if _home(each[1]) in imported]
+        CALLBACKS[:] = [each for each in CALLBACKS if _module_of(each[1]) in imported]
         return
     if isinstance(loaded, ModuleType):
         of = Path(name).name if loaded.__name__.startswith(_FILES_PACKAGE) else loaded.__name__
@@ -152,7 +152,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
             else []
         )
         text = "is neither a module nor a function with @hook"
-    with_callbacks = {_home(callback) for _, callback in CALLBACKS}
+    with_callbacks = {_module_of(callback) for _, callback in CALLBACKS}
     if not functions and getattr(loaded, "__name__", name) not in with_callbacks:
         found.problems.append(SourceProblem(name=name, text=text))
     # Stacked decorators give several functions for one variable. The first is the top one.
@@ -169,7 +169,7 @@ def _load_source(found: FoundCode, name: str, load: Callable[[], object]) -> Non
             found.problems.append(SourceProblem(name=name, text=text, is_tolerated=True))
 
 
-def _home(callback: object) -> str:
+def _module_of(callback: object) -> str:
     return getattr(callback, "__module__", None) or "builtins"
 
 

@@ -163,13 +163,14 @@ class Keeper:
         """Collect the children that have exited, and return whether any are left."""
         try:
             while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                if self._witness and exited[0] == self._witness.pid:
+                pid, status = exited
+                if self._witness and pid == self._witness.pid:
                     self._witness.pid = 0
-                elif exited[0] == self._pid and self._is_running:
+                elif pid == self._pid and self._is_running:
                     self._is_running, now = False, time.monotonic()
                     self._term_at = min(self._term_at, now + process_tree.LINGER_S)
                     self._kill_at = min(self._kill_at, self._term_at + process_tree.GRACE_S)
-                    self._report("exited", os.waitstatus_to_exitcode(exited[1]))
+                    self._report("exited", os.waitstatus_to_exitcode(status))
         except ChildProcessError:
             return False
         return True

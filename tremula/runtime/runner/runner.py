@@ -307,7 +307,7 @@ class _Runner:
                 self._board.was_quick = took_s < protocol.QUICK_S and not running.is_on_loop
             self._cleanup.after_job(context.revision, is_idle=not self._running)
             peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES
-        is_dirty = False
+        has_left_code = False
         if running.was_stopped:
             if isinstance(outcome, Failed) and isinstance(outcome.cause, Stopped):
                 running.report(outcome.error + "\n", None)  # shows where it was waiting
@@ -316,11 +316,11 @@ class _Runner:
             outcome = None
             if is_job or not running.is_on_loop:  # async hooks may share tasks and threads
                 modules = {each.function.__module__ for each in self._functions.handlers}
-                is_dirty = has_leftovers(context, modules)
+                has_left_code = has_leftovers(context, modules)
         if running.span is not None:
             name = _SPAN_OUTCOMES.get(type(outcome), "stopped")
             running.span.end("error" if name == "failed" else None, {"tremula.outcome": name})
-        details = context.traceparent, peak_bytes, is_dirty, running.was_interrupted
+        details = context.traceparent, peak_bytes, has_left_code, running.was_interrupted
         try:
             wire = outcome_to_wire(outcome and self._site.finish(context, outcome), took_us)
             frame = pack(protocol.DONE, running.id, wire, *details)

@@ -403,10 +403,10 @@ class Child:
         wire: Any,
         traceparent: str | None,
         peak_bytes: int,
-        is_dirty: bool,
+        has_left_code: bool,
         was_interrupted: bool,
     ) -> None:
-        """End a call, or hold its outcome. `is_dirty` says that it left code running. Hot path."""
+        """End a call, or hold its outcome. `has_left_code`: some of it still runs. Hot path."""
         call = self.calls[call_id]
         call.traceparent = traceparent
         call.was_interrupted = was_interrupted
@@ -416,7 +416,7 @@ class Child:
         if peak_bytes > (self._limits.max_memory or inf) and not self._is_retired:
             log.info("process %s is replaced after using %d MiB", self.keeper.pid, peak_bytes >> 20)
             self._is_retired = True
-        if call.is_stopped and (is_dirty or call_id in self._stuck or not self.is_shared):
+        if call.is_stopped and (has_left_code or call_id in self._stuck or not self.is_shared):
             self._held[call_id] = outcome
             self.retire()
         elif call_id in self._stuck and not isinstance(outcome, Postponed):

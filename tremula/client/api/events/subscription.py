@@ -141,7 +141,6 @@ class Subscription:
         waiting = sum(1 for item in self._received if not isinstance(item, int))
         self._link = link
         self._next_number = 1
-        self._credits_used = 0
         granted = max(0, self._credits - waiting)
         self._credits_used = self._credits - waiting - granted
         args: list[Any] = [self._pattern, self._start, granted]

@@ -73,7 +73,7 @@ def leased_events(prefetch: int | None, settings: dict[str, Any]) -> LeasedEvent
     )
 
 
-def _present(items: list[Any]) -> list[int]:
+def _retained_revisions(items: list[Any]) -> list[int]:
     """Return the revisions in a fetch's result, except those that retention has removed."""
     revisions: list[int] = []
     for item in items:
@@ -322,7 +322,9 @@ class CompetingIntake:
             if self._leased.lease_s < before / 2:
                 self._lease_is_shorter.set()
         now = trio.current_time()
-        lease = self._leased.take(token, started_at + waited_ms * 0.001, _present(items), now)
+        lease = self._leased.take(
+            token, started_at + waited_ms * 0.001, _retained_revisions(items), now
+        )
         for item in items:
             attempt, fields = item[0], item[1]
             if fields.__class__ is bytes:
@@ -350,7 +352,7 @@ class CompetingIntake:
         # A node that is too old for packed events may not know "later" either.
         verdict: list[Any] = ["later", 0] if self._asks_for_packed else ["nack", [0, None]]
         removed = [item[1] for item in items if isinstance(item[1], int)]
-        for revision in (*_present(items), *removed):
+        for revision in (*_retained_revisions(items), *removed):
             self._queue_settlement([revision, token, *verdict])
 
     async def _extend_leases(self) -> None:

@@ -42,7 +42,14 @@ from tremula.errors import (
 )
 from tremula.events.packed_events import PackedEvents
 from tremula.groups.assignment import ASSIGNED, RELEASING
-from tremula.groups.cursor import CheckpointBudget, CheckpointRow, Cursor, Verdict
+from tremula.groups.cursor import (
+    ROW_DEAD,
+    ROW_RELEASE,
+    CheckpointBudget,
+    CheckpointRow,
+    Cursor,
+    Verdict,
+)
 from tremula.groups.failures import Failure, size_of, to_wire, with_failure
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX
 
@@ -473,7 +480,7 @@ class PartitionedIntake:
         }
         for cursor, row in rows.items():
             cursor.on_confirmed()
-            if row.fields[4] and self.cursors.get(cursor.number) is cursor:
+            if row.fields[ROW_RELEASE] and self.cursors.get(cursor.number) is cursor:
                 self._released[cursor] = None
             if self._waiters:
                 for revision in row.revisions:
@@ -497,7 +504,7 @@ class PartitionedIntake:
                     self._resolve_waiter(cursor, revision, self._host.fenced(revision, is_certain))
         self.problem = error.message()
         if error.code == "too_costly":
-            sent = sum(len(row.effects) + len(row.fields[6]) for row in rows.values())
+            sent = sum(len(row.effects) + len(row.fields[ROW_DEAD]) for row in rows.values())
             self._effects_max = max(1, sent // 2)
         elif error.code == "limit_exceeded" and self._ahead:
             self._ahead = False

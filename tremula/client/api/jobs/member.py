@@ -17,7 +17,7 @@ fetches and settles. Jobs add these concerns:
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tremula.client.api.events.subscription import Subscription
 from tremula.client.api.groups.competing import FETCH_BYTES_MAX, CompetingIntake
@@ -51,9 +51,6 @@ from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SE
 from tremula.runtime.calls.logs import warn_of_lost_output
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.read_sets import RETRIED
-
-if TYPE_CHECKING:
-    pass
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
@@ -408,7 +405,7 @@ class QueueMember(Consumer):
                 cancelling.set()
 
     async def learn_grace(self, job_id: int) -> None:
-        """Find out when the lease of a cancelled job ends, which the cancelling client has chosen."""
+        """Find out when the lease of a cancelled job ends. The cancelling client chose that."""
         delivery = next((each for each in self.in_flight if each.revision == job_id), None)
         if delivery is None:
             return

@@ -12,7 +12,7 @@ import trio
 from tremula.client.api.jobs.work.threads import AsyncioAccess
 from tremula.runtime.api.decorators import CALLBACKS, CALLED_DIRECTLY
 from tremula.runtime.calls.logs import log
-from tremula.runtime.loading.callbacks import CallBack, Callback, Callbacks
+from tremula.runtime.loading.callbacks import Callback, Callbacks, RunCallback
 from tremula.runtime.loading.decisions import choose_loop
 from tremula.runtime.tasks.callables import resolve
 
@@ -27,7 +27,7 @@ class _Workers:
         self._callbacks = Callbacks()
         self._count = 0
 
-    def add(self, call: CallBack, functions: Sequence[object]) -> None:
+    def add(self, call: RunCallback, functions: Sequence[object]) -> None:
         with self._lock:
             self._count += 1
             self._callbacks.start_up(call)
@@ -37,7 +37,7 @@ class _Workers:
             for error in self._callbacks.errors.values():
                 log.error("a start-up callback failed", exc_info=error.__cause__)
 
-    def remove(self, call: CallBack) -> None:
+    def remove(self, call: RunCallback) -> None:
         with self._lock:
             self._count -= 1
             for error in () if self._count else self._callbacks.shut_down(call):
