@@ -25,7 +25,7 @@ class Routes(Generic[T]):
         self._patterns = [(compiled(name), value) for name, value in self.by_name.items() if name]
 
     def find(self, name: str) -> T | None:
-        """Hot path."""
+        """Look up the exact name, then the patterns in order, then the default. Hot path."""
         if name in self.by_name:
             return self.by_name[name]
         for pattern, value in self._patterns:

@@ -1,5 +1,9 @@
 """Requests for consumer groups, dead letters and replays.
 
+In a partitioned group, each member owns partitions and commits its progress with checkpoints. A
+partition's floor is the revision up to which all its events are complete. In a competing group,
+members fetch events under a lease, and settle each with an ack or another verdict.
+
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
 it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.

@@ -1,5 +1,9 @@
 """Requests for handlers.
 
+A handler processes the events that match its pattern, on the nodes or in a worker. Its policy is
+the part of its configuration that the cluster stores, and its effects are the writes that are
+committed with an event's completion. A hook on keys gets the existing keys and then their changes.
+
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
 it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.

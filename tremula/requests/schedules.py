@@ -1,5 +1,8 @@
 """Requests for schedules.
 
+A slot is one scheduled time. When it fires, the cluster applies the schedule's effects, which are
+stored operations such as a publish or a put.
+
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
 it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.

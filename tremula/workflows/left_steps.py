@@ -33,7 +33,7 @@ class LeftSteps:
 
     @property
     def are_running(self) -> bool:
-        """Hot path."""
+        """Whether the thread of any of these steps is still running. Hot path."""
         # The worker may ask from another thread, so the steps are copied.
         return bool(self._steps) and not all(each.ended.done() for each in list(self._steps))
 

@@ -1,4 +1,7 @@
-"""Types of the requests for publishing, reading and retaining events."""
+"""Types of the requests for publishing, reading and retaining events.
+
+A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
+"""
 
 from typing import Annotated, Literal, NamedTuple
 

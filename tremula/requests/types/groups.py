@@ -1,4 +1,12 @@
-"""Types of the requests for consumer groups, dead letters and replays."""
+"""Types of the requests for consumer groups, dead letters and replays.
+
+In a partitioned group, each member owns partitions and commits its progress with checkpoints. In a
+competing group, members fetch events under a lease and acknowledge each. A fencing token identifies
+one ownership or lease, so that the cluster can refuse a former holder. A dead letter is an event
+that the group has given up on, and a redrive delivers it again.
+
+A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
+"""
 
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 

@@ -1,4 +1,11 @@
-"""Types of the requests for handlers."""
+"""Types of the requests for handlers.
+
+A handler processes the events that match its pattern, and consumer groups store its progress. A
+hook on keys also gets the keys that exist already, and one listing of them is a pass. A backtest
+tries a handler on past events. The story of a key is its events and what handlers did with them.
+
+A TypedDict is a map on the wire, and a NamedTuple is an array. `@closed` refuses unknown keys.
+"""
 
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 

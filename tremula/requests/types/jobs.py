@@ -1,4 +1,8 @@
-"""Types of the requests for jobs and queues."""
+"""Types of the requests for jobs and queues.
+
+A job's options are declared once, in tremula/jobs/declaration.py. `@with_fields` adds them to the
+classes here, some of which therefore look empty. `@closed` refuses unknown keys.
+"""
 
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, Literal, NotRequired
@@ -17,11 +21,13 @@ Result = Annotated[str | bytes | None, Doc("The job's result. A string contains 
 Backoff = Annotated[list[Count], Doc("The delays between attempts. The last one repeats.")]
 BackoffMax = Annotated[Count, Doc("Double the first delay up to this one, with jitter.")]
 
+# The Python types of options that have another type in a request.
 _WIRE_TYPES: Final[dict[object, Any]] = {
     int | None: Count,
     Iterable[int] | None: list[Count],
     Iterable[str]: list[str],
 }
+# The type and description of each request field. One option may need several fields.
 _OPTION_FIELDS: Final = {
     field: Annotated[
         _WIRE_TYPES.get(type_of(field), type_of(field)) | None,

@@ -1,4 +1,9 @@
-"""Types of the requests for locks."""
+"""Types of the requests for locks.
+
+Each contender, which is a holder or a waiter, has a key below the lock's name. The key is attached
+to the contender's lease, and is deleted with it. Contenders get the lock in the order of their
+tokens.
+"""
 
 from typing import Annotated, Literal, NamedTuple
 

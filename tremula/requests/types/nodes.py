@@ -1,4 +1,8 @@
-"""Types of the requests for nodes and membership."""
+"""Types of the requests for nodes and membership.
+
+An entry version is a version of the format of Raft log entries. A node may hold the cluster at an
+older one until an upgrade is confirmed.
+"""
 
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 

@@ -1,4 +1,8 @@
-"""Types of the requests for schedules."""
+"""Types of the requests for schedules.
+
+A slot is one scheduled time. When it fires, the cluster applies the schedule's effects, which are
+stored operations such as a publish or a put. `@closed` refuses unknown keys.
+"""
 
 from typing import Annotated, Literal
 

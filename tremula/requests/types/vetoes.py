@@ -1,4 +1,7 @@
-"""Types of the requests for veto rules."""
+"""Types of the requests for veto rules.
+
+A veto rule checks an operation before it is applied, and may refuse it.
+"""
 
 from typing import Annotated, Any, Literal, Required
 

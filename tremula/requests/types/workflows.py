@@ -1,4 +1,12 @@
-"""Types of the requests for workflows."""
+"""Types of the requests for workflows.
+
+A run is one execution of a workflow function, and is stored as a job. Its journal has an entry for
+each step, sleep, wait or set of child runs. A worker resumes a run by calling the function again
+with the recorded outcomes, in the order in which it first received them. A branch is a concurrent
+task that the function has started.
+
+A TypedDict is a map on the wire, and a NamedTuple is an array.
+"""
 
 from typing import Annotated, Literal, NamedTuple
 

@@ -140,7 +140,7 @@ def _watch_clock() -> None:
 
     @wraps(original)
     def current_time() -> float:
-        """Hot path."""
+        """Return Trio's time, with a warning if a workflow function reads it. Hot path."""
         order = _ORDER.get(None)
         if order is not None and trio.lowlevel.in_trio_task():
             state = order.tasks.get(trio.lowlevel.current_task())

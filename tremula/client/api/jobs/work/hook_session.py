@@ -168,7 +168,7 @@ class HookSession:
         self.end(None if error is None else from_wire(error))
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """Hot path."""
+        """Handle the node's messages for this session. Hot path."""
         for message in events:
             match message:
                 case [protocol.RUN, attempt_id, fields, *_]:
@@ -214,7 +214,7 @@ class HookSession:
     # --- attempts ---
 
     def _start_attempt(self, attempt_id: int, request: AttemptRequest) -> None:
-        """Hot path."""
+        """Start an attempt, unless the session is over. Hot path."""
         self._check_lease()
         if not self.is_over:
             call = _HookCall(self, attempt_id, request._replace(route=(None, request.handler)))
@@ -222,7 +222,7 @@ class HookSession:
             self._executor.start(call)
 
     def end_attempt(self, attempt_id: int, outcome: Outcome | None) -> None:
-        """Hot path."""
+        """Report the outcome of an attempt to the node. Hot path."""
         call = self._calls.pop(attempt_id)
         call.send_successes()
         if isinstance(outcome, Failed) and outcome.kind is not FailureKind.ERROR:
