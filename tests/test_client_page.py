@@ -63,7 +63,8 @@ def test_the_programs_pass_mypy_strict(tmp_path: Path) -> None:
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         for number, program in enumerate(programs):
             if not program.startswith(" ") and not any(name in program for name in UNAVAILABLE):
-                files.append(tmp_path / f"{page.stem.replace('-', '_')}_{number}.py")
+                module = re.sub(r"\W", "_", f"{page.relative_to(ROOT)}_{number}")
+                files.append(tmp_path / f"{module}.py")
                 files[-1].write_text(program)
     cache = ROOT / ".mypy_cache" / "users"
     excerpts = ["--disable-error-code=name-defined", "--disable-error-code=untyped-decorator"]
