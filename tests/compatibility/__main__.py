@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.compatibility.changes import remove_unchanged
+from tests.compatibility.moves import copy_in_released_layout, find_moves
 from tests.compatibility.pruning import PACKAGES, Pruner
+from tests.harness.paths import ROOT
 from tests.harness.previous_release import COMMITS, ENTRY_VERSION
-from tests.harness.processes import ROOT
 
 FOLDER: Final = Path(__file__).parent
 PRODUCT: Final = (*PACKAGES, "clients/python", "clients/typescript/src")
@@ -34,17 +35,21 @@ def main() -> int:
     for test in SCOPE["not_programs"]:
         command.append(f"--deselect={test}" if "::" in test else f"--ignore={test}")
     with tempfile.TemporaryDirectory(prefix="tremula-release-") as folder:
-        root = Path(folder)
+        root, current = Path(folder, "release"), Path(folder, "current")
+        root.mkdir()
+        copy_in_released_layout(ROOT, current, find_moves(ROOT, options.release))
         extract(root, options.release)
         if options.release == EXCEPTIONS["release"]:
             apply_edits(root)
             for commit in SCOPE["races"]:
                 apply_commit(root, commit)
         prune_tests(root)
-        install_current_code(root)
+        install_current_code(root, current)
         if options.skip_unchanged:
-            command += [f"--ignore={file}" for file in remove_unchanged(root, ROOT)]
-        environment = {**os.environ, "PYTHONPATH": folder}
+            skipped = remove_unchanged(root, current, SCOPE["rewritten"])
+            command += [f"--ignore={file}" for file in skipped]
+        add_new_helpers(root, current)
+        environment = {**os.environ, "PYTHONPATH": str(root)}
         return subprocess.run([*command, *arguments], cwd=root, env=environment).returncode
 
 
@@ -88,13 +93,22 @@ def prune_tests(root: Path) -> None:
             pruner.prune(module)
 
 
-def install_current_code(root: Path) -> None:
+def install_current_code(root: Path, current: Path) -> None:
     for name in PRODUCT:
         shutil.rmtree(root / name)
         shutil.copytree(ROOT / name, root / name)
     for name in SCOPE["harness"]:
         if (root / name).exists():
-            shutil.copy(ROOT / name, root / name)
+            shutil.copy(current / name, root / name)
+
+
+def add_new_helpers(root: Path, current: Path) -> None:
+    """Add the helpers that are newer than the release, because the harness may import them."""
+    for file in current.glob("tests/**/*.py"):
+        copy = root / file.relative_to(current)
+        if not copy.exists() and not file.name.startswith(("test_", "conftest")):
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
 
 
 if __name__ == "__main__":

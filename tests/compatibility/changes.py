@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -15,15 +16,23 @@ CODE_BLOCK: Final = re.compile(r"```.*?```", re.DOTALL)
 HELPER_FOLDERS: Final = ("benchmarks", "proofs", "tests")
 
 
-def remove_unchanged(root: Path, current: Path) -> list[Path]:
-    """Disable the tests in `root` that `current` has too. Return the modules to skip entirely."""
+def remove_unchanged(root: Path, current: Path, rewritten: Collection[str] = ()) -> list[Path]:
+    """Disable the tests in `root` that `current` has too. Return the modules to skip entirely.
+
+    `rewritten` names the helpers whose source differs although they do the same.
+    """
     empty = []
     causes: Counter[str] = Counter()
     for file in sorted(root.glob("tests/**/test_*.py")):
         tests = [each for each in statements(file) if each.is_test]
         unchanged = []
         for test in tests:
-            changes = [used for used in find_uses(root, test) if _has_changed(root, current, used)]
+            changes = [
+                used
+                for used in find_uses(root, test)
+                if isinstance(used, Path) or used.names.isdisjoint(rewritten)
+                if _has_changed(root, current, used)
+            ]
             causes.update({_describe(root, change) for change in changes})
             if not changes:
                 unchanged += test.names
@@ -45,7 +54,8 @@ def _has_changed(root: Path, current: Path, used: Statement | Path) -> bool:
         return False  # the surface test checks the imported names
     module = statements(current / used.file.relative_to(root))
     released = {each.source for each in statements(used.file)}
-    if any(each.applies_to_all for each in module if each.source not in released):
+    added = (each for each in module if each.source not in released and not each.is_import)
+    if any(each.applies_to_all for each in added):
         return True
     if any(each.source == used.source for each in module):
         return False

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.changes import remove_unchanged
+from tests.compatibility.moves import copy_in_released_layout
 from tests.compatibility.pruning import Pruner
 
 RELEASE = {
@@ -93,3 +94,17 @@ def test_a_helper_may_move(root: Path, current: Path) -> None:
     (current / "tests/a/helper.py").rename(current / "tests/b/helper.py")
     (current / "tests/a/test_files.py").rename(current / "tests/b/test_files.py")
     assert selected(root, current) == {"project", "program", "page", "manual"}
+
+
+def test_known_moves_are_undone(root: Path, current: Path) -> None:
+    """That includes the names of modules in strings."""
+    (current / "tests/a/program.py").rename(current / "tests/b/tool.py")
+    module = (current / "tests/a/test_files.py").rename(current / "tests/b/test_files.py")
+    module.write_text(module.read_text().replace("tests.a.program", "tests.b.tool"))
+    moves = {
+        "tests/b/tool.py": "tests/a/program.py",
+        "tests/b/test_files.py": "tests/a/test_files.py",
+    }
+    restored = current.with_name("restored")
+    copy_in_released_layout(current, restored, moves)
+    assert selected(root, restored) == set()

@@ -31,7 +31,7 @@ class Statement:
 
     @property
     def is_import(self) -> bool:
-        return isinstance(self.node, ast.Import | ast.ImportFrom)
+        return isinstance(self.node, ast.Import | ast.ImportFrom) or "pytest_plugins" in self.names
 
     @property
     def is_test(self) -> bool:
