@@ -1,4 +1,7 @@
-"""TCP retransmission settings between nodes. `test_net.py` tests silence detection."""
+"""TCP retransmission settings between nodes.
+
+tests/cluster/core/net/test_net.py tests silence detection.
+"""
 
 from __future__ import annotations
 

@@ -137,7 +137,7 @@ def test_each_alert_fires_only_for_its_condition() -> None:
 
 def test_the_commands_that_alerts_name_exist() -> None:
     """The operator on call types the command that the alert suggests."""
-    document = (FOLDER.parents[1] / "docs/reference/cli.md").read_text()
+    document = (ROOT / "docs/reference/cli.md").read_text()
     named = re.findall(r"`(cluster(?: [a-z-]+)+)", json.dumps(ALERTS))
     assert len(named) > 5
     assert [command for command in named if f"`{command}" not in document] == []
