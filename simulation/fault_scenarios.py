@@ -41,28 +41,28 @@ def late_answers(faults: Faults, random: Random, leader: str) -> Script:
 
 
 def _acks_for_lost_entries(
-    stage: FaultStage, random: Random, leader: str, keeper: str, *rest: str
+    stage: FaultStage, random: Random, leader: str, late_follower: str, *rest: str
 ) -> Script:
     """Deliver acknowledgements of entries that have been overwritten since."""
-    stage.cut(keeper, leader)
-    cut_between(stage, [leader, keeper], rest)
-    yield random.uniform(0.1, 0.6)  # only the leader and the keeper get these writes
+    stage.cut(late_follower, leader)
+    cut_between(stage, [leader, late_follower], rest)
+    yield random.uniform(0.1, 0.6)  # only the leader and the late follower get these writes
     yield lambda: stage.leader() in rest
-    stage.cut(leader, keeper)
+    stage.cut(leader, late_follower)
     heal_between(stage, [leader], rest)
-    yield random.uniform(0.3, 1.0)  # the old leader follows; the keeper is cut off
+    yield random.uniform(0.3, 1.0)  # the old leader follows; the late follower is cut off
     yield from _transfer(stage, leader)
     for name in rest[1:]:
         stage.cut(leader, name)
-    stage.heal(keeper, leader)
+    stage.heal(late_follower, leader)
     yield random.uniform(0.1, 0.5)
 
 
 def _acks_for_old_rounds(
-    stage: FaultStage, random: Random, leader: str, keeper: str, *rest: str
+    stage: FaultStage, random: Random, leader: str, late_follower: str, *rest: str
 ) -> Script:
     """Deliver responses to the read rounds of an earlier term."""
-    stage.cut(keeper, leader)
+    stage.cut(late_follower, leader)
     yield random.uniform(0.1, 0.3)
     cut_between(stage, [leader], rest)
     yield lambda: stage.leader() not in (None, leader)
@@ -70,14 +70,14 @@ def _acks_for_old_rounds(
     yield from _transfer(stage, rest[0])
     yield from _transfer(stage, leader)
     yield random.uniform(0.0, 0.2)
-    cut_between(stage, [leader], (keeper, *rest))
+    cut_between(stage, [leader], (late_follower, *rest))
     stage.freeze(leader, 1.0)
     thaws_at = stage.now + 1.0
     yield lambda: stage.leader() not in (None, leader)
     stage.prefer(leader)
     yield lambda: stage.now >= thaws_at
     yield random.uniform(0.1, 0.3)
-    stage.heal(keeper, leader)
+    stage.heal(late_follower, leader)
     yield random.uniform(0.1, 0.3)
 
 

@@ -55,7 +55,7 @@ class Invariants:
         now: Callable[[], float],
         epoch_ms: int,
         note: Callable[[str, str], None] = lambda who, what: None,
-        sky: TrueTime | None = None,
+        true_time: TrueTime | None = None,
     ) -> None:
         """`disks` are by the uid of their directory, and `founders` has the uid of each initial
         member. `now` is in seconds since `epoch_ms`."""
@@ -66,7 +66,7 @@ class Invariants:
         self._now = now
         self._epoch_ms = epoch_ms
         self._record = note
-        self._true_time = sky or TrueTime()
+        self._true_time = true_time or TrueTime()
         self._votes: dict[tuple[int, str], str] = {}  # (term, uid) -> candidate
         self._written: dict[tuple[int, int], tuple[bytes, int]] = {}
         """(index, term) -> command, and the term of the entry before it."""
@@ -77,7 +77,7 @@ class Invariants:
         self.committed_index = 1
         self.leaders: dict[int, str] = {}
         self._ahead: dict[str, None] = {}  # nodes whose clocks were ever ahead
-        self._are_outvoted = True
+        self._are_wrong_clocks_outvoted = True
 
     # --- messages ---
 
@@ -300,7 +300,7 @@ class Invariants:
         self._track_clock(node)
         passed_ms = int(self._now() * 1000)
         ahead_ms = wall_ms - self._epoch_ms - passed_ms - self._true_time.slept_ms
-        if self._are_outvoted and ahead_ms > CLOCK_TOLERANCE_MS:
+        if self._are_wrong_clocks_outvoted and ahead_ms > CLOCK_TOLERANCE_MS:
             raise Violation(f"the cluster's wall clock is {ahead_ms} ahead")
         if elapsed_ms > passed_ms + 1:
             raise Violation(f"{elapsed_ms} ms elapsed in {passed_ms}")
@@ -314,7 +314,7 @@ class Invariants:
             voters = core.members.voters  # see `_check_members`
             ahead = sum(voter in self._ahead for voter in voters)
             # a leader takes the lower median of the clocks of at least a majority
-            self._are_outvoted &= ahead <= (len(voters) // 2 + 1) // 2
+            self._are_wrong_clocks_outvoted &= ahead <= (len(voters) // 2 + 1) // 2
 
 
 def _running_core(node: ObservedNode) -> Core:

@@ -35,17 +35,17 @@ class DurableLog:
 
 
 class SimulatedLog(LogStore):
-    """A commit writes the changes to the platter atomically."""
+    """A commit writes the changes to the `DurableLog` atomically."""
 
     def __init__(
         self,
-        platter: DurableLog,
+        durable: DurableLog,
         on_commit: Callable[[], bool] = lambda: True,
         on_cut: Callable[[list[LogEntry]], None] = lambda removed: None,
         on_append: Callable[[LogEntry], None] = lambda entry: None,
     ) -> None:
-        super().__init__(list(platter.entries), platter.term, platter.voted_for)
-        self._durable = platter
+        super().__init__(list(durable.entries), durable.term, durable.voted_for)
+        self._durable = durable
         self._on_commit = on_commit
         self._on_append = on_append
         self._on_truncate = on_cut  # receives the entries that a truncation removes
@@ -57,24 +57,24 @@ class SimulatedLog(LogStore):
     def append(self, entry: LogEntry) -> None:
         self._on_append(entry)
         self._add(entry)
-        self._change_disk(lambda platter: platter.entries.append(entry))
+        self._change_disk(lambda durable: durable.entries.append(entry))
 
     def truncate(self, index: int) -> None:
         self.finish_commit()
         self._cut_from(index)
 
-        def cut(platter: DurableLog) -> None:
-            position = index - platter.entries[0].index
-            self._on_truncate(platter.entries[position:])
-            del platter.entries[position:]
+        def cut(durable: DurableLog) -> None:
+            position = index - durable.entries[0].index
+            self._on_truncate(durable.entries[position:])
+            del durable.entries[position:]
 
         self._change_disk(cut)
 
     def compact(self, index: int) -> None:
         self._cut_to(index)
 
-        def cut(platter: DurableLog) -> None:
-            del platter.entries[: index - platter.entries[0].index]
+        def cut(durable: DurableLog) -> None:
+            del durable.entries[: index - durable.entries[0].index]
 
         self._change_disk(cut)
 
@@ -82,23 +82,23 @@ class SimulatedLog(LogStore):
         self.finish_commit()
         self._restart_at(base)
 
-        def restart(platter: DurableLog) -> None:
-            self._on_truncate([entry for entry in platter.entries if entry.index > base.index])
-            platter.entries[:] = [base]
+        def restart(durable: DurableLog) -> None:
+            self._on_truncate([entry for entry in durable.entries if entry.index > base.index])
+            durable.entries[:] = [base]
 
         self._change_disk(restart)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         self.term, self.voted_for, self.term_dirty = term, voted_for, True
 
-        def vote(platter: DurableLog) -> None:
-            platter.term, platter.voted_for = term, voted_for
+        def vote(durable: DurableLog) -> None:
+            durable.term, durable.voted_for = term, voted_for
 
         self._change_disk(vote)
 
     def set_meta(self, name: str, value: str | int | None) -> None:
-        def keep(platter: DurableLog) -> None:
-            platter.notes[name] = value
+        def keep(durable: DurableLog) -> None:
+            durable.notes[name] = value
 
         self._change_disk(keep)
 

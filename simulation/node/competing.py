@@ -114,7 +114,7 @@ def check_competing(
     last_token: int,
     before: CompetingState,
     after: CompetingState,
-    answers: Iterable[Settlement],
+    settlements: Iterable[Settlement],
     skips: Mapping[int, None],
 ) -> None:
     """Check that a step was allowed. `last_token` is the group's token before it."""
@@ -127,8 +127,8 @@ def check_competing(
         if token and token != old_token and token <= last_token:
             raise Violation(f"event {revision} of {name} was leased under the old token {token}")
     settled_tokens: dict[int, list[int]] = {}
-    for answer in answers:
-        settled_tokens.setdefault(answer.revision, []).append(answer.token)
+    for settlement in settlements:
+        settled_tokens.setdefault(settlement.revision, []).append(settlement.token)
     for revision, old_token in before.tokens.items():
         if revision in after.tokens or revision in after.dead_letters or revision in skips:
             continue

@@ -153,7 +153,7 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
     moves: list[str] = []
     defined: list[str] = []
     claims: list[Claim] = []
-    answers: list[tuple[str, Settlement]] = []
+    settlements: list[tuple[str, Settlement]] = []
     skips: list[tuple[str, int]] = []
     advances: list[tuple[int, Idle]] = []
     for name, args in _operations(entries):
@@ -166,7 +166,7 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
         elif name == "group.checkpoint":
             claims += [Claim(args[0], args[1], *item[:3]) for item in args[2]]
         elif name == "group.settle":
-            answers += [(args[0], Settlement(*item[:2])) for item in args[2]]
+            settlements += [(args[0], Settlement(*item[:2])) for item in args[2]]
         elif name == "group.skip":
             skips.append((args[0], args[1]))
         elif name == "group.advance":
@@ -174,7 +174,7 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
     return GroupChanges(
         frozenset(moves),
         claims,
-        answers,
+        settlements,
         skips,
         _removed_members(entries),
         advances,
@@ -255,9 +255,9 @@ def _check_competing_group(
     if partition.owner is not None or partition.floor != floor:
         raise Violation(f"the low watermark of {name} is {floor}, and its row is {partition}")
     if not moved:
-        answers = [answer for group, answer in step.settlements if group == name]
+        settlements = [settlement for group, settlement in step.settlements if group == name]
         skips = {revision: None for group, revision in step.skips if group == name}
-        check_competing(name, before.token, before.competing, now, answers, skips)
+        check_competing(name, before.token, before.competing, now, settlements, skips)
         old_floor = before.partitions[0].floor
         if partition.floor < old_floor:
             raise Violation(f"the floor of {name} went from {old_floor} back to {partition.floor}")

@@ -121,17 +121,17 @@ class Observer:
         """Observe a new process. Call this after `machine.node` is created and before it runs."""
         node = machine.node
         assert node is not None, "the node is created first"
-        life = self._processes[machine.name] = ObservedProcess(machine, node)
+        process = self._processes[machine.name] = ObservedProcess(machine, node)
         send = node.transport.send
 
         def watched_send(to: str, message: Message) -> None:
-            self._check_send(life, to, message)
+            self._check_send(process, to, message)
             send(to, message)
 
         read_index = node.read_index
 
         def watched_read_index(done: Callable[[TremulaError | None], None]) -> None:
-            read_index(partial(self._check_read, life, self.invariants.committed_index, done))
+            read_index(partial(self._check_read, process, self.invariants.committed_index, done))
 
         redial = node.transport.redial
 
@@ -139,13 +139,13 @@ class Observer:
             if node.repair.damage is not None:
                 redial()
                 return
-            life.committed = 0  # a repair ends with a new core
+            process.committed = 0  # a repair ends with a new core
             self.identity = self.identity or node.directory.identity
             if self._founders.get(machine.name) == "":
                 self._founders[machine.name] = node.uid
             if node.repair.repaired is not None and machine.disk.write_fault is None:
                 machine.is_damaged = False
-            self._watch_requests(life)
+            self._watch_requests(process)
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
             apply_cost.count(node.storage, machine.charge_time, self._recording_violations)
@@ -163,11 +163,11 @@ class Observer:
         node.read_index = watched_read_index  # type: ignore[method-assign]
         node.on_flush.append(lambda: self.check(machine))
 
-    def _watch_requests(self, life: ObservedProcess) -> None:
-        administration = life.node.peering.administration
-        assert life.core is not None, "it belongs to a cluster by then"
+    def _watch_requests(self, process: ObservedProcess) -> None:
+        administration = process.node.peering.administration
+        assert process.core is not None, "it belongs to a cluster by then"
         assert administration is not None, "it belongs to a cluster by then"
-        self.responses.watch(life.core, lambda: life.is_current)
+        self.responses.watch(process.core, lambda: process.is_current)
         send = administration.request
 
         def watched_request(
@@ -177,8 +177,8 @@ class Observer:
             done: Done,
             expected_members: list[str] | None = None,
         ) -> None:
-            what = f"the request to {request} at {life.name}"
-            respond = self.responses.track(what, lambda: life.is_current, done)
+            what = f"the request to {request} at {process.name}"
+            respond = self.responses.track(what, lambda: process.is_current, done)
             send(request, name, address, respond, expected_members)
 
         administration.request = watched_request  # type: ignore[method-assign]
@@ -206,39 +206,39 @@ class Observer:
 
     def check(self, machine: Machine) -> None:
         """Check a machine's state. This is a hot path, and is cheap if nothing has changed."""
-        life = self._processes[machine.name]
-        core = life.core
-        if core is None or not life.is_current:
+        process = self._processes[machine.name]
+        core = process.core
+        if core is None or not process.is_current:
             return
         log = core.log
         if (
-            log.last is life.end
-            and log.persisted_index == life.persisted
-            and core.applied_index == life.applied
-            and core.commit_index == life.committed
-            and core.term == life.term
-            and core.is_leader == life.was_leader
+            log.last is process.end
+            and log.persisted_index == process.persisted
+            and core.applied_index == process.applied
+            and core.commit_index == process.committed
+            and core.term == process.term
+            and core.is_leader == process.was_leader
         ):
             return
         with self._recording_violations():
-            self._check_core(life, core)
+            self._check_core(process, core)
 
     def check_final(self) -> None:
         """Check at the end that nodes at the same index have equal tables, row by row."""
         self.raise_violation()
         rows: dict[int, tuple[str, dict[str, str]]] = {}  # applied index -> node, its tables
-        for life in self._processes.values():
-            if life.node.core is None or not life.is_current:
+        for process in self._processes.values():
+            if process.node.core is None or not process.is_current:
                 continue
-            if not life.machine.is_damaged and (problem := life.node.comparisons.problem):
-                raise Violation(f"a false alarm on {life.name}: {problem}")
-            machine = life.node.machine
+            if not process.machine.is_damaged and (problem := process.node.comparisons.problem):
+                raise Violation(f"a false alarm on {process.name}: {problem}")
+            machine = process.node.machine
             machine.commit()  # some rows are written once for many entries
             found = digest_tables(machine.connection)
-            name, known = rows.setdefault(machine.applied_index, (life.name, found))
+            name, known = rows.setdefault(machine.applied_index, (process.name, found))
             if known != found:
                 raise Violation(
-                    f"the tables of {name} and {life.name} differ at {machine.applied_index}"
+                    f"the tables of {name} and {process.name} differ at {machine.applied_index}"
                 )
 
     def raise_violation(self) -> None:
@@ -248,30 +248,30 @@ class Observer:
 
     # --- one node ---
 
-    def _check_send(self, life: ObservedProcess, to: str, message: Message) -> None:
-        core = life.core
-        if core is None or not life.is_current:
+    def _check_send(self, process: ObservedProcess, to: str, message: Message) -> None:
+        core = process.core
+        if core is None or not process.is_current:
             return
         with self._recording_violations():
-            self._check_recovered_log(life, core)
-            self.invariants.check_send(life, to, message)
-        if life.node.storage is None:  # it has no `on_flush`
-            self.check(life.machine)
+            self._check_recovered_log(process, core)
+            self.invariants.check_send(process, to, message)
+        if process.node.storage is None:  # it has no `on_flush`
+            self.check(process.machine)
 
     def _check_read(
         self,
-        life: ObservedProcess,
+        process: ObservedProcess,
         committed: int,
         done: Callable[[TremulaError | None], None],
         error: TremulaError | None,
     ) -> None:
         """Check that a read sees everything that was `committed` when it was requested (§8)."""
-        core = life.core
-        if error is None and core is not None and life.is_current:
+        core = process.core
+        if error is None and core is not None and process.is_current:
             with self._recording_violations():
                 if core.applied_index < committed:
                     raise Violation(
-                        f"{life.name} serves a read at {core.applied_index}, "
+                        f"{process.name} serves a read at {core.applied_index}, "
                         f"{committed} was committed when the read began"
                     )
         done(error)
@@ -284,101 +284,107 @@ class Observer:
             self.violation = self.violation or violation
             raise
 
-    def _check_recovered_log(self, life: ObservedProcess, core: Core) -> None:
+    def _check_recovered_log(self, process: ObservedProcess, core: Core) -> None:
         """Check a process's log in its first tick, when it is what the previous process left on
         disk."""
-        known = self._disks.get(life.uid)
+        known = self._disks.get(process.uid)
         if known is None or known.log is not core.log:
             assert isinstance(core.log, SqliteLog), "production keeps its log in SQLite"
-            self._disks[life.uid] = LogDisk(core.log)
-            life.term = core.log.persisted_term
-            self._watch_log(life, core.log)
-            kept = self._persisted.get(life.uid)
+            self._disks[process.uid] = LogDisk(core.log)
+            process.term = core.log.persisted_term
+            self._watch_log(process, core.log)
+            kept = self._persisted.get(process.uid)
             if kept is not None:
-                self.invariants.check_restart(life, *kept)
+                self.invariants.check_restart(process, *kept)
 
-    def _watch_log(self, life: ObservedProcess, log: SqliteLog) -> None:
+    def _watch_log(self, process: ObservedProcess, log: SqliteLog) -> None:
         truncate, reset = log.truncate, log.reset
 
-        def cuts(index: int) -> None:
-            if life.is_current:
+        def check_removal_from(index: int) -> None:
+            if process.is_current:
                 removed = log.slice(index, max(log.persisted_index + 1 - index, 0), 1 << 62)
                 with self._recording_violations():
-                    self.invariants.check_truncation(life, removed)
+                    self.invariants.check_truncation(process, removed)
 
         def watched_truncate(index: int) -> None:
-            cuts(index)
+            check_removal_from(index)
             truncate(index)
 
         def watched_reset(base: LogEntry) -> None:
-            cuts(base.index + 1)
+            check_removal_from(base.index + 1)
             reset(base)
 
         append, store = log.append, log._store
 
         def watched_append(entry: LogEntry) -> None:
-            if life.is_current:
+            if process.is_current:
                 with self._recording_violations():
-                    self.invariants.check_before_append(life, entry)
+                    self.invariants.check_before_append(process, entry)
             append(entry)
 
         def watched_store(changes: list[Change]) -> None:
             # A leader must not count its own copy before this.
-            core = life.core
-            leader = core if core is not None and core.is_leader and life.is_current else None
+            core = process.core
+            leader = core if core is not None and core.is_leader and process.is_current else None
             if leader is not None and leader.commit_index > self.invariants.committed_index:
                 with self._recording_violations():
-                    self.invariants.check_commit_advance(life)
+                    self.invariants.check_commit_advance(process)
             store(changes)
-            if life.is_current and life.machine.disk.has_unsynced_writes("data/raft.db-wal"):
+            if process.is_current and process.machine.disk.has_unsynced_writes("data/raft.db-wal"):
                 with self._recording_violations():
-                    raise Violation(f"{life.name} has not synced a commit of its log")
+                    raise Violation(f"{process.name} has not synced a commit of its log")
 
         log.append = watched_append  # type: ignore[method-assign]
         log._store = watched_store  # type: ignore[method-assign]
         log.truncate = watched_truncate  # type: ignore[method-assign]
         log.reset = watched_reset  # type: ignore[method-assign]
 
-    def _check_core(self, life: ObservedProcess, core: Core) -> None:
+    def _check_core(self, process: ObservedProcess, core: Core) -> None:
         invariants = self.invariants
-        self._check_recovered_log(life, core)
-        if core.term < life.term or core.commit_index < life.committed:
-            raise Violation(f"{life.name} went back in its term or its commit index")
+        self._check_recovered_log(process, core)
+        if core.term < process.term or core.commit_index < process.committed:
+            raise Violation(f"{process.name} went back in its term or its commit index")
         if core.is_leader:
-            invariants.check_leader(life)
-        invariants.check_append(life)
+            invariants.check_leader(process)
+        invariants.check_append(process)
         if core.is_leader and core.commit_index > invariants.committed_index:
-            invariants.check_commit_advance(life)
-        if core.applied_index != life.applied and life.node.storage is not None:
-            self._check_applied(life, core)
-        life.term, life.committed, life.was_leader = core.term, core.commit_index, core.is_leader
-        log = self._disks[life.uid].log
-        life.end, life.persisted = log.last, log.persisted_index
+            invariants.check_commit_advance(process)
+        if core.applied_index != process.applied and process.node.storage is not None:
+            self._check_applied(process, core)
+        process.term, process.committed, process.was_leader = (
+            core.term,
+            core.commit_index,
+            core.is_leader,
+        )
+        log = self._disks[process.uid].log
+        process.end, process.persisted = log.last, log.persisted_index
         last = log.get(log.persisted_index)
         if not log.dirty and log.running_commit is None and last is not None:
-            self._persisted[life.uid] = PersistedState(log.persisted_term, last.index, last.term)
+            self._persisted[process.uid] = PersistedState(log.persisted_term, last.index, last.term)
 
-    def _check_applied(self, life: ObservedProcess, core: Core) -> None:
+    def _check_applied(self, process: ObservedProcess, core: Core) -> None:
         """Check the entries applied in this tick, or the snapshot that was installed."""
-        machine = life.node.machine
-        before, index = life.applied, core.applied_index
+        machine = process.node.machine
+        before, index = process.applied, core.applied_index
         if index < before or index != machine.applied_index:
-            raise Violation(f"{life.name} applied {machine.applied_index}, {index}, then {before}")
-        life.applied = index
+            raise Violation(
+                f"{process.name} applied {machine.applied_index}, {index}, then {before}"
+            )
+        process.applied = index
         # a new process has applied what its state held, and anything of its first tick
         first = max(before or self._cursors.index, core.log.first.index) + 1
         entries = core.log.slice(first, index + 1 - first, 1 << 62)
         for entry in entries:
-            self.invariants.check_apply(life, entry)
+            self.invariants.check_apply(process, entry)
         for at in range(before + 1 if before else min(machine.digests), index + 1):
             digest = machine.digests.get(at)
             if digest is not None and self.digests.setdefault(at, digest) != digest:
-                raise Violation(f"the state of {life.name} differs from another's at {at}")
+                raise Violation(f"the state of {process.name} differs from another's at {at}")
         if index > self._cursors.index:
             self._cursors.advance(
                 index, [e for e in entries if e.index > self._cursors.index], machine.connection
             )
-        self.invariants.check_clocks(life, machine.wall_ms, machine.elapsed_ms)
+        self.invariants.check_clocks(process, machine.wall_ms, machine.elapsed_ms)
 
 
 def digest_tables(connection: apsw.Connection) -> dict[str, str]:

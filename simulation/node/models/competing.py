@@ -98,10 +98,10 @@ class CompetingModel:
             raise Violation(f"{self._group} did not deliver {left}, which are due")
 
     def _settle(self, step: AppliedStep) -> None:
-        group, member, answers, _ = step.args
+        group, member, settlements, _ = step.args
         units = {unit[0].causation_id: unit for unit in step.units()}
         refused: list[tuple[int, str | None]] = []
-        for revision, token, verdict, argument in answers:
+        for revision, token, verdict, argument in settlements:
             if not self._leases.is_valid(revision, group, member, token, step.elapsed_ms):
                 refused.append((revision, "fenced"))
             elif verdict == "extend":

@@ -248,10 +248,11 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
             if effect.name == "put":
                 serial.put(arguments[0], int(arguments[1]))
         _apply(values, writes)
-        if result.payload != expected.arguments[2] or values != serial.values:
+        expected_payload = expected.arguments[2]
+        if result.payload != expected_payload or values != serial.values:
             raise Violation(
                 f"no serial order: program {cause} left {result.payload!r} and {values},"
-                f" but alone {expected.arguments[2]!r} and {serial.values}"
+                f" but alone {expected_payload!r} and {serial.values}"
             )
         committed += events
     return committed
