@@ -150,6 +150,7 @@ def _replay(recipe: RunSpec, arguments: argparse.Namespace) -> int:
 
 
 def _shrink(failed: SeedOutcome, events: int) -> None:
+    """Find and print a smaller set of faults (*strikes*) with which the run still fails."""
     strikes = len(failed.recipe.create_world().fault_schedule)
     with _progress() as progress:
         task = progress.add_task("shrinking", total=None)
@@ -205,6 +206,7 @@ def _recipes(
     nodes: list[int],
     workloads: tuple[str, ...] | None,
 ) -> Iterator[RunSpec]:
+    """Yield the runs of a sweep. A *recipe* has all that is needed to repeat one run."""
     for position, seed in enumerate(seeds):
         is_core_only = levels == LEVELS and position % CORE_SEEDS_PER_NODE_SEED != 0
         for level in ("core",) if is_core_only else levels:
@@ -251,7 +253,11 @@ def _outcomes(
 
 
 def _run_and_collect(recipe: RunSpec, events: int) -> SeedOutcome:
-    """With a node's memory settings, finished worlds would pile up for hours."""
+    """Run one seed, and collect its garbage.
+
+    Workers use a node's garbage collector settings, with which finished runs would stay in memory
+    for hours.
+    """
     outcome = run(recipe, events)
     gc.collect()
     return outcome

@@ -1,6 +1,10 @@
 """Fault sequences that random faults almost never produce, each with random details.
 
-A script yields a time or a condition to wait for.
+Each is a *script*: a generator that `Faults.play` (faults.py) runs, and that yields a delay or a
+condition to wait for. A *stage* is the interface through which faults act on the simulated nodes
+(simulation/stage.py). `stage.cut(a, b)` holds back the messages from `a` to `b` until `heal`
+releases them, and `stage.prefer` sends most clients to one node. An *ambush* is a fault that waits
+for a node's action, such as sending a vote.
 """
 
 from __future__ import annotations

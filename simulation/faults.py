@@ -4,6 +4,11 @@ A schedule is a list of strikes. Each has a time, a kind and its own seed, so on
 without changing the others; that is how a failing run is shrunk. Each kind is a method that injects
 the fault and schedules its repair. Faults with several ordered steps are in fault_scenarios.py, and
 those that an event triggers are in triggered_faults.py.
+
+- A *strike* is a `ScheduledFault`. `_inject` calls the method `_x` for a strike of kind `x`.
+- An *ambush* is a `TriggeredFault`, which waits for a node's action such as sending a vote.
+- The *stage* is the interface to the simulated nodes. Each *level* implements it: the one that runs
+  only Raft cores, and the one that runs whole nodes.
 """
 
 from __future__ import annotations
@@ -250,7 +255,7 @@ class Faults:
     # --- processes ---
 
     def _crash(self, random: Random, victim: str) -> None:
-        """Kill the node during one of its next port calls."""
+        """Kill the node during one of its next I/O calls, or after 50 ms at the latest."""
         stage = self.stage
         stage.crash_soon(victim, random.randrange(12))
 
@@ -360,7 +365,7 @@ class Faults:
         self.later(2.0, partial(self.stage.slow_disk, victim, None))
 
     def _clock(self, random: Random, victim: str) -> None:
-        """Make the one wrong clock jump."""
+        """Make the first node's wall clock jump. The other clocks are not changed."""
         self.stage.skew_clock(random.choice([0, 5_000, 3_600_000, -3_600_000]))
 
     def _sleep(self, random: Random, victim: str) -> None:

@@ -292,10 +292,11 @@ class Invariants:
             raise Violation(f"{node.name} starts without the committed entry {index}")
 
     def check_clocks(self, node: ObservedNode, wall_ms: int, elapsed_ms: int) -> None:
-        """Check that the state's clocks are not ahead of the true time.
+        """Check that the clocks in the replicated state are not ahead of the true time.
 
-        For the wall clock this holds while any majority outvotes the wrong clocks: one, of two to
-        six voters.
+        A leader derives the cluster's wall clock from the clocks of a majority, so correct clocks
+        can outvote a wrong one. Once too many voters have had a clock that was ahead, the wall
+        clock is no longer checked. The elapsed clock, which measures durations, is always checked.
         """
         self._track_clock(node)
         passed_ms = int(self._now() * 1000)
@@ -306,12 +307,15 @@ class Invariants:
             raise Violation(f"{elapsed_ms} ms elapsed in {passed_ms}")
 
     def _track_clock(self, node: ObservedNode) -> None:
-        """Track the clocks that were ahead. Messages carry clocks, and peers remember them."""
+        """Record whether the node's clock is ahead, and whether such clocks are still outvoted.
+
+        A clock stays on record after it is corrected, because peers remember its earlier readings.
+        """
         if node.skew_ms > 0:
             self._ahead[node.name] = None
         core = node.core
         if self._ahead and core is not None and core.is_leader:
-            voters = core.members.voters  # see `_check_members`
+            voters = core.members.voters  # `_check_members` verifies these against the log
             ahead = sum(voter in self._ahead for voter in voters)
             # a leader takes the lower median of the clocks of at least a majority
             self._are_wrong_clocks_outvoted &= ahead <= (len(voters) // 2 + 1) // 2

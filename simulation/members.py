@@ -1,4 +1,8 @@
-"""The members according to a log, computed without the product's `Membership`."""
+"""The members according to a log, computed without the product's `Membership`.
+
+invariants.py uses this to count majorities, so that a bug in the product's own bookkeeping cannot
+hide itself. A *uid* identifies a data directory, and changes when a node's disk is wiped.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import msgpack
 
 from cluster.core.raft.log import LogStore
 
-MEMBERSHIP_KIND = b"\x02"
+MEMBERSHIP_KIND = b"\x02"  # the first byte of a log entry that changes the members
 
 
 class Seat(NamedTuple):
@@ -33,6 +37,7 @@ class MemberHistory:
 
     def members(self, log: LogStore, committed_index: int) -> dict[str, Seat]:
         """Return the members at the end of a log that is committed up to `committed_index`."""
+        # Up to this index, use the recorded commits, because the log may have been compacted.
         shared = max(committed_index, log.first.index)
         commands = [command for index, command in self._committed.items() if index <= shared]
         commands += [entry.command for entry in log.slice(shared + 1, len(log), 1 << 62)]
@@ -50,6 +55,8 @@ class MemberHistory:
 
 def _apply_change(members: dict[str, Seat], command: bytes) -> None:
     """Apply the requested change. The entry's list of members only supplies a new member's uid."""
+    # The body is `[version, steady_ms, elapsed_ms, change, node, address, members]`, and each
+    # member is `[name, uid, address, role]`.
     change, name, _, rows = msgpack.unpackb(command[1:])[3:7]
     if change == "added_learner":
         uid = next(row[1] for row in rows if row[0] == name)

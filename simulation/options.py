@@ -15,11 +15,11 @@ class Options:
     """Seconds are virtual. A rate is events per virtual second over the whole cluster."""
 
     nodes: int
-    safety_s: float
+    safety_s: float  # the length of the phase with faults
     latency_s: tuple[float, float]  # minimum, and maximum random extra
     fsync_s: tuple[float, float]
     clients: int
-    think_s: float
+    think_s: float  # scales a client's pause between two operations
     keys: int
     write_share: float
     fault_rate: float
@@ -88,6 +88,7 @@ class Options:
 
 
 def _mix(random: Random, kinds: Sequence[str]) -> dict[str, float]:
+    """Choose some kinds of fault with weights. `ambush` is triggered by a node's action."""
     chosen = random.sample(kinds, random.choice([1, 2, 4, 8, 12]))
     if "ambush" not in chosen and random.random() < 0.4:
         chosen.append("ambush")

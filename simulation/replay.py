@@ -1,4 +1,9 @@
-"""Build a run of either level from its replay command, simulate it and report the result."""
+"""Build a run of either level from its replay command, simulate it and report the result.
+
+The level `core` simulates only Raft with a toy state, and the level `node` simulates whole nodes. A
+*recipe* (`RunSpec`) determines a run, a *world* executes it, and a *strike* is one numbered fault
+of its schedule.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """The operations that faults perform on a simulated cluster, the same at both levels.
 
 Every name is that of a node. No method blocks; delays are scheduled with `after`.
+
+faults.py acts only through this interface. `CoreStage` implements it for runs of the Raft core
+alone, and `NodeStage` for runs of whole nodes. A *port call* is a node's call to a simulated
+resource, such as its disk.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ class FaultStage(Protocol):
         """Suspend all machines. Wall clocks count the time, and monotonic clocks do not."""
 
     def skew_clock(self, off_ms: int) -> None:
-        """Set the one wrong wall clock of the cluster."""
+        """Offset the first node's wall clock from the true time."""
 
     # --- requests ---
 

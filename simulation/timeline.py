@@ -3,6 +3,9 @@
 The page is self-contained and opens from disk: it embeds the style (timeline.css), the script
 (timeline.js) and the data. The script only draws, filters and lists; trace.py computes the
 intervals.
+
+A *moment* is one entry of the run's trace, and `drawn` lists the options and faults that the seed
+chose.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The trace of a run: a hash over all of it, and the moments that are kept for display.
 
-Equal runs have equal hashes, in any process. `columns` formats the last moments as a table, and
-timeline.py renders all of them as a page, with the intervals that `spans` finds. `spans` parses the
-texts of moments as follows; `who` is a node unless stated otherwise:
+A *moment* is one `TraceEntry`. Equal runs have equal hashes, in any process. `columns` formats the
+last moments as a table, and timeline.py renders all of them as a page, with the intervals that
+`spans` finds. `spans` parses the texts of moments as follows; `who` is a node unless stated
+otherwise:
 
 - Text that begins with one of `DEATHS`: the node is dead until text that begins with "start".
 - An election's "leads term N": the node leads until any node leads a newer term, until its own

@@ -1,5 +1,9 @@
-"""Faults that an event triggers (ambushes): a crash right after an acknowledgement, a partition
-right after a read begins, or a power cut between a tick's first messages and its fsync."""
+"""Faults that a node's action triggers, called *ambushes*.
+
+They hit moments that random timing would rarely hit: a crash right after an acknowledgement, a
+partition right after a read begins, or a power cut between a node's messages and its fsync.
+`Faults` (faults.py) arms them, and calls `should_fire` for each action of a node.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
 }
 """The triggers, mostly types of messages between nodes. `answer` is a response to a client."""
 
+# The possible faults for each trigger, as `WHAT_WHOM`. `power` is a power loss.
 ACTIONS: dict[str, tuple[str, ...]] = {
     "acknowledgement": ("kill_sender", "power_sender", "break_link", "isolate_receiver"),
     "commit": ("kill_sender", "power_sender"),
@@ -41,10 +46,10 @@ class TriggeredFault:
 
     triggers: tuple[str, ...]
     action: str
-    name: str | None = None
+    name: str | None = None  # the node whose actions count; None: any
     skip: int = 0
     restart_s: tuple[float, ...] = QUICK_RESTART_S
-    seconds: float = 0.0
+    seconds: float = 0.0  # how long an isolation or a freeze lasts
 
     @classmethod
     def draw(cls, random: Random, victim: str) -> TriggeredFault:

@@ -1,4 +1,9 @@
-"""Check the guarantees that clients rely on under any faults, and raise Violation if one fails."""
+"""Check the guarantees that clients rely on under any faults, and raise Violation if one fails.
+
+The clients of a core-level run write unique values to keys, and report each operation here. A key's
+*version* is the log index that wrote it. An operation's `floor` is the newest version that any
+client had seen when it began, and its result must not be older than that.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +74,11 @@ class Checker:
 
 
 def _values(command: bytes) -> list[str]:
+    """Return the values that a log entry writes.
+
+    Only a regular entry, whose first byte is 0, writes any. Item 3 of its body lists the packed
+    operations, and item 3 of each operation is `[key, value]`.
+    """
     if command[0] != 0:
         return []
     return [msgpack.unpackb(payload)[3][1] for payload in msgpack.unpackb(command[1:])[3]]

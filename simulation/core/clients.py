@@ -1,6 +1,10 @@
 """Simulated clients that run one operation at a time and write unique values.
 
 An unknown outcome stays unknown, but a late response still counts.
+
+These are the clients of the core level, which call a node's Raft core directly. Each operation is
+recorded in the history for the linearizability check, and reported to the `Checker`. Its `floor` is
+the newest version of the key that any client had seen when it began.
 """
 
 from __future__ import annotations
@@ -62,6 +66,7 @@ class CoreClient:
         invocation = world.history.invoke(self._number, Kind.WRITE, key, value, world.now)
 
         def wrote(result: object) -> None:
+            # A successful write returns `(log index, position in the entry)`.
             if isinstance(result, tuple):
                 world.history.ok(invocation, None, world.now)
                 world.checker.on_write(key, value, floor, result[0])
@@ -73,6 +78,7 @@ class CoreClient:
             self._next(operation)
 
         assert process.core is not None, "requests go only to live nodes"
+        # The zeros are the client id and the request number: nothing is deduplicated.
         process.core.proposals.add(operations.pack(0, 0, "set", [key, value], "sim", None), wrote)
 
     def _read(self, operation: int, process: Process, key: str) -> None:
@@ -94,6 +100,7 @@ class CoreClient:
         world.faults.on_action(process.name, "read", None)
 
     def _next(self, operation: int) -> None:
+        """Start the next operation, unless a response or a timeout has already ended this one."""
         if operation == self._operation:
             self._operation += 1
             self._waits_for = None

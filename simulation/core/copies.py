@@ -2,6 +2,10 @@
 
 An old copy has forgotten entries, terms and votes. At most one is unconfirmed at a time, because an
 entry is lost if all nodes that had it forget it.
+
+A node that starts from a copy is *unconfirmed* (`is_copy`) until a leader has confirmed it. The two
+public functions are fault *scripts*: generators that yield a delay or a condition to wait for. A
+*stage* is the interface through which faults act on the simulated nodes (simulation/stage.py).
 """
 
 from __future__ import annotations
@@ -81,6 +85,7 @@ def _restore(world: Hosts, stage: FaultStage, process: Process, copy: _Copy) -> 
 
 
 def _relies(process: Process, name: str, copy: _Copy) -> bool:
+    """Return whether `process` may count on a vote or an entry that the copy of `name` lacks."""
     core = process.core
     if core is None or not core.is_leader:
         return core is not None and core.is_candidate

@@ -1,4 +1,10 @@
-"""The core-level stage, and the faults specific to that level."""
+"""Fault injection for core-level runs, which have only the Raft core and a toy state.
+
+`CoreStage` lets the shared faults of simulation/faults.py act on these processes and their network.
+`CoreFaults` adds the kinds that only this level has. The base class injects a fault of kind `x` by
+calling the method `_x`. A fault with several steps is a *script*, a generator that yields a delay
+or a condition to wait for.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,8 @@ class CoreFaults(Faults):
     KINDS = (*Faults.KINDS, "hasty_changes", "late_timers")
 
     COPY_KINDS = ("new_disks", "old_copy")
-    """Only for runs whose members stay the same: a copy and a lost disk are two failures."""
+    """Only for runs with fixed members. The others also wipe disks, which is one failure too
+    many."""
 
     stage: CoreStage
 

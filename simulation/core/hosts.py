@@ -1,4 +1,9 @@
-"""The simulated time, network and Raft processes of a core-level run, without clients or faults."""
+"""The simulated time, network and Raft processes of a core-level run, without clients or faults.
+
+A *core-level* run has the production Raft core with a toy state machine. Time is a heap of
+callbacks, which `run_until` calls in order. Processes and the network call back into `Hosts` to
+deliver messages and to check the invariants. `World` (world.py) adds the clients and the faults.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ REDIAL_S = 0.05
 
 
 class Hosts:
-    """A subclass sets these attributes before it starts a process."""
+    """The nodes of one run. A subclass sets the four attributes before it starts a process."""
 
     faults: Faults
     core_class: type[Core]
@@ -55,14 +60,14 @@ class Hosts:
         self.responses = Responses(self.invariants)
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
-        self._members: dict[str, Membership] = {}  # node -> what it last showed
+        self._members: dict[str, Membership] = {}  # each node's last observed membership
         self.network = Network(self)
         if self.trace.keeps_messages:
             self.network.on_message = self._record_message
         self.initial_members = Membership(Member(n, uids[n], f"{n}:1", "voter") for n in names)
         self.processes = {n: Process(self, n, uids[n], self.initial_members) for n in names}
         self.processes[names[0]].skew_ms = self.options.clock_skew_ms
-        self.preferred_node: str | None = None  # the node that most clients ask, while it lives
+        self.preferred_node: str | None = None  # most clients use this node while it is alive
 
     # --- time ---
 
@@ -129,7 +134,7 @@ class Hosts:
                 self.network.close_from_dead(name, other)
 
     def connect(self, one: str, other: str) -> None:
-        """Greet; who is not let in dials again."""
+        """Connect two live nodes. If either rejects the other's handshake, try again later."""
         first, second = self.processes[one], self.processes[other]
         if not (first.alive and second.alive) or self.network.is_up(one, other):
             return
@@ -144,7 +149,7 @@ class Hosts:
         return peers.check_peer(process.hello(), core.members, other.hello(), None) is not None
 
     def after_step(self, process: Process) -> None:
-        """Look at it; then compaction: a checkpoint of the state, and the log is cut there."""
+        """Check the invariants after a node's step, and compact its log if it is too long."""
         core = process.core
         if core is None:
             return

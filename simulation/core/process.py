@@ -2,6 +2,10 @@
 
 A process can die at any call to one of its ports: between two messages, before or after the fsync,
 or between two applied entries. Messages that it sent before the crash still go out.
+
+Its *ports* are the network, the log and the state. A *step* is one iteration of the node's loop. A
+step runs at a single instant of the simulation, and adds the virtual time of its disk and apply
+work to `step_cost`. Its messages, and the next step, are delayed by that time.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ class Crashed(Exception):
 
 
 class Process:
-    """One node: its durable data (platter and state) and the process that runs on it."""
+    """One node: its durable data (log and state) and the process that runs on it."""
 
     def __init__(
         self, world: ProcessEnvironment, name: str, uid: str, founders: Membership
@@ -79,8 +83,8 @@ class Process:
         self.busy_until = 0.0
         self.frozen_until = 0.0
         self.scheduled = float("inf")
-        self.incarnation = 0
-        self.crash_in: int | None = None
+        self.incarnation = 0  # rises with each start and stop, which invalidates older timers
+        self.crash_in: int | None = None  # the number of crash points to pass before it crashes
         self.fsync_s = world.options.fsync_s
         self.step_cost = 0.0
         self._deadline = 0.0  # when the last step asked for the next one
@@ -149,7 +153,10 @@ class Process:
         return EPOCH_MS + self.skew_ms + int(self.world.now * 1000) + self.world.true_time.slept_ms
 
     def on_commit(self) -> bool:
-        """Simulate the fsync: it takes time, and the node may crash before or after it."""
+        """Simulate the fsync: it takes time, and the node may crash before or after it.
+
+        Returns whether the data has reached the disk. That is false only for a planted bug.
+        """
         if self.core is None or self.core.log.running_commit is None:
             self.step_cost += self._begin_fsync()
         elif self.stepping:  # it waits for the thread

@@ -1,7 +1,8 @@
 """A toy replicated state: registers that remember the log index that wrote them.
 
-Durable like `state.db`: every entry is one transaction, but only a checkpoint is synced, so that a
-power loss returns to the last checkpoint and a killed process loses nothing.
+Core-level runs use it in place of the real state machine. It is as durable as `state.db`: every
+entry is one transaction, but only a checkpoint is synced, so that a power loss returns to the last
+checkpoint and a killed process loses nothing.
 """
 
 from __future__ import annotations
@@ -34,13 +35,15 @@ class Registers:
         if index != self.index + 1:
             raise AssertionError(f"applied {index} on a state of {self.index}")
         results: list[object] = []
+        # A command is a kind byte and the body `[entry version, steady_ms, elapsed_ms, ...]`
+        # (cluster/core/machine/operations.py). An empty no-op has no body.
         body: list[Any] = msgpack.unpackb(command[1:]) if len(command) > 1 else [1, 0, 0]
-        if command[0] == 0:
+        if command[0] == 0:  # a regular entry, whose item 3 lists the operations
             for position, payload in enumerate(body[3]):
-                key, value = msgpack.unpackb(payload)[3]
+                key, value = msgpack.unpackb(payload)[3]  # the operation's arguments
                 self.values[key] = (index, value)
                 results.append((index, position))
-        elif command[0] == 2:
+        elif command[0] == 2:  # a membership change, whose item 6 lists the new members
             self.members = Membership.decode(body[6])
             results.append(index)
         if len(command) > 1 and (body[1] < self.steady_ms or body[2] < self.elapsed_ms):
@@ -88,6 +91,8 @@ class ToyState:
 
 
 class _Source:
+    """A snapshot that is being sent. It is read in small chunks, so that it takes many messages."""
+
     def __init__(self, rows: Registers) -> None:
         self.index, self.term, self.members = rows.index, rows.term, rows.members
         clocks = [rows.steady_ms, rows.elapsed_ms, rows.entry_version]
@@ -105,6 +110,8 @@ class _Source:
 
 
 class _Sink:
+    """A snapshot that is being received."""
+
     def __init__(self, state: ToyState) -> None:
         self._state = state
         self._data = b""

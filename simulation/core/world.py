@@ -29,7 +29,11 @@ LIVENESS_S = 20.0
 
 
 class World(Hosts):
-    """One run. `run()` raises Violation, or returns after the liveness phase."""
+    """One run. `run()` raises Violation, or returns after the liveness phase.
+
+    Tests plant bugs through `core_class`, `driver_class` and `honest`. If `honest` is false, fsync
+    sometimes stores nothing. `kept` selects which of the scheduled faults are injected, by number.
+    """
 
     def __init__(
         self,
@@ -137,6 +141,7 @@ def _draw_options(random: Random, seed: int, nodes: int) -> Options:
         apply_s=variation.choice([0.0, 0.0, 0.003, 0.02]),
         limits=draw_limits(variation, CORE_LIMITS),
     )
+    # Two seeds in ten also copy data directories, unless their members change.
     if options.membership_rate or "hasty_changes" in options.faults or seed % 10 < 8:
         return options
     copies = {kind: variation.uniform(0.2, 1.0) for kind in CoreFaults.COPY_KINDS}

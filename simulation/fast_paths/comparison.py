@@ -1,4 +1,9 @@
-"""Apply one generated log with and without fast paths, and compare all that can be observed."""
+"""Apply one generated log with and without fast paths, and compare all that can be observed.
+
+A *fast path* is an optimization of the state machine, such as a cache or a bulk write, that must
+not change any outcome. Random operations (generator.py) are applied to two in-memory databases. The
+`fast` one uses the production settings, and the `plain` one has the optimizations turned off.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +50,11 @@ def _apply_generated(pair: _Pair, random: Random) -> None:
         for name, args in calls:
             actor = random.choice([None, None, "ann", "ann", METERED])
             payloads.append(operations.pack(session, seq, name, args, actor))
+            # `each` is a series of requests, and uses one sequence number for each of them.
             seq += len(args[1]) if name == operations.EACH else 1
         sent += payloads
         if random.random() < 0.2:
-            payloads.append(random.choice(sent))
+            payloads.append(random.choice(sent))  # a client resends an earlier request
         pair.now_ms += random.choice([0, 10, SHORT_MS])
         for call, result in zip(calls, pair.apply(payloads), strict=False):
             generator.observe(call, result)

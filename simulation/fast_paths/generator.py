@@ -1,6 +1,11 @@
 """Generate operations on a few keys, topics and groups that many features share.
 
 Most have the shape that a fast path takes, and the others differ from it in one respect.
+
+A *fast path* is an optimization of the state machine, and comparison.py checks with these
+operations that none changes an outcome. A `Call` is an operation's name and its positional
+arguments, as they appear in the Raft log. A *series* is several requests of one kind in one
+operation.
 """
 
 from __future__ import annotations
@@ -61,6 +66,7 @@ class Generator:
 
     def observe(self, call: Call, result: Any) -> None:
         name, args = call
+        # A fetch returns `[token, deadline_ms, [[revision, delivery count], ...]]`.
         if name == "group.fetch" and isinstance(result, list) and result[2]:
             self._fetched.append((args[0], result[0], [event[0] for event in result[2]]))
 
@@ -105,9 +111,11 @@ class Generator:
         (key,) = random.choices(KEYS, KEY_WEIGHTS)
         value = b"%d" % random.randrange(1_000)
         if name == "put":
+            # The optional arguments of a put are its TTL, the expected revision and the lease.
             options: list[list[Any]] = [[], [SHORT_MS], [HOUR_MS], [None, 0], [None, None, LEASE]]
             return [*([key, value, *each] for each in options), [key, value * 5_000]]
         if name == "publish":
+            # The topic, key, payload and content type, which the headers and options follow.
             event = [random.choice(TOPICS), key, value, random.choice([None, "text/plain"])]
             checks = [{"message_id": key}, {"expected_last_revision": random.randrange(300)}]
             return [[*event, None], [*event, {"h": "v"}], *([*event, None, c] for c in checks)]
@@ -140,6 +148,7 @@ class Generator:
     # --- groups and queues ---
 
     def _group_call(self) -> Call:
+        """Fetch from a group, or settle what an earlier fetch returned."""
         random = self._random
         if not self._fetched:
             return "group.fetch", [random.choice(GROUPS), "m", 4, 1 << 20]

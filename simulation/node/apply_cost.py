@@ -31,7 +31,8 @@ def count(
 ) -> None:
     """Charge time for each entry that the storage applies.
 
-    `keeping` records a Violation for the run.
+    `spend` advances the node's virtual time. `keeping` returns a context manager that records a
+    Violation, so that it fails the whole run and not only this node.
     """
     apply = storage.apply
 

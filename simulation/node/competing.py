@@ -2,6 +2,11 @@
 
 No event is lost between the tables or is in two of them, and a leased event is completed only by a
 settlement under that lease. `simulation.node.cursors` does the same for partitions.
+
+In a *competing group*, members lease single events under a fencing *token*, and report each outcome
+in a *settlement*. An unfinished event is leased, *waiting* for redelivery, *dying* (about to become
+a dead letter), or *held* behind an earlier event with its key. The *cursor* is the newest revision
+that the group has read. A *step* is the log entries between two observations.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@ fenced member changes nothing. Competing groups have further rules (`simulation.
 
 The first node to apply an index supplies the state after it. Fencing is checked against the tables
 before and after, not against the product's responses.
+
+The observer calls `CursorChecker.advance` for each *step*, which is the log entries since its last
+call. `step_of` extracts what those entries requested, and every change in the tables must be
+justified by such a request. A partition's cursor is its *floor*, the revision up to which all of
+its events are completed. A member is *fenced* if it uses the token of a partition that it has lost.
+A *sleeping* group is idle and has no partition rows.
 """
 
 from __future__ import annotations
@@ -24,6 +30,7 @@ from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
 from tremula.values.rejection import Rejection
 
+# An entry is decoded only if its bytes contain one of these, or if it changes the members.
 _OPERATIONS = (
     b"group.",
     b"lease.expire",
@@ -164,6 +171,7 @@ def step_of(entries: Sequence[LogEntry]) -> GroupChanges:
         elif name == "group.define" and handler_of(args[0]):
             defined.append(args[0])
         elif name == "group.checkpoint":
+            # The arguments are `[group, member, [[partition, token, floor, ...], ...]]`.
             claims += [Claim(args[0], args[1], *item[:3]) for item in args[2]]
         elif name == "group.settle":
             settlements += [(args[0], Settlement(*item[:2])) for item in args[2]]
@@ -189,6 +197,7 @@ def _removed_members(entries: Iterable[LogEntry]) -> frozenset[str]:
         for entry in entries
         if entry.command[:1] == bytes((MEMBERSHIP,))
     ]
+    # Items 3 and 4 of a membership entry are the kind of change and the node.
     return frozenset(change[4] for change in changes if change[3:4] == ["removed"])
 
 
@@ -207,6 +216,10 @@ def as_settle(name: str, args: Any) -> tuple[str, Any]:
 
 
 def _operations(entries: Iterable[LogEntry]) -> Iterator[tuple[str, list]]:  # type: ignore[type-arg]
+    """Yield the name and arguments of each operation in the entries that may affect groups.
+
+    A regular entry starts with a zero byte, and item 3 of its body lists its operations.
+    """
     for entry in entries:
         if entry.command[:1] == b"\x00" and _affects_groups(entry):
             for payload in (operations.unseal(entry.command[1:]) or [0, 0, 0, []])[3]:

@@ -1,4 +1,8 @@
-"""The simulated cluster as workloads see it. `World` adds the workloads and the phases of a run."""
+"""The simulated cluster as workloads see it. `World` adds the workloads and the phases of a run.
+
+A *workload* is a set of simulated clients with the checks for one feature (workloads/). A *machine*
+is a simulated host, on which a production node starts, crashes and restarts.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class Environment(Hosts):
 
     @property
     def has_operator(self) -> bool:
-        """Whether an operator removes nodes and adds them again."""
+        """Whether a simulated operator removes nodes and adds them again.
+
+        It also does so after the fault `rot`, which corrupts a disk.
+        """
         return bool(self.options.membership_rate or "rot" in self.options.faults)
 
     def members(self) -> list[Machine]:

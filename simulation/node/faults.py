@@ -1,4 +1,9 @@
-"""The fault stage for whole nodes, and the faults that only they have, such as disk errors."""
+"""The fault stage for whole nodes, and the faults that only they have, such as disk errors.
+
+`NodeStage` lets the shared faults of simulation/faults.py act on simulated machines, their disks
+and their links. `NodeFaults` adds more kinds. The base class injects a fault of kind `x` by calling
+the method `_x`. Only the first node's clock is made to jump or drift.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from simulation.triggered_faults import TRIGGERS
 
 _WIRE_MARKERS = [(what, b"\xa4type" + _packed) for whats in TRIGGERS.values() for what in whats
                 for _packed in [bytes([0xA0 | len(what)]) + what.encode()]]  # fmt: skip
-"""Message types in their msgpack encoding."""
+"""Each message type with the msgpack bytes of `"type": TYPE`, to find it without decoding."""
 
 
 class NodeFaults(Faults):
@@ -112,7 +117,7 @@ class NodeFaults(Faults):
             self.restart_later(random, victim)
 
     def _drift(self, random: Random, victim: str) -> None:
-        """Make the one wrong clock run fast or slow."""
+        """Make the first node's wall clock run fast or slow."""
         self.stage.drift(random.choice([-500.0, -1.0, 1.0, 500.0]))
 
     def _put_right(self, random: Random, victim: str) -> None:
@@ -325,7 +330,7 @@ class NodeStage(FaultStage):
         self._world.machines[name].corrupt_byte(random)
 
     def drift(self, ms_per_s: float) -> None:
-        """Set the drift of the one wrong clock."""
+        """Set the drift of the first node's wall clock."""
         self._world.machines[self._world.initial_members[0]].clock_drift_ms_per_s = ms_per_s
 
     def sleep(self, seconds: int) -> None:

@@ -1,4 +1,10 @@
-"""A hook worker without processes, written from docs/reference/protocol.md."""
+"""A hook worker without processes, written from docs/reference/protocol.md.
+
+A *hook worker* is a program outside the cluster that attaches to a node and runs hooks for it. The
+node sends it messages on a stream: run an attempt, stop one, or extend the *lease*, which is the
+time until which attempts may run. The worker sends heartbeats and outcomes with `hooks.report`. The
+client's connection calls the `take_` methods with what arrives on the stream.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +84,7 @@ class HookWorker:
             elif kind == STOP and fields[0] in self._running:
                 self._running[fields[0]].cancel()
             elif kind == messages.LEASE:
+                # `stamp` is the time that this worker sent in a heartbeat.
                 stamp, lease_ms = fields
                 self._lease_until = (stamp or self._attached_at) + lease_ms / 1000
                 for scope in self._running.values():

@@ -1,4 +1,9 @@
-"""The machines of a run and their infrastructure, shared by all runs of whole nodes."""
+"""The machines of a run and their infrastructure, shared by all runs of whole nodes.
+
+A *machine* is a simulated host for one production node. The infrastructure (`site`) has the virtual
+clock, the network and the disks. The `observer` checks invariants on every node, and faults act on
+the machines through the `stage`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from tremula.client import Client, ClientOptions, open_trio_client
 
 
 class Hosts(ABC):
-    """A subclass sets `faults`, and calls `build` before anything else."""
+    """The base class of a run. A subclass sets `faults`, and calls `build` before anything else."""
 
     faults: NodeFaults
     site: Infrastructure
@@ -33,7 +38,7 @@ class Hosts(ABC):
         self.initial_members = founders
         self.trace = trace
         self.machines: dict[str, Machine] = {}
-        self.preferred_node: str | None = None  # most clients ask it while it is alive
+        self.preferred_node: str | None = None  # most clients use this node while it is alive
         self.is_changing_members = False  # a membership change is in progress
         self.observer = Observer(founders, note=self.record)
         self.stage = NodeStage(self)

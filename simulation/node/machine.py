@@ -2,6 +2,10 @@
 
 A crashed node is dead before its own cleanup runs: its links are already cut when the cancellation
 reaches its tasks.
+
+The *ports* are the interfaces through which a node reaches the network, clocks and threads. A
+`Machine` writes a configuration file, runs the node as a trio task with simulated ports, and keeps
+its disk across restarts. Faults call methods such as `crash` and `corrupt_byte`.
 """
 
 from __future__ import annotations
@@ -336,7 +340,7 @@ class Machine:
         except RepairDue as damage:
             if not (self.is_corrupt or self.is_damaged):
                 raise Violation(f"a false alarm on {self.name}: {damage.detail}") from damage
-            # As cluster/cli/daemon.py does.
+            # Restart the node so that it repairs itself, as the production daemon does.
             self._should_start = self._should_start or self.is_up
 
     def _clean_up(self) -> None:
@@ -402,7 +406,7 @@ class Machine:
 
 def _is_open(connection: apsw.Connection) -> bool:
     try:
-        connection.in_transaction  # noqa: B018 - to ask is the question
+        connection.in_transaction  # noqa: B018 - raises if the connection is closed
     except apsw.ConnectionClosedError:
         return False
     return True

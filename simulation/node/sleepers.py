@@ -1,6 +1,11 @@
-"""Invariants of groups that may sleep: none sleeps through an event, none is woken too late, and
-retention waits for those that are woken but not for those that are asleep. It stops
-waiting for a webhook only while that is disabled and reported as abandoned.
+"""Invariants of consumer groups that may sleep, checked on the tables as entries are applied.
+
+An idle group, such as that of a webhook, is put to *sleep* and is not read. The cluster *wakes* it
+when a matching event arrives. The checks are:
+
+- No group sleeps through one of its events, or resumes after one.
+- Retention keeps the events of a woken group, but does not wait for a sleeping one.
+- A webhook loses that protection only while it is disabled and reported as abandoned.
 
 Events are matched here one by one, without the product's index of patterns.
 """
@@ -25,6 +30,7 @@ SELECT g.id, name, g.pattern, state, revision, g.token, coalesce(protected, 1)
 FROM group_sleepers AS s JOIN consumer_groups AS g ON g.id = s.group_id
 LEFT JOIN group_settings USING(group_id)
 """
+# Finds groups that are both protected and abandoned, or neither.
 _WRONGLY_PROTECTED = """
 SELECT name, coalesce(protected, 1) FROM group_sleepers JOIN consumer_groups ON id = group_id
 LEFT JOIN group_settings USING(group_id) LEFT JOIN group_gaps USING(group_id)

@@ -1,9 +1,10 @@
 """Simulated disks with crash semantics for a node's `raft.db` and `state.db`.
 
 A VFS sits between SQLite and the operating system. The real files show every write immediately, as
-the page cache would. For each file a *book* records the durable bytes as of the last sync, and the
-writes since then. `lose_power` replaces the real files with what a disk could hold: the durable
-bytes plus any of the later writes, the last of which may be torn at a sector boundary.
+the page cache would. For each file a `_FileState` (its *book*) records the durable bytes as of the
+last sync, and the writes since then. `lose_power` replaces the real files with what a disk could
+hold: the durable bytes plus any of the later writes, the last of which may be torn at a sector
+boundary.
 
 A file is tracked once SQLite opens it in an added folder; other files are never lost. Changes that
 bypass SQLite (a rename, an unlink) are detected by size, time and inode on the next open or power
@@ -240,6 +241,7 @@ class NodeDisk:
         assert not self._handles, "kill the process or close all files before a power loss"
         self._detect_external_changes()
         books, self._files = self._files, {}
+        # A ghost is a deleted file that may reappear, because its folder was not synced.
         ghosts, self._unsynced_deletes = self._unsynced_deletes, {}
         for path in sorted({*books, *ghosts}):
             book, ghost = books.get(path), ghosts.get(path)
@@ -271,7 +273,7 @@ class NodeDisk:
             return None
         path = random.choice(paths)
         book = self._files[path]
-        offset = random.randrange(book.stamp[0])
+        offset = random.randrange(book.stamp[0])  # the file's size
         mask = random.randrange(1, 256)
         with open(path, "r+b", buffering=0) as file:
             byte = os.pread(file.fileno(), 1, offset)[0] ^ mask
@@ -317,7 +319,10 @@ class NodeDisk:
 
     @contextmanager
     def call(self, kind: str, life: int | None = None) -> Iterator[None]:
-        """Wrap a change of the disk. The process may be killed before or after it."""
+        """Wrap a change of the disk. The process may be killed before or after it.
+
+        `life` is the incarnation of the process that opened the file.
+        """
         life = self.incarnation if life is None else life
         self.refuse_if_dead(life)
         self._notify_call(f"before {kind}", life)
@@ -449,7 +454,7 @@ class _FileState:
     def record_change(self, change: Write | Truncate, path: str) -> None:
         self.unsynced.append(change)
         stamp = _stamp(path)
-        if stamp is not None and stamp[2] == self.stamp[2]:
+        if stamp is not None and stamp[2] == self.stamp[2]:  # the same inode
             self.stamp = stamp  # otherwise it was replaced, which the next open detects
 
     def sync(self) -> None:

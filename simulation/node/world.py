@@ -3,6 +3,11 @@
 The seed decides everything: sizes and speeds, workloads, faults and their times, latencies, and the
 order of tasks. The trace records what clients, faults and nodes do, in virtual time. Its hash is
 the run's fingerprint.
+
+A *workload* (workloads/) is a set of clients and handlers with the checks for one feature. The
+*registers* workload, which reads and writes single keys, always runs. In the liveness phase every
+workload must finish in time. The nodes' logs and states are then compared with each other, and with
+the *plain* state, which applies the same entries without optimizations.
 """
 
 from __future__ import annotations
@@ -342,6 +347,7 @@ class World(Environment):
         self._plain.catch_up()
 
     def _check_shortcuts(self) -> None:
+        """Check that the nodes' caches and fast paths have changed no outcome."""
         assert self._plain is not None, "the run has begun"
         self._plain.compare(self.final_node())
         for machine in self.members():

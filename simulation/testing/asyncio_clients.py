@@ -2,6 +2,10 @@
 
 It passes every call to a trio client, as it does for subscriptions in production. Here that client
 runs in the same thread.
+
+In production a `Portal` carries those calls to a trio thread, and a `Lifetime` opens and closes the
+connections. The two subclasses here replace them, so that a test's asyncio code stays
+deterministic.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ class _SameThreadPortal(Portal):
         self._loop.call_in_trio(function)
 
     def add_barrier(self) -> None:
-        """There is only one connection."""
+        """Do nothing, because all requests use one connection and are already in order."""
 
 
 class _BorrowedLifetime(Lifetime):

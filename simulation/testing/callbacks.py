@@ -1,4 +1,10 @@
-"""Decide which start-up and shutdown callbacks the simulated nodes run (docs/adr/0076)."""
+"""Decide which start-up and shutdown callbacks the simulated nodes run (docs/adr/0076).
+
+A user's `@on_startup` callback typically opens a resource, such as a database pool, and stores it
+in a global. If the test has replaced that global with a *fake*, the callback would overwrite the
+fake or connect to a real service. This module inspects the callbacks' bytecode to find the globals
+that they use.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ Callback = tuple[str, Function]  # with "startup" or "shutdown"
 
 
 def without_faked(callbacks: Sequence[Callback], fakes: Collection[str]) -> list[Callback]:
-    """A fake takes the place of a pool, so that pool is neither opened nor closed."""
+    """Return the callbacks that neither open nor use a resource that the test has faked."""
     faked = {
         name
         for namespace, name in _assigned_globals(callbacks)

@@ -1,4 +1,11 @@
-"""Run the user's functions on a simulated node, each on its loop, as a handler host does."""
+"""Run the user's functions on a simulated node, each on its loop, as a handler host does.
+
+In production, the *handler host* is the process that imports the user's hook modules. For the
+`simulated_cluster` fixture, this class takes its place. It runs the start-up and shutdown
+callbacks, and wraps each handler so that its attempts are recorded and it runs on trio or on a
+virtual asyncio loop. `Crashed` is an injected crash of the host alone, after which the modules are
+loaded again.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +44,11 @@ class HostPolicy:
     _has_asyncio: bool | None = None
 
     def runs_callbacks(self, hooks: LoadedHooks) -> bool:
-        """Tests without asyncio may be from 0.4, whose nodes ran no callbacks."""
+        """Return whether the nodes run the callbacks.
+
+        By default they do so only for asyncio code. Other tests may have been written for release
+        0.4, whose simulated nodes ran no callbacks.
+        """
         if self.callbacks is not None:
             return self.callbacks
         if self._has_asyncio is None:

@@ -3,6 +3,9 @@
 In production a node's handlers run in a process that dies with it. Here all nodes share one
 process, so a module's globals would survive crashes and be visible on every node. Each start of a
 node therefore executes the modules again and runs the functions of its own copies.
+
+`outside` maps names in those modules to the test's fakes of external systems, which replace them in
+every copy.
 """
 
 from __future__ import annotations

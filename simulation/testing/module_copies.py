@@ -1,4 +1,13 @@
-"""Execute a node's copy of a module, which has its own state but must still agree with the test."""
+"""Execute a node's copy of a module, which has its own state but must still agree with the test.
+
+Each start of a simulated node executes the user's hook modules again (handlers.py), so that a crash
+loses their globals. A plain copy would cause two problems:
+
+- Its classes would differ from those that the test has imported, so `except`, `isinstance` and `==`
+  would fail. Class creation is therefore intercepted, and reuses the original of each *value
+  class*: an exception, enum or record that depends on none of the module's state.
+- It would lack the test's mocks and other patches, so those are applied to the copy too.
+"""
 
 import builtins
 import dataclasses

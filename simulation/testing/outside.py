@@ -3,6 +3,9 @@
 A dead node's call reaches nothing. A call that was sent is carried out whatever happens to its
 node, and its result reaches only a live node. Hooks tend to break just before and just after such a
 call, so a test can kill a node at exactly these two moments.
+
+A test passes its *fakes* of those systems as `outside`, and each node's hook modules get a `_Proxy`
+for each. A *trap* (`Cluster.crash_at`) kills the node that makes the next matching call.
 """
 
 from __future__ import annotations

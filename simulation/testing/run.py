@@ -2,6 +2,10 @@
 
 The seed decides everything: latencies, fsync times, random faults and the order of tasks. The
 scenario sees the run through `Cluster` (cluster.py).
+
+A *scenario* is the async function that a user's test passes to the `simulated_cluster` fixture.
+`outside` has the test's fakes of external systems, and a *program* is a client process that the
+scenario spawns.
 """
 
 from __future__ import annotations
@@ -62,7 +66,9 @@ CHAOS_KINDS = tuple(kind for kind in NodeFaults.KINDS if kind != "rot")
 
 Disk corruption is excluded, because no operator replaces the disk.
 """
-SOON_MS = 15_000  # includes the default backoffs of a step
+# `settle` waits for workflow runs that wake within this time, which covers the default backoffs of
+# a step.
+SOON_MS = 15_000
 POLL_S = 0.02
 """Virtual seconds between two polls of the nodes."""
 

@@ -3,6 +3,11 @@
 A jump is a suspend of all machines. It moves the steady and wall clocks, but neither trio's clock
 nor the elapsed clock, so no heartbeat is missed and no session expires. The timers that users
 expect to fire on those two clocks are moved separately.
+
+The cluster's *steady clock* follows real time, and drives TTLs, delays and schedules. Its *elapsed
+clock* runs only while a leader is running, and drives leases and redeliveries. The extra operation
+`SKIP` moves those deadlines in the replicated state, and `skipped_ms` moves the hook service's
+timers.
 """
 
 from __future__ import annotations
@@ -29,6 +34,7 @@ from tremula.limits.events import MESSAGE_ID_WINDOW_MS
 SKIP: Final = "time.skip"
 RECOVERY_S: Final = 15.0
 """Simulated in full after a fault, so that elections end and the sessions of its victims expire."""
+# Selects the leases that no live client keeps renewing.
 _ABANDONED: Final = "id NOT IN (SELECT value FROM json_each(:renewed))"
 _SKIP_SQL: Final = f"""
 UPDATE leases SET deadline_ms = deadline_ms - :ms WHERE {_ABANDONED};
@@ -50,7 +56,7 @@ def _skip(apply: Apply, ms: int, renewed: str) -> int:
 @contextmanager
 def skip_operation() -> Iterator[None]:
     """Give the nodes that start in this block an operation that real nodes do not have."""
-    OPERATIONS[SKIP] = RegisteredOperation(_skip, 2, 2)
+    OPERATIONS[SKIP] = RegisteredOperation(_skip, 2, 2)  # it takes exactly two arguments
     try:
         yield
     finally:

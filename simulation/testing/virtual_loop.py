@@ -182,6 +182,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             await trio.sleep_forever()
 
     def _iterate(self) -> None:
+        """Run one iteration. After `stop`, `run_forever` runs the ready callbacks and returns."""
         outer = asyncio._get_running_loop()  # of an async test
         asyncio._set_running_loop(None)
         try:

@@ -1,4 +1,10 @@
-"""One run of a program: what is observed of it, and the requests that a client sends to it."""
+"""One run of a program: what is observed of it, and the requests that a client sends to it.
+
+A *program* is a randomly generated workflow (generator.py). The workflow function that interprets
+it (interpreter.py) records here what each attempt saw, and which messages it waits for. A client
+polls `next_request` to start, signal, cancel or retry the run. Afterwards model.py checks the
+record.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +47,7 @@ class Activity(NamedTuple):
 
 
 class Case:
-    """Outlives the workers of its run, and so sees all attempts."""
+    """The record of one run. It outlives the run's workers, and so sees all attempts."""
 
     def __init__(self, seed: int, runtime: str) -> None:
         self.id = f"{runtime}-{seed}"
@@ -50,11 +56,11 @@ class Case:
         self.job_id = 0  # until the start is acknowledged
         self.attempts: dict[int, list[StatementOutcome]] = {}  # by fencing token
         self.activity: list[Activity] = []
-        self.reached: set[str] = set()
-        self.passed_by_old_code: set[str] = set()
+        self.reached: set[str] = set()  # the statements that any attempt has begun
+        self.passed_by_old_code: set[str] = set()  # `Patched` steps passed before the deploy
         self.due_messages: dict[str, Wait] = {}
-        self.is_deployed = False
-        self.is_repaired = False
+        self.is_deployed = False  # whether new attempts act as the new version of the code
+        self.is_repaired = False  # whether steps with `needs_repair` now succeed
         self._target = f"{QUEUE}/{'sync_program' if runtime == 'sync' else 'async_program'}"
         self._acknowledged: set[str] = set()
         self._messages = 0

@@ -1,4 +1,10 @@
-"""Generate a program from a seed. A call blocks forever only where something will interrupt it."""
+"""Generate a program from a seed. A call blocks forever only where something will interrupt it.
+
+A *program* is a tree of workflow statements (programs.py), which interpreter.py executes and
+model.py checks. A *call* is a step, a sleep, a wait, or the start of child runs. A wait receives
+from a named *channel*. Each program has one of four plots: it returns, it is cancelled, it fails
+and is retried, or its code is replaced by a deploy while it waits.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +88,7 @@ class _Generator:
         return WorkflowProgram((*earlier, (Try(body, cleanup),)), "cancelled", cancelled_at)
 
     def _beside(self, block: Block, other: Block) -> Block:
-        """Return a block that usually has another branch beside it."""
+        """Usually return `block` and `other` as concurrent branches, or else `block` alone."""
         if not self._is_async or self._chance(0.2):
             return block
         return (self._branches(self._random.choice(self._joins), [block, other]),)
@@ -163,6 +169,7 @@ class _Generator:
         return Step(name, self._duration_s(), failures=MAX_ATTEMPTS)
 
     def _blocked(self, channel: str, without: str = "") -> Call:
+        """Return a call that never ends by itself, of any kind except `without`."""
         kinds = ["wait", "children", "step", "step"] if self._is_async else ["wait", "children"]
         match self._random.choice([kind for kind in kinds if kind != without]):
             case "step":

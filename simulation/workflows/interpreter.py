@@ -1,4 +1,12 @@
-"""The workflow functions that execute programs."""
+"""The workflow functions that execute programs.
+
+A *program* is a randomly generated tree of statements (programs.py). The interpreter turns each
+statement into a call of the real workflow API, and records its outcome in the run's `Case`. Each
+step also publishes a report when it commits. model.py later compares the two.
+
+The function is called again for each attempt or replay, which its fencing token identifies. A
+program's *parts* are separated by `run.restart`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +60,7 @@ from tremula import (
 SHORT_S: Final = 0.05
 SHORT: Final = "50ms"
 TIMER_S: Final = 0.1  # long enough to be recorded
-_UNWINDING: Final = "unwinding"
+_UNWINDING: Final = "unwinding"  # any other exception, such as the one that suspends a run
 _ERRORS: Final = {
     StepFailed: FAILED,
     RunCancelled: CANCELLED,

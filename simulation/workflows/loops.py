@@ -1,4 +1,8 @@
-"""Branches and timeouts, as an application writes them for each event loop."""
+"""Branches and timeouts, as an application writes them for each event loop.
+
+interpreter.py uses these to run the concurrent parts of generated workflows. A `kind` is `group`,
+`gather`, or `race`, in which the first branch to end cancels the others.
+"""
 
 from __future__ import annotations
 

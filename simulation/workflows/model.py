@@ -1,7 +1,9 @@
-"""The reference model: it goes through a program once, and knows no journal and no replay.
+"""The reference model for generated workflow programs (programs.py).
 
-Where a race allows several outcomes, it follows the one that the run's last attempt has seen. That
-single execution must explain what all attempts have started and committed.
+The real runtime may execute a workflow function many times, and replays recorded results. That must
+be equivalent to executing it once, so the model walks through the program once. Where a race allows
+several outcomes, it follows the one that the run's last attempt has seen. That single execution
+must explain what all attempts have started and committed. A fencing `token` identifies an attempt.
 """
 
 from __future__ import annotations
@@ -51,7 +53,11 @@ def problems_of(case: Case, state: str | None, log: Iterable[tuple[str, Any]]) -
 
 
 class _Model:
-    """The methods for statements return what these raise, and add their steps to `past`."""
+    """Walks through one program, and collects the problems.
+
+    The method for a statement returns the kinds of error that the statement raises. It also adds
+    its steps to `past`, the steps that must have ended before the next statement starts.
+    """
 
     def __init__(self, case: Case, log: Iterable[tuple[str, Any]]) -> None:
         self._case = case
@@ -129,7 +135,7 @@ class _Model:
         return errors
 
     def _outcome_of(self, name: str) -> StatementOutcome:
-        """A task that is cancelled before its start sees nothing."""
+        """Return a statement's outcome. One without a record was cancelled before it started."""
         return self._outcomes.get(name, StatementOutcome(name, None, [INTERRUPTED]))
 
     def _call(self, call: Call, past: set[str], is_cleanup: bool) -> set[str]:

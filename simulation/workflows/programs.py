@@ -1,4 +1,8 @@
-"""The statements of a workflow program. Each name occurs once in a program."""
+"""The statements of a workflow program. Each name occurs once in a program.
+
+A *program* describes a workflow function as data. generator.py draws random ones, interpreter.py
+executes them with the real workflow API, and model.py checks the results.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +14,13 @@ MAX_ATTEMPTS: Final = 2  # of a step
 
 @dataclass(frozen=True)
 class Step:
-    """A step whose effect reports it."""
+    """A workflow step. It publishes an event when it commits, which the model checks."""
 
     name: str
     takes_s: float = 0.0  # may be infinite
-    failures: int = 0  # of its first attempts
+    failures: int = 0  # this many of its first attempts fail
     has_timeout: bool = False
-    needs_repair: bool = False  # it fails until the run has been dead
+    needs_repair: bool = False  # it fails until the run is dead and an operator retries it
 
 
 @dataclass(frozen=True)
@@ -69,7 +73,7 @@ class Try:
 
     body: Block
     cleanup: Block
-    reraises: bool = False  # a failure; a cancellation always propagates
+    reraises: bool = False  # whether a failure propagates; a cancellation always does
 
 
 @dataclass(frozen=True)

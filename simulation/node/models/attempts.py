@@ -1,4 +1,10 @@
-"""A model of what a worker must report when a job's function returns, raises or is stopped."""
+"""A model of what a worker must report when a job's function returns, raises or is stopped.
+
+The workload records each call of a function as a `FunctionRun`. `apply` then gets each committed
+operation (a *step*), and compares the worker's *settlement* with that record. A settlement has a
+*verdict*: `ack` (completed), `nack` (failed), `later` (run it again without counting the attempt)
+or `dead` (give up). The fencing `token` identifies one delivery of a job.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +20,7 @@ from simulation.violation import Violation
 
 SNOOZE_MS: Final = 300
 TIMEOUT_MS_MIN: Final = 200  # the shortest timeout of the workload's jobs
+# The verdict that a worker must report for each way in which a function ends.
 VERDICTS: Final = {
     "result": "ack", "effects": "ack", "fail": "nack", "snooze": "later", "give up": "dead",
 }  # fmt: skip
@@ -56,13 +63,14 @@ class AttemptsModel:
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""
         if step.name == "job.cancel":
-            self._cancelled.update(step.args[1])
+            self._cancelled.update(step.args[1])  # the job ids
         if step.code is not None or not step.args or step.args[0] not in self._groups:
             return
         if step.name == "group.fetch":
             token, _, delivered = step.result
             self._fetched |= {(job, token): (count, step.steady_ms) for job, count in delivered}
         elif step.name == "group.settle":
+            # The arguments are `[group, member, settlements, effects by job]`.
             for job_id, token, verdict, argument in step.args[2]:
                 if verdict != "extend":
                     self._check_settlement(step, job_id, token, verdict, argument)

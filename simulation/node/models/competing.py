@@ -1,5 +1,12 @@
-"""Competing groups as docs/reference/consumers.md describes them: leases, backoff, limits, order
-per key."""
+"""A reference model of a competing group: its leases, backoff, limits and order per key.
+
+It is written from docs/reference/consumers.md. `apply` gets each committed operation as a *step*,
+with its arguments and result, and raises Violation if the product differs from the model.
+
+The members of a *competing group* lease single events with `group.fetch`, and report a *verdict*
+for each with `group.settle`: `ack`, `nack` (failed), `later` (not counted as a delivery), `dead`,
+or `extend` for a longer lease. A *unit* is the effects that commit with one event.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +88,7 @@ class CompetingModel:
         _, _, events_max, bytes_max = step.args
         free = 0 if self._is_paused else self._options["max_in_flight"] - len(self._leases)
         allowed = min(free, 1 if bytes_max == 1 else events_max)
+        # The result is `[token, deadline_ms, [[revision, delivery count], ...]]`.
         deliverable, delivered = self._deliverable(step.elapsed_ms), step.result[2]
         if len(delivered) > allowed:
             raise Violation(f"{self._group} delivered {delivered}, and its limits allow {allowed}")

@@ -1,4 +1,12 @@
-"""Idempotency keys and message ids suppress repetitions for their window, and are then deleted."""
+"""Idempotency keys and message ids suppress repetitions for their window, and are then deleted.
+
+This is the reference model of both. `apply` gets each committed operation as a *step*, with its
+arguments and result, and raises Violation if the product differs from the model.
+
+The window of a key is on the *steady clock*, which follows real time. That of a message id is on
+the *elapsed clock*, which runs only while there is a leader. `expect_timer` checks that the leader
+will propose the deletion in time.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +24,7 @@ SHORT_WINDOWS: Final = {
     "pubsub.publishing.message_ids:MESSAGE_ID_WINDOW_MS": ID_WINDOW_MS,
 }
 """The limits of a run with this model. The default windows are longer than any run."""
-KEY_DELETED_MS: Final = 1_000  # after its window, at the latest
+KEY_DELETED_MS: Final = 1_000  # a key must be deleted this soon after its window
 # The key of an event of these topics is its idempotency key or its message id.
 KEY_TOPIC: Final = "repeated.key"
 ID_TOPIC: Final = "repeated.id"
@@ -27,7 +35,7 @@ class DeduplicationModel:
 
     def __init__(self) -> None:
         self._keys: dict[str, int] = {}  # the end of each window, on the steady clock
-        self._ids: dict[str, tuple[int, int]] = {}  # on the elapsed clock, and with the revision
+        self._ids: dict[str, tuple[int, int]] = {}  # each id's window end, and its revision
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
         """See `Model`."""

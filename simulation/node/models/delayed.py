@@ -1,4 +1,11 @@
-"""Delayed events as docs/reference/protocol.md describes them: in order of time, then of id."""
+"""A reference model of delayed events, which must be published in order of time, then of id.
+
+It is written from docs/reference/protocol.md. `apply` gets each committed operation as a *step*,
+with its arguments and result, and raises Violation if the product differs from the model.
+
+A delay is measured on the *steady clock*, which never jumps. An absolute time is on the wall clock,
+which is `offset_ms` ahead of the steady clock.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +61,7 @@ class DelayedModel:
         self._last_id = step.result
 
     def _publish(self, step: AppliedStep, offset_ms: int) -> None:
+        # The argument is the time up to which the leader wants events published.
         now_ms = min(step.args[0], step.steady_ms)
         in_order = sorted((ms, event_id) for event_id, ms in self._due_ms(offset_ms).items())
         due = [self._pending.pop(event_id).payload for ms, event_id in in_order if ms <= now_ms]

@@ -1,4 +1,14 @@
-"""A model of which jobs a queue may deliver, and in what order (docs/reference/job-options.md)."""
+"""A model of which jobs a queue may deliver, and in what order (docs/reference/job-options.md).
+
+The model in jobs.py calls `ModelQueue.fetch` with the jobs that the product delivered. It raises
+Violation if one of them had to wait (`_blocker`), overtook another (`_check_order`), or if a job
+that could start was left out.
+
+Jobs start by priority, then by their tenant's turn (*round*), then by id. Every tenth start
+reverses the priorities, so that none starves. Jobs with the same `key` run one at a time in order,
+and a `concurrency_key` limits how many run at once. The product calls a job *held* while such a
+limit blocks it. A *member* is a worker.
+"""
 
 from __future__ import annotations
 
@@ -81,9 +91,9 @@ class ModelQueue:
         self.started = 0
         self.worker_limits: dict[str, dict[str, int | None]] = {}  # by member and job name
         self._fetching: str | None = None  # the member, during its fetch
-        self._members: dict[int, str] = {}  # that have last leased each job
+        self._members: dict[int, str] = {}  # the member that last leased each job
         self.steady_ms = 0
-        self._starts: dict[tuple[str, int, int], list[int]] = {}  # their times, by bucket
+        self._starts: dict[tuple[str, int, int], list[int]] = {}  # start times, by rate bucket
         self._spent = Fraction(0)  # tokens used from the rate limit's bucket
         self._spent_ms = 0
         self._next_rounds: dict[str, dict[str, int]] = {}  # by priority and tenant
@@ -181,7 +191,10 @@ class ModelQueue:
         )
 
     def version_ahead(self, job: ModelJob) -> ModelJob | None:
-        """Return a debounced job for which one without a key must wait."""
+        """Return another version of a debounced job that must finish first, if there is one.
+
+        Versions share a unique key. A job with a `key` is ordered by that key instead.
+        """
         if job.latest_ms is None or "key" in job.options:
             return None
         for other in self.jobs.values():

@@ -1,4 +1,10 @@
-"""Leases of queues and competing groups: who may answer for a delivery, and until when."""
+"""A model of the leases of queues and competing groups: who may settle a delivery, and until when.
+
+The models in jobs.py and competing.py pass it each committed operation (a *step*). A fetch leases
+jobs or events to a *member* under a new fencing token. A lease ends when the member reports the
+outcome (*settles* it), at its deadline, or with the member's session. All times are on the *elapsed
+clock*, which runs only while there is a leader.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ class JobLease:
     is_returned: bool = False  # its member left in good order, so the attempt does not count
 
     def extend(self, step: AppliedStep, lease_ms: int) -> None:
-        """Let it end so long from now, but never sooner than it did."""
+        """Move the deadline to `lease_ms` from now, unless it is already later."""
         self.deadline_ms = max(self.deadline_ms, step.elapsed_ms + lease_ms)
 
 
@@ -54,7 +60,7 @@ class JobLeases(dict[int, JobLease]):
         self.update({key: JobLease(group, member, token, deadline_ms) for key, _ in delivered})
 
     def is_valid(self, key: int, group: str, member: str, token: int, elapsed_ms: int) -> bool:
-        """Whether this member may still answer for this delivery."""
+        """Whether this member may still settle this delivery."""
         lease = self.get(key)
         return (
             lease is not None
@@ -63,7 +69,7 @@ class JobLeases(dict[int, JobLease]):
         )
 
     def has_ended(self, key: int, group: str, token: int) -> bool:
-        """Whether this delivery was made, and has been answered or taken back."""
+        """Whether this delivery was made, and has been settled or taken back."""
         is_held = key in self and self[key].token == token
         return token <= self._tokens.get(group, 0) and not is_held
 
@@ -78,9 +84,9 @@ class JobLeases(dict[int, JobLease]):
         if step.code is not None:
             return
         now_ms = step.elapsed_ms
-        if step.name == "group.keepalive":
+        if step.name == "group.keepalive":  # takes a member, and returns its new deadline
             self._sessions[step.args[0]] = step.result
-        elif step.name == "group.renew":
+        elif step.name == "group.renew":  # takes members, and returns those not renewed
             for member in step.args[0]:
                 if member not in step.result:
                     self._sessions[member] = now_ms + self._ttls.get(member, 0)
@@ -92,7 +98,7 @@ class JobLeases(dict[int, JobLease]):
         elif step.name == "group.leave":
             member, group, *_ = *step.args, None
             self._end(member, group, now_ms, is_returned=True)
-        elif step.name == "group.expire":
+        elif step.name == "group.expire":  # takes the time up to which sessions expire
             for member, deadline_ms in self._sessions.items():
                 if deadline_ms <= min(step.args[0], now_ms):
                     self._end(member, None, now_ms)

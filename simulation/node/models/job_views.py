@@ -1,4 +1,11 @@
-"""Compare the job and queue details that the product returns with the model."""
+"""Compare the job and queue details that the product returns with the model.
+
+The reference model in jobs.py calls this after each committed operation (a *step*). It also checks
+that the leader's `job.due` timer is set early enough, and that waiting workers would be woken.
+
+The product marks a ready job as *held* while a limit blocks it. The column `held_by` names that
+limit, and starts with `~` for a rate or `@` for a function's concurrency in a worker.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +58,7 @@ def check_reads(connection: apsw.Connection, step: AppliedStep, jobs: Collection
 
 
 def _check_admissions(connection: apsw.Connection, queue: ModelQueue) -> None:
-    """Check that the timer is due if a rate that has a token holds all of its jobs."""
+    """Check that the timer is due now if a rate allows a start, but all of its jobs are held."""
     rows = connection.execute("SELECT id FROM jobs WHERE held_by LIKE '~%'")
     held = {job_id for (job_id,) in rows}
     ready = queue.jobs_in_state("ready")

@@ -1,6 +1,21 @@
 """A model of the job lifecycle in docs/reference/jobs.md.
 
 It covers submission, attempts, outcomes and operator commands.
+
+`apply` gets each committed operation as a *step*, with its arguments and result, and raises
+Violation if the product differs from the model. The order of deliveries is checked in dispatch.py,
+leases in job_leases.py, and reads in job_views.py. A *unit* is the nested operations that commit
+together, such as one job's effects.
+
+A queue `q` is the consumer group `job.q`, and a worker is a *member* of it. The positional
+arguments and results are:
+
+    job.submit    [queue, name, payload, content type, headers, options] -> [id, is new]
+    job.cancel    [queue, ids, grace_ms]
+    job.change    [queue, ids, changes]
+    job.move      [queue, ids, target queue]
+    group.fetch   [group, member, jobs_max, bytes_max] -> [token, deadline, [[id, attempt], ...]]
+    group.settle  [group, member, settlements, effects by job] -> the refused settlements
 """
 
 from __future__ import annotations
@@ -131,7 +146,7 @@ class JobsModel:
     # --- workers ---
 
     def _register(self, queue: ModelQueue, step: AppliedStep) -> None:
-        """The workloads' functions have limits, but no patterns or default options."""
+        """Record a worker's limit for each function. The workloads set no other options."""
         _, member, functions = step.args
         if step.code is None:
             limits = {each["name"]: each.get("concurrency") for each in functions}
@@ -401,7 +416,10 @@ def _debounce(existing: ModelJob | None, options: dict[str, Any], now_ms: int) -
 
 
 def _retry_delay_ms(job: ModelJob) -> int:
-    """Only the amount of jitter comes from the product, because the docs give just its range."""
+    """Return the delay before a failed job's next attempt.
+
+    Only the amount of jitter comes from the product, because the docs give just its range.
+    """
     has_own = job.options.keys() & {"backoff_ms", "backoff_max_ms"}
     options = job.options if has_own else job.queue.options
     delays_ms, max_ms = options.get("backoff_ms"), options.get("backoff_max_ms")

@@ -1,6 +1,10 @@
 """The history of keys as etcd's clients must see it, derived from the events of the log.
 
 It shares nothing with the history table, against which watches and reads are served.
+
+`apply` gets each committed operation as a *step*. In our log each change has its own revision, but
+in etcd all changes of a transaction share one, as do the deletions of one lease. The model gives
+them the revision of the first of those changes.
 """
 
 from __future__ import annotations
@@ -54,6 +58,7 @@ class HistoryModel:
                 if revision != operation:
                     raise Violation(f"a transaction has revision {revision}, expected {operation}")
             elif step.name in ("lease.revoke", "kv.expire_leases") and bounds is not None:
+                # The two kinds of event have the lease at different positions.
                 lease_id = event.data[3 if event.topic == EXPIRED else 2]
                 revision = operation = first_of_lease.setdefault(lease_id, revision)
             key = (event.key or "").encode()

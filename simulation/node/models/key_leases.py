@@ -2,6 +2,16 @@
 
 The model follows all leases of a run, and the keys with one prefix. It learns a key's lease from
 the write event, so it makes no difference which request or effect wrote the key.
+
+`apply` gets each committed operation as a *step*, with its arguments and result, and raises
+Violation if the product differs from the model. Deadlines are on the *elapsed clock*, which runs
+only while there is a leader. The positional arguments are:
+
+    lease.grant   [ttl_ms] -> lease id
+    lease.renew   [lease ids] -> those that are gone
+    lock.acquire  [key, value, ttl_ms], which also grants the lease that the key names
+    lock.release  [key, ...] -> [..., whether it also revoked the lease]
+    put           [key, value, ttl_ms, expected revision, lease id]
 """
 
 from __future__ import annotations
@@ -110,6 +120,7 @@ class LeaseModel:
 
     def _end(self, step: AppliedStep, ended: list[int], events: list[Event]) -> None:
         """Check that one operation deletes exactly the keys of the leases, and says why."""
+        # `position` is where the event's data has the lease id.
         topic, position = (EXPIRED, 3) if step.name == EXPIRE else (DELETE, 2)
         expected = []
         for lease_id in ended:

@@ -2,6 +2,10 @@
 
 The queue of a lock is its keys in the order of their creation. The model checks the lock's events,
 the results of requests and every fenced transaction against that queue.
+
+`apply` gets each committed operation as a *step*. A *contender* holds or waits for a lock through
+its key `NAME/LEASE`. Its *token* is the revision that created the key. A *fenced* transaction has a
+condition that passes only while that token holds the lock.
 """
 
 from __future__ import annotations
@@ -71,6 +75,7 @@ class LockModel:
                     )
                     expect(f"whether a write with token {token} passed", step.result[0], is_held)
         elif step.name == "lock.acquire" and step.code in (None, "lock_held"):
+            # It takes `[key, value, ttl_ms, options]`, and returns `[token, whether it holds]`.
             name = step.args[0].rpartition("/")[0]
             is_free = len(self._holders[name]) < self._limits[name] and not self._first_waiter(name)
             expect(
@@ -92,6 +97,7 @@ class LockModel:
             queue.pop(key).is_broken = step.name in ("delete", "lease.revoke")
 
     def _change_holders(self, step: AppliedStep, name: str, event: Event) -> None:
+        # Items 2 and 3 of a lock event's data are the contender's token and key.
         holders, contender = self._holders[name], self.contenders.get(event.data[2])
         if contender is None or contender.key != event.data[3]:
             raise Violation(f"the token of {event} is not the create revision of its key")

@@ -1,6 +1,10 @@
 """The committed log, applied without fast paths or caches, must give the state of the nodes.
 
 Comparing nodes with each other misses a bug that they all have, such as a stale cache.
+
+`PlainState` therefore applies the same entries to an extra in-memory state machine (the *replica*)
+with those optimizations turned off. The end of a run compares the digest after each entry, and all
+tables.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from simulation.node.observer import Observer, digest_tables
 from simulation.violation import Violation
 
 REOPEN_ENTRIES = 50
-"""After this many entries the replica loses its memory, and with it any cache without a switch."""
+"""The replica is recreated this often, which also drops caches that cannot be turned off."""
 
 
 class PlainState:

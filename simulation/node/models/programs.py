@@ -3,6 +3,18 @@
 A program is a list of `[step, argument]`. Each value that it writes depends on all that it has read
 before, and it publishes those reads. Running the programs one at a time, in the order of their
 commits, must therefore give the same log.
+
+The workload (workloads/programs.py) publishes each program as the payload of an event, and a hook
+executes it with `run`. `check_serial_order` later calls the same `run` on a dictionary. The steps:
+
+- `read`, `write`, `delete` and `increment` act on one of `KEYS`.
+- `range`, `first` and `count` read from that key to the end of `KEYS`.
+- `move` transfers 1 between the keys of `PAIR`, and `audit` checks that their sum is 0.
+- `guard` increments one of `GUARDED` with a conditional write.
+- `edit` changes `RECORD` through its old or its new class.
+- `fail once` fails the first attempt. `give up` and `decline` end the program without a commit.
+- `set timer` and `cancel timer` act on a named delayed event, which carries another program.
+- `call` and `timer` do nothing. They identify a program that came from a call or a timer.
 """
 
 from __future__ import annotations
@@ -193,7 +205,7 @@ class _Entry(NamedTuple):
 class _SerialContext:
     """The context of a program that runs alone on a dictionary."""
 
-    attempt = 2
+    attempt = 2  # so that `fail once` passes
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = dict(values)
@@ -233,6 +245,8 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
     changes = [event for event in log if event.topic == RESULTS or _is_change(event)]
     values: dict[str, Any] = {}
     committed: list[Event] = []
+    # A program's commit is a run of events with its revision as their cause: the writes, and then
+    # the result. All other changes come from ordinary writers.
     for cause, group in groupby(changes, lambda event: event.causation_id):
         if cause not in programs:
             _apply(values, group)
@@ -246,9 +260,9 @@ def check_serial_order(log: Sequence[Event]) -> list[Event]:
         for effect in returned:
             arguments: Any = effect.arguments
             if effect.name == "put":
-                serial.put(arguments[0], int(arguments[1]))
+                serial.put(arguments[0], int(arguments[1]))  # the key and the value
         _apply(values, writes)
-        expected_payload = expected.arguments[2]
+        expected_payload = expected.arguments[2]  # of `publish [topic, key, payload, ...]`
         if result.payload != expected_payload or values != serial.values:
             raise Violation(
                 f"no serial order: program {cause} left {result.payload!r} and {values},"
@@ -270,7 +284,8 @@ def refusal_at(log: Sequence[Event], revision: int, call: Event) -> object:
 
 
 def check_timers(committed: Iterable[Event]) -> None:
-    """A timer commits exactly if it is the last one that was set, and was not cancelled."""
+    """Check that a timer commits exactly if it was the last one set, and was not cancelled."""
+    # The revision that set each pending timer, by handler, key and name.
     setters: dict[tuple[str, str | None, str], int] = {}
     for event in committed:
         handler = handler_of(event)

@@ -1,4 +1,10 @@
-"""A model of daily write quotas, written from docs/reference/credentials.md."""
+"""A model of daily write quotas, written from docs/reference/credentials.md.
+
+`apply` gets each committed operation as a *step*, with its arguments and result, and raises
+Violation if the product differs from the model. The model does not compute the exact charge of a
+write. It keeps a lower and an upper bound (`_least`, `_most`) for the day's usage, and the stored
+usage must lie between them.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +36,7 @@ class QuotaModel:
         if step.wall_ms // DAY_MS != self._day:
             self._day, self._least, self._most = step.wall_ms // DAY_MS, 0, 0
         if step.name in ("access.create", "access.change") and step.args[0] == NAME:
+            # The last argument is the quota.
             self._quota = self._quota if step.code else step.args[-1]
         for each in (step, *step.nested) if step.name == "schedule.fire" else (step,):
             if each.actor == PRINCIPAL:
@@ -54,6 +61,8 @@ class QuotaModel:
 
     def _payload_sizes(self, step: AppliedStep) -> list[int]:
         """Return the size of each new payload. A repeated message id adds none."""
+        # A put is `[key, value, ...]`, and an item of a batch has its operation's name before that.
+        # A publish is `[topic, key, payload, content type, headers, options]`.
         if step.name == "put":
             return [len(step.args[1])]
         if step.name == "batch":

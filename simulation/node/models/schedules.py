@@ -1,4 +1,12 @@
-"""A model of docs/reference/schedules.md: which slots fire, when, and how they are counted."""
+"""A model of docs/reference/schedules.md: which slots fire, when, and how they are counted.
+
+`apply` gets each committed operation as a *step*, with its arguments and result, and raises
+Violation if the product differs from the model.
+
+A *slot* is a time at which a schedule should fire, and it is *due* after its jitter. A *firing*
+applies the schedule's effects for one slot, as one *unit* of nested steps with the correlation id
+`NAME@SLOT`. The option `missed` decides which overdue slots still fire: all, the latest or none.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +140,7 @@ class SchedulesModel:
     def _command(self, step: AppliedStep) -> None:
         name, verb = step.args[0], step.name.removeprefix("schedule.")
         schedule = self._schedules.get(name)
-        if verb == "define":
+        if verb == "define":  # `[name, definition, next slot, its due time, ...]`
             expect(f"whether schedule {name} is new", step.result, schedule is None)
             schedule = self._schedules.setdefault(name, ModelSchedule(name))
             if _is_repeated(schedule.definition, step.args):
@@ -151,7 +159,7 @@ class SchedulesModel:
             schedule.pause(step.wall_ms)
         elif verb == "restart":
             self._resume(schedule, step)
-        elif verb == "act":
+        elif verb == "act":  # a manual run: `[name, slots, ...]`
             units = self._firings(step)[name]
             expect(f"the slots of a run of {name}", list(units), step.args[1])
             for slot_ms, unit in units.items():
@@ -239,7 +247,10 @@ class SchedulesModel:
 
 
 def _is_repeated(definition: dict[str, Any], args: Sequence[Any]) -> bool:
-    """Return whether `schedule.define` repeats a definition, apart from a start of its own."""
+    """Return whether `schedule.define` repeats the stored definition.
+
+    If its sixth argument is true, the start of an interval is left out of the comparison.
+    """
     old, new = ({"missed": "latest", **each} for each in (definition, args[1]))
     if args[5:] == [True] and "every_ms" in old.get("timing", ()):
         new["timing"] = {**new["timing"], "from_ms": old["timing"].get("from_ms")}
@@ -267,6 +278,7 @@ def _check_policy(
         return passed
     if missed != "all" and next_ms is not None and next_ms + jitter_ms <= schedule.next_since_ms:
         raise Violation(f"schedule {name} with {missed=} catches up slot by slot")
+    # `allowed` gets each list of slots that this firing may have fired.
     if missed == "all":
         new = [slot_ms for slot_ms in passed if slot_ms > schedule.last_ms]
         allowed = [new[: max(len(fired), not schedule.is_used_up)] if next_ms is None else new]

@@ -1,6 +1,10 @@
 """Base classes for the clients of workloads: their loops, and the classification of responses.
 
 This module checks no guarantees. A workload subclasses it and adds its requests and invariants.
+
+A run injects faults during its *safety phase*. It then sets `stopping`, and waits until each client
+has `stopped`. Outcomes have Jepsen's names: `OK`, `FAIL` (the request certainly had no effect) and
+`INFO` (unknown).
 """
 
 from __future__ import annotations
@@ -257,7 +261,8 @@ class RestartingClient(Actor[W]):
 
     @abstractmethod
     async def consume(self, client: Client, leaves: trio.CancelScope) -> None:
-        """Consume inside `leaves`, which ends a clean run."""
+        """Consume inside the scope `leaves`, which is cancelled when the process should leave
+        cleanly."""
 
 
 class ClientsWorkload(Workload):

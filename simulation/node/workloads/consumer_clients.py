@@ -1,4 +1,10 @@
-"""Consumer groups whose members also check the client's side of docs/reference/consumers.md."""
+"""Consumer groups whose members also check the client's side of docs/reference/consumers.md.
+
+These workloads extend those of consumers.py, which check that each event is completed once. A
+member here also checks what the client library promises about each `Delivery`. In a *partitioned*
+group each member owns some partitions, and in a *competing* group members lease single events. The
+numbers in the plans only give each group's clients their own simulated hosts.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +62,7 @@ class Partitioned(CheckedConsumers):
 
 
 class Competing(CheckedConsumers):
-    """Members lease events. The last event, in a healthy cluster, outlasts its first lease."""
+    """Members lease events. After the faults, one slow event checks that a lease is extended."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, consumers.competing(random, "competing", 20))

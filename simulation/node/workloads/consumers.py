@@ -32,7 +32,7 @@ from tremula.groups.assignment import partition_of
 
 C = TypeVar("C", bound="Consumers")
 MEMBERS = 3
-NUMBER_FROM = 600
+NUMBER_FROM = 600  # each client number identifies a simulated host
 KEYS = [f"k{number}" for number in range(5)]
 BATCH_MAX = 4
 TTL_MS = 2_000
@@ -108,8 +108,8 @@ class Consumers(Workload):
     def is_done(self) -> bool:
         """Return whether the group has completed every event.
 
-        The floor of an idle partition advances only if a member lives for seconds, so completions
-        are checked too.
+        An event is completed if it is at or below its partition's floor, or is listed as a
+        completion above it. The floor alone is not enough, because it can lag for seconds.
         """
         node = self.world.any_node()
         if not self.producer.stopped or node is None:
@@ -136,7 +136,7 @@ class Consumers(Workload):
         return event.topic == self.topic
 
     def deliver(self, run: str, delivery: Delivery) -> None:
-        """Record a delivery to a member."""
+        """Record a delivery to the member process named `run`."""
         revision, token = delivery.revision, delivery.token
         owner = self.delivered_to.setdefault((revision, token), run)
         if owner != run:

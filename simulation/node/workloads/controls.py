@@ -28,7 +28,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
 
-NUMBER = 5_200
+NUMBER = 5_200  # each client number identifies a simulated host
 NAME = "controlled"
 GROUP = f"hook.{NAME}"
 TOPIC = "controlled.todo"
@@ -60,7 +60,7 @@ class Controls(ClientsWorkload):
         registry.add(handler)
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Record each committed skip. The run calls this with every operation in the log."""
         if step.name == "group.skip" and step.args[0] == GROUP and step.result is True:
             self._skipped.append(step.args[1])
 
@@ -70,7 +70,7 @@ class Controls(ClientsWorkload):
         return node is not None and floor_of(node, GROUP) >= max(revisions, default=0)
 
     def check(self, events: Sequence[Event]) -> None:
-        """See the module's docstring."""
+        """Check that each event has exactly the one outcome that it should have."""
         outcomes: defaultdict[int, list[str]] = defaultdict(list)
         for revision in self._skipped:
             outcomes[revision].append("skipped")

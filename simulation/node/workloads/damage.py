@@ -1,7 +1,8 @@
 """Disks that lose or garble a write to `state.db`, amid the other workloads and the faults.
 
-A node answers wrongly until it finds the damage, which the other checks would not tolerate. So the
-faults hit only pages in the middle of values that no client reads: only a comparison finds them.
+Nodes regularly compare hashes of their stored rows, and a node that differs repairs itself. Until
+then it would serve wrong data, which would fail the other workloads' checks. So the faults hit only
+pages in the middle of large values that no client reads.
 """
 
 from __future__ import annotations
@@ -24,15 +25,14 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.events.event import Event
 
-NUMBER: Final = 1_730
-"""Chosen so that no other client has the same host."""
+NUMBER: Final = 1_730  # each client number identifies a simulated host
 LIMITS: Final = {
     "cluster.core.storage.comparison:PASS_EVERY_S": 2,
     "cluster.core.storage.comparison:SLICE_EVERY_S": 1,
 }
-"""A run is too short for the real rate of comparisons."""
+"""Makes nodes compare their rows more often, because a run lasts only seconds."""
 SETTLE_S: Final = 10.0
-"""Damage that no node has found this long after the faults was overwritten, or `check` fails."""
+"""How long to wait for a repair after the faults. Damage may also vanish by being overwritten."""
 
 
 class Damage(ClientsWorkload):
@@ -72,6 +72,7 @@ class Damaging(LoopingClient[Damage]):
         workload = self.workload
         if (victim := workload.choose_victim()) is not None:
             workload.faults += 1
+            # The disk recognizes the write to mishandle by this unique content.
             page = bytes([0xA0 + workload.faults]) * (state.PAGE_BYTES - 16)
             fault = WriteFault(self.random.choice(["lost", "flipped"]), "state.db", page)
             victim.damage_state(fault)

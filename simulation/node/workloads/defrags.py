@@ -14,8 +14,7 @@ from simulation.node.environment import Environment
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from tremula.client import Client
 
-NUMBER: Final = 1_710
-"""Chosen so that no other client has the same host."""
+NUMBER: Final = 1_710  # each client number identifies a simulated host
 
 
 class Defrags(ClientsWorkload):

@@ -27,7 +27,7 @@ from tremula.client import Client
 from tremula.events.event import Event
 
 CLIENTS = 3
-NUMBER_FROM = 700
+NUMBER_FROM = 700  # each client number identifies a simulated host
 PREFIX = "later."
 TOPICS = [f"{PREFIX}one", f"{PREFIX}two"]
 BATCH_MAX = 3
@@ -37,7 +37,7 @@ RECENT_MESSAGES = 8
 DELAYS_MS = [0, 300, 1_000, 3_000]
 TIMES_MS = [-1_000, 200, 1_000, 3_000]
 """Offsets from the cluster's clock, for events with an absolute time."""
-WITHOUT_ID = 0.3
+WITHOUT_ID = 0.3  # the share of delayed messages that have no message id
 ROUNDING_MS = 2
 
 
@@ -53,7 +53,7 @@ class Message:
     begun_s: float = 0.0
     attempts: list[Outcome] = field(default_factory=list)
     result: int | None = None  # the revision, or the id of the delayed event
-    cancels: list[Outcome | bool] = field(default_factory=list)
+    cancels: list[Outcome | bool] = field(default_factory=list)  # each cancel's result, if known
 
     @property
     def is_delayed(self) -> bool:

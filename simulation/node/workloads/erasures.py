@@ -2,6 +2,9 @@
 
 Once an erasure is reported as done, no file of a member may contain its secrets. Values that were
 not erased must stay.
+
+An *erasure* removes a key's old values, or the payload of an event or a run, from every node.
+`erasure.start` takes either a key, or `None` and a revision.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.events.event import Event
 
-NUMBER = 2_900
+NUMBER = 2_900  # each client number identifies a simulated host
 PREFIX = "erased/"
 TOPIC = "erased.payloads"
 REPEATS = (1, 1, 300)  # a long value spans several pages
@@ -52,6 +55,7 @@ class Erasures(ClientsWorkload):
                 if event.topic != TOPIC and not (event.key or "").startswith(PREFIX):
                     continue
                 (read,) = node.read_events(event.revision, 1, 1)
+                # The slice drops the `b'` and `'`.
                 if any(repr(secret)[2:-1] in repr(read) for secret in self.erased):
                     raise Violation(f"{machine.name} still serves the erased {read}")
                 if self.kept.get(event.revision, read.data[0]) != read.data[0]:
@@ -124,12 +128,15 @@ class Eraser(RoundsClient[Erasures]):
         return (response.result, value, secret) if response.is_ok else None
 
     async def finish(self, client: Client) -> bool:
+        """Poll the pending erasures, search the files after each finished one, and return whether
+        all are done."""
         workload = self.workload
         for erasure_id in list(workload.pending):
             response = await self.send(client, "erasure.get", erasure_id)
             if not response.is_ok:
                 continue
             for node in response.result["nodes"]:
+                # Old files that a node has set aside block it, so delete them as an operator would.
                 if node["state"] == "blocked":
                     for path in (self.world.site.folder / node["node"]).rglob("forgotten-*"):
                         shutil.rmtree(path)

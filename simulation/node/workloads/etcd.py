@@ -2,6 +2,11 @@
 
 Watchers use the client of the etcd port. They read slowly, ask for progress, and restart as a
 gateway does. At the end, everything that they got is compared with `HistoryModel`.
+
+The cluster's *key history* serves these watches, and is on while a node declares an etcd port. As
+in etcd, a range is `(key, end)`, and an empty end means a single key. A change is `[revision, key,
+row, previous row, ...]`, and a row starts with the key, the value, the create and mod revisions and
+the version. The result of an `etcd.` request starts with the revision.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from tremula.client.api.events.etcd_watch import Watch, WatchStream
 from tremula.errors import Compacted, TremulaError
 from tremula.events.event import Event
 
-NUMBER_FROM = 3_100
+NUMBER_FROM = 3_100  # each client number identifies a simulated host
 PREFIX = "etcd/"
 KEYS = [f"{PREFIX}{name}".encode() for name in ("a", "a/1", "a/2", "b", "b/1", "c")]
 ALL = (PREFIX.encode(), b"etcd0")
@@ -73,13 +78,16 @@ class Etcd(ClientsWorkload):
         self.clients += self.create(Watcher, [NUMBER_FROM + 2, NUMBER_FROM + 3])
         self.model = HistoryModel(PREFIX)
         self.models = [self.model]
-        self.revisions = [0]  # that writers have seen, in order
+        self.revisions = [0]  # the revisions that writers have seen, in order
         self.reads: list[tuple[int, list[Any]]] = []
         self.watches: list[Observed] = []
         self.tasks += [self._declare_ports]
 
     async def _declare_ports(self) -> None:
-        """Keep the history on. A simulated node has no port, so it withdraws it when it starts."""
+        """Keep the history on, by declaring an etcd port for each member.
+
+        A simulated node has no such port, so it withdraws the declaration whenever it starts.
+        """
         max_age_ms = self.random.choice([3_000, 3_600_000])
         while True:
             if (node := self.world.any_node()) is not None:
@@ -122,6 +130,7 @@ class EtcdWriter(LoopingClient[Etcd]):
         random, seen = self.random, self.workload.revisions
         keys = random.sample(KEYS, random.randint(1, 4))
         value = b"%x" % random.getrandbits(32)
+        # The last two items are the lease, and whether to return the previous row.
         puts = [["put", key, value, 0, False] for key in keys]
         native = [
             ["put", key.decode(), value] if random.random() < 0.7 else ["delete", key.decode()]
@@ -168,7 +177,7 @@ class Watcher(LoopingClient[Etcd]):
     def __init__(self, world: Environment, number: int, random: Random, workload: Etcd) -> None:
         super().__init__(world, number, random, workload)
         self._open: dict[Watch, Observed] = {}
-        self._unreleased: list[int] = []
+        self._unreleased: list[int] = []  # sizes of the responses that it has not read yet
         self._progress = -1
         self._is_open = self._is_paused = False
 
@@ -211,6 +220,7 @@ class Watcher(LoopingClient[Etcd]):
         stream.close()
 
     def _add(self, stream: WatchStream, observed: Observed) -> None:
+        # The watch resumes after its last change, so that response covers only up to there.
         if observed.responses and observed.responses[-1][1]:
             observed.responses[-1] = observed.position - 1, observed.responses[-1][1]
         watch = Watch(stream, 0, observed.key, observed.end, observed.position, observed.options)

@@ -1,4 +1,9 @@
-"""Clients that are paused and cut off while they hold leases."""
+"""Clients that are paused and cut off while they hold leases.
+
+This is the base class of the clients in the lease and lock workloads. They call `maybe_fail` when
+they take a lease. The fault lasts about as long as the lease's TTL, so that the lease sometimes
+barely survives and sometimes expires.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,12 @@
 Each transaction on the remote cluster advances a handler's position. The model derives from the log
 what the transaction must contain: exactly the events or changes between the old and the new
 position.
+
+Three handlers forward to a fake cluster (remote_cluster.py): `EVENTS` sends published events,
+`AUDIT` sends deletions as events, and `KEYS` mirrors the keys below `PREFIX` after an initial copy.
+A *position* is a key in the remote cluster. It holds the last forwarded revision and, during a
+copy, the key at which to resume. An event's *path* lists the clusters that it has passed through.
+The remote cluster is named `elsewhere`, and nothing that came from there may be sent back.
 """
 
 from __future__ import annotations
@@ -29,8 +35,7 @@ from tremula.effects import Effect, delete, emit, publish, put
 from tremula.events.event import Event
 from tremula.runtime.loading.registry import Registry
 
-NUMBER: Final = 1_600
-"""Chosen so that no other client has the same host."""
+NUMBER: Final = 1_600  # each client number identifies a simulated host
 EVENTS, AUDIT, KEYS = "forward", "forward-audit", "mirror"
 DELETES, REPLAYED = "hooks.kv.delete_committed", "hooks.group.event_replayed"
 ORIGIN, PATH = "tremula-origin", "tremula-path"
@@ -205,6 +210,7 @@ def _check_first_copy(commit: Commit, log: Sequence[Event]) -> None:
     done = _revision(commit.after)
     for key, event in {str(each.key): each for each in changes if each.revision <= done}.items():
         since = [each for each in changes if each.key == key and each.revision >= event.revision]
+        # Item 4 of a write event's data is the key's expiry.
         is_persistent = all(each.value is not None and each.data[4] is None for each in since)
         if is_persistent and commit.values.get(key) not in [each.value for each in since]:
             raise Violation(f"the first copy of {KEYS} left out {key}")
@@ -243,6 +249,7 @@ def _expected_forwards(
     is a replay."""
     found = []
     for event in log[first:last]:
+        # The data of a replay event starts with the group and the original revision.
         is_replayed = event.topic == REPLAYED and event.data[0] == f"hook.{handler}"
         original = log[event.data[1] - 1] if is_replayed else event
         if handler == EVENTS:

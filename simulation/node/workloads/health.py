@@ -56,7 +56,7 @@ class Health:
         await wait_until(lambda: self.has_lasted(seconds))
 
     async def probe(self, check: Callable[[], Awaitable[None]]) -> None:
-        """Run a check until it passes. A failure counts if the cluster was healthy throughout."""
+        """Run a check that needs a healthy cluster, and repeat it if a fault may have failed it."""
         while True:
             await self.wait()
             began_s, failure = trio.current_time(), None

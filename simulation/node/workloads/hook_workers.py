@@ -1,6 +1,10 @@
 """One handler in several workers, which drain, fall silent and lose their connections.
 
 Each write leaves one effect, in order per key, and attempts at one key never overlap.
+
+A *worker* is a program outside the cluster that attaches to a node to run hooks. It *drains* when
+it takes no new attempts and finishes those that it has. The handler follows the writes of all other
+workloads, and publishes each one's revision as its effect.
 """
 
 from __future__ import annotations
@@ -31,8 +35,7 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
 
-NUMBERS: Final = range(2_710, 2_713)
-"""Chosen so that no other client has the same host."""
+NUMBERS: Final = range(2_710, 2_713)  # each client number identifies a simulated host
 NAME: Final = "in_workers"
 EFFECT_TOPIC: Final = f"done.{NAME}"
 HOOK: Final = {"name": NAME, "pattern": WRITES, "start": "earliest", "partitions": 4}

@@ -3,6 +3,10 @@
 Senders of every kind repeat their deliveries, and all idle gateways receive the same delivery at
 the same moment, while nodes die and leaders change. Some requests are forged. The gateway's
 production receiver handles them; only the HTTP server around it is missing.
+
+A *sender* is a service such as GitHub or Slack, and a *delivery* is one of its events. However
+often a delivery arrives, it must be published at most once, and get the same reply. Time is divided
+into *turns* of `EVERY_S`, each with one delivery.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ class IncomingWebhooks(ClientsWorkload):
         self.health = Health(world)
         self.wants_large_body = True
         self.deliveries: list[SentDelivery] = []
-        # the first one is retired
+        # The first secret is retired, and the other two are valid.
         self.secrets = [webhook_senders.draw_secret(random) for _ in range(3)]
         self._turn, self._sent = 0, 0
 

@@ -1,6 +1,8 @@
-"""Traffic that is made from the requests and keys of all other workloads, and must change nothing.
+"""Extra requests that must change nothing: resent requests, and batches that fail.
 
-It is submitted inside a node, as if it had been delayed on its way to the leader.
+They are built from the requests and keys of all other workloads, which the run's *archive* of
+applied entries provides. They are submitted inside a node, as if they had been delayed on their way
+to the leader.
 """
 
 from __future__ import annotations
@@ -58,13 +60,14 @@ class Resends(Interference):
         indexes = list(archive.commands)
         if self.random.random() < 0.5:  # the sessions of older ones are mostly closed
             indexes = indexes[-RECENT:]
-        # Series are rare, and their repetitions take a path of their own.
+        # A series (several requests in one operation) is rare, and separate code detects its
+        # repetition, so always resend the newest ones.
         series = [index for index in indexes if SERIES_MARK in archive.commands[index][1]]
         for index in self.random.sample(indexes, min(BURST, len(indexes))) + series[-2:]:
             _, command = archive.commands[index]
-            if not command.startswith(b"\x00"):
+            if not command.startswith(b"\x00"):  # only regular entries carry operations
                 continue
-            payloads = msgpack.unpackb(command[1:])[3]
+            payloads = msgpack.unpackb(command[1:])[3]  # the entry's packed operations
             for payload, result in zip(payloads, archive.results[index], strict=True):
                 session, _, name, *_ = msgpack.unpackb(payload)
                 if session and _has_succeeded(result):
@@ -89,7 +92,7 @@ class Rollbacks(Interference):
             items.append(["put", key, b"undone"] if self.random.random() < 0.5 else ["delete", key])
         items.append(["delete", keys[0], IMPOSSIBLE_REVISION])
         self.world.record(node.name, f"gets a batch that fails: {items}")
-        node.submit(pack(0, 0, "batch", [items]), self._check_result)
+        node.submit(pack(0, 0, "batch", [items]), self._check_result)  # without a session
 
     def _check_result(self, result: object) -> None:
         if _has_succeeded(result):

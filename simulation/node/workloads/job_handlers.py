@@ -3,6 +3,8 @@
 They succeed, fail, snooze, give up, time out and are cancelled, while their workers stop, crash and
 are partitioned. A function works in ticks, so time during which its process was frozen does not
 count against it. `models/attempts.py` checks what the workers reported about each run.
+
+Each job's payload is its *plan*: for how many ticks the function works, and how it ends.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ from tremula.runtime.api.decorators import job
 from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.loading.registry import Registry
 
-PRODUCER, WORKERS = 930, (931, 932)
-ON_NODES, ON_CLIENTS = "handled", "worked"
+PRODUCER, WORKERS = 930, (931, 932)  # client numbers; each number is a simulated host
+ON_NODES, ON_CLIENTS = "handled", "worked"  # the two queues
 OPTIONS: Final = {"lease_ms": 2_000, "max_attempts": 2, "losses_max": 2, "backoff_ms": [100]}
 CONCURRENCY: Final = {"small": 1, "large": 3}  # by job name, on each node
 HANDLER_TIMEOUT_MS: Final = 600
 TICK_MS: Final = 50
-SLACK_TICKS: Final = 3
+SLACK_TICKS: Final = 3  # how long a function may keep running after it should have stopped
 CANCEL_TICKS: Final = 10  # nodes poll twice a second; also the client workers' grace period
 PLANS: Final = ("result", "effects", "fail", "snooze", "give up")
 DURATIONS: Final = ((1, None), (1, None), (4, None), (20, 200), (20, None), (60, 5_000))

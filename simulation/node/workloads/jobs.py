@@ -26,8 +26,7 @@ from tremula.client.effects import publish, submit
 from tremula.errors import JobFailed, Rejected, TremulaError
 from tremula.events.event import Event
 
-NUMBER_FROM = 900
-"""Chosen so that no other client has the same host."""
+NUMBER_FROM = 900  # each client number identifies a simulated host
 PRODUCERS, WORKERS = 2, 3
 QUEUE = "sim"
 DONE = "jobs.done"
@@ -61,6 +60,7 @@ class Jobs(ClientsWorkload):
         return node is not None and super().is_done() and is_drained(node, QUEUE)
 
     def check(self, events: Sequence[Event]) -> None:
+        """Compare the jobs' effects with their events, whose data is `[queue, id, name, ...]`."""
         submitted: dict[int, str] = {}
         ended: dict[int, Event] = {}
         done: list[int] = []

@@ -2,6 +2,10 @@
 
 `LeaseModel` checks each operation on the cluster's clock. This module compares that clock with the
 time that really passed, and with what the clients believed.
+
+A lease must never expire before the deadline that its client computed, and time without a leader
+must not count against it. A *probe* is a scenario that runs after the faults, because its time
+limits hold only in a healthy cluster.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from tremula.errors import TremulaError
 from tremula.events.event import Event
 
 CLIENTS = 3
-NUMBER_FROM = 1_100
+NUMBER_FROM = 1_100  # each client number identifies a simulated host
 PREFIX = "leased/"
 KEYS = [f"{PREFIX}{number}" for number in range(6)]
 TTLS_MS = (500, 1_000, 2_000)

@@ -2,6 +2,10 @@
 
 `LockModel` checks the queues and the fenced writes. This module checks the clients: a block runs
 only while the log has its client as a holder, and observers see only real leaders.
+
+A *block* is the body of a client's `async with` on a lock. A *fenced* write commits only if its
+token still holds the lock. A *probe* is a scenario that runs after the faults, because its time
+limits hold only in a healthy cluster.
 """
 
 from __future__ import annotations
@@ -31,10 +35,10 @@ from tremula.errors import LockLost, LockTimeout, TremulaError
 from tremula.events.event import Event
 
 CLIENTS = 3
-NUMBER_FROM = 1_200
+NUMBER_FROM = 1_200  # each client number identifies a simulated host
 PREFIX = "locks/"
 MUTEX, SEMAPHORE, ELECTION, PROBE = (PREFIX + n for n in ("mutex", "pool", "leader", "probe"))
-LIMITS = {MUTEX: 1, SEMAPHORE: 2, ELECTION: 1, PROBE: 1}
+LIMITS = {MUTEX: 1, SEMAPHORE: 2, ELECTION: 1, PROBE: 1}  # how many may hold each
 PHASE_S = 1.0
 """How long all clients contend for the same lock, so that it has a queue."""
 TTLS_MS = (500, 1_000, 2_000)

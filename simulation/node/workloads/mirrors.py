@@ -2,6 +2,10 @@
 
 Its effects show what it has handled. For each key they form a chain from nothing to the value that
 the store has at the end, in which each change starts at the value before it.
+
+A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. It first gets
+the existing keys in an initial *pass*, and then their changes. Here it runs in simulated workers,
+and publishes `[revision, old value, new value]` for each change.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
 
-WRITER: Final = 2_810
+WRITER: Final = 2_810  # client numbers; each number is a simulated host
 WORKERS: Final = (2_811, 2_812)
 NAME: Final = "on_keys"
 PREFIX: Final = "mirrored/"
@@ -40,7 +44,7 @@ DONE: Final = "mirror.done"
 HOOK: Final = {"name": NAME, "keys": PREFIX, "partitions": 2}
 KEYS: Final = [f"{PREFIX}{number:02}" for number in range(24)]
 CHANGING_KEYS: Final = KEYS[1::4]  # the hook learns of the others only from its pass
-BAD: Final = b"bad"
+BAD: Final = b"bad"  # the hook always fails for this value
 SESSION_S_MAX: Final = 6.0
 FAILURE_PROBABILITY: Final = 0.1
 SERIES_PROBABILITY: Final = 0.3  # concurrent puts travel together, and may be applied in bulk
@@ -154,6 +158,7 @@ class MirroredKeyWriter(RoundsClient[Mirrors]):
         """Replace the bad and the expiring values."""
         for key in CHANGING_KEYS:
             found = await self.send(client, "get", key)
+            # Items 1 and 5 of a key's row are its value and its expiry.
             is_open = found.result and (found.result[1] == BAD or found.result[5])
             if not found.is_ok or (is_open and not await self._overwrite(client, [key])):
                 return False

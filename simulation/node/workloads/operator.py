@@ -16,7 +16,7 @@ from simulation.node.workloads import Workload
 from tremula.client import Client
 from tremula.errors import TremulaError
 
-NUMBER = 900
+NUMBER = 900  # each client number identifies a simulated host
 TIMEOUT_MS = 2_000
 RETRY_S = 0.2
 CATCH_UP_TRIES = 25

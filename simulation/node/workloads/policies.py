@@ -2,6 +2,10 @@
 
 `policy_checks.py` compares the recorded calls and the log with each handler's policy.
 `policy_timing.py` checks the probe, which follows when the cluster is healthy again.
+
+*Shaping* is debouncing, throttling, batching and rate limits. Each event's payload has a *plan*,
+which says whether the handlers succeed, fail or hang. The *probe* is a series of events after the
+faults, for which upper bounds on waiting can be checked.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ from tremula.runtime.api.decorators import hook
 from tremula.runtime.api.exceptions import GiveUp
 from tremula.runtime.loading.registry import Registry
 
-NUMBER: Final = 1_500
+NUMBER: Final = 1_500  # each client number identifies a simulated host
 POLICIES: Final[dict[str, dict[str, Any]]] = {
     "debounced": {"debounce_ms": 300, "debounce_ms_max": 900},
     "throttled": {"throttle_ms": 400},
@@ -81,7 +85,9 @@ class Policies(ClientsWorkload):
         async def handle(context: HookContext) -> list[effects.Effect]:
             assert machine.node is not None, "it runs this handler"
             now_s, calls = self.world.time_s(), self._calls[name]
+            # Calls with the same `clients` object run in the same hook service.
             running = sum(c.context.clients is context.clients and not c.ended_s for c in calls)
+            # The node may have been stalled between deciding on this call and starting it.
             decided_s = now_s - self.world.site.scheduler.stalled_s(machine.name)
             revision = machine.node.machine.revision
             number = sum(map(len, self._calls.values()))

@@ -1,6 +1,12 @@
 """Check the calls of a handler against its policy: shaping, retries, `after` and scope.
 
 Times are lower bounds ("not earlier than"), so they hold under every fault.
+
+The workload in policies.py records each call as an `ObservedAttempt`, and each successful call
+publishes its events' revisions as effects. *Shaping* is debouncing, throttling, batching and rate
+limits. An event is *coalesced* if a newer one with its key replaces it. The *archive* has all
+events, and `seen_s[revision - 1]` is when a node first applied one. A fencing token stands for one
+node's ownership of a partition.
 """
 
 from __future__ import annotations
@@ -89,6 +95,7 @@ class HandlerCheck:
     def check_handled(self, handled: Handled) -> None:
         """Check that the log already has the outcome that `wait_handled` has just returned."""
         revision, event = handled.revision, self._events.get(handled.revision)
+        # Items 1 and 7 of a failure event are the revision and what became of that event.
         expected = {e.data[1]: e.data[7] for e in self._failures()}.get(revision, "pending")
         if event is None:
             expected = "no_match"

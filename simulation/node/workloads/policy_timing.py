@@ -2,6 +2,9 @@
 
 The probe is a series of events with one key, in a healthy cluster. Its first event shows that each
 handler is running. The later ones are checked as long as their partition keeps its owner.
+
+The workload in policies.py publishes the probe and records the calls. `seen_s[revision - 1]` is
+when a node first applied an event.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from simulation.violation import Violation
 
 READ_S: Final = 0.25
 """Every node of a healthy cluster reads an event within this time after the first one."""
-TIMER_S: Final = 0.03
+TIMER_S: Final = 0.03  # how late a timer may fire
 CHECKPOINT_S: Final = 0.4
 """The checkpoint interval, and the time to commit a checkpoint."""
 

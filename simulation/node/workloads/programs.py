@@ -1,12 +1,18 @@
 """Hooks that run random programs as transactions, beside a client that writes the same keys.
 
-The commits have a serial order (`simulation.node.models.programs`), which keeps the order of each
-key, also across the functions of a group. Each published program commits once, and only one that
-gives up becomes a dead letter. Programs are also called, and set timers.
+A *program* is a list of reads and writes in an event's payload (`simulation.node.models.programs`).
+A hook runs it, and runs it again if a key that it has read changes before the commit. The commits
+must have a serial order that keeps the order of each event key, also across the functions of a
+group. Each published program commits once, and only one that gives up becomes a dead letter.
+Programs are also sent with `client.call`, and set timers.
 
-After the faults come three *probes*. A slow one must commit while the client keeps changing the key
-that it reads. The commit of a quick one must wait for no timer. And in some runs, one that is too
-slow to commit must not hold another that writes its key.
+After the faults, three *probes* check that transactions make progress:
+
+1. A slow program must commit although the client keeps changing the key that it reads. After
+   conflicts, the cluster *reserves* the key for it, which delays other writers for a limited time.
+2. An empty program must commit promptly, without waiting for a periodic timer.
+3. In some runs, a *stuck* program takes longer than a reservation lasts, so it keeps conflicting.
+   It must not block another program that writes its key.
 """
 
 from __future__ import annotations
@@ -41,27 +47,27 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
 
-NUMBER: Final = 6_100
+NUMBER: Final = 6_100  # each client number identifies a simulated host
 HANDLERS: Final[dict[str, dict[str, Any]]] = {
     "single": {"partitions": 4},
     "in_batches": {"partitions": 2, "batch_max": 4},
 }
 GROUP: Final = "group"
 FUNCTIONS: Final = ("group.a", "group.b")
-CALLS: Final = 4  # beside a burst
+CALLS: Final = 4  # programs that are called in each round
 CALL_TIMEOUTS_MS: Final = (50, 1_000, 1_000)
-BURST: Final = 12
+BURST: Final = 12  # programs that are published in each round
 WRITES: Final = 4  # by the client, while the programs of a burst run
 WRITE_PAUSE_S: Final = 0.05
 SLOW_PROBABILITY: Final = 0.1
 SLOW_S: Final = 0.1
-PROBE: Final = "probe"  # its event key
-PROBE_RUNS_MAX: Final = 25  # it takes about five, unless nodes are still recovering
+PROBE: Final = "probe"  # the event key of the slow probe; QUICK and STUCK are those of the others
+PROBE_RUNS_MAX: Final = 25  # a probe needs about five runs, unless nodes are still recovering
 QUICK: Final = "quick"
 STUCK: Final = "stuck"
 STUCK_PROBABILITY: Final = 0.3
-STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000
-STUCK_RUNS_MAX: Final = 6  # its reservation ends with the second
+STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000  # longer than a reservation may delay a write
+STUCK_RUNS_MAX: Final = 6  # the stuck program should lose its reservation after its second run
 
 
 class Programs(ClientsWorkload):
@@ -95,7 +101,7 @@ class Programs(ClientsWorkload):
                 await trio.sleep(STUCK_S)
             elif context.key == PROBE or self.random.random() < SLOW_PROBABILITY:
                 await trio.sleep(SLOW_S)
-            result: Any = returned[-1].arguments[2]
+            result: Any = returned[-1].arguments[2]  # the payload of the published result
             return WithEffects(json.loads(result), returned)
 
         handle.__name__ = name.replace(".", "_")
@@ -148,7 +154,7 @@ def _carried(event: Event) -> Event:
 def _check_sources(
     connection: apsw.Connection, handler: str, handled: set[int], events: Sequence[Event]
 ) -> None:
-    """Every retained effect names the handler that returned it."""
+    """Check that every retained effect names the handler that returned it."""
     caused = [each.revision for each in events if each.causation_id in handled and each.hops]
     for revision, meta in EventLookup().metas_at(connection, caused).items():
         if sources.in_meta(meta) != sources.of_hook(handler):
@@ -189,7 +195,8 @@ class ProgramWriter(RoundsClient[Programs]):
         number = len(outcomes)
         outcomes[number] = None
         name = self.random.choice(("single", *FUNCTIONS))
-        # The deduplication model expects only its own keys, and its window ends before a repeat.
+        # Use no idempotency key in a run with the deduplication model. That model expects only its
+        # own keys, and shortens their window so much that a repeat would come too late.
         has_key = SHORT_WINDOWS.keys().isdisjoint(self.world.options.limits)
         for is_repeat in (False, True) if has_key else (False,):
             try:
@@ -227,7 +234,7 @@ class ProgramWriter(RoundsClient[Programs]):
         return True
 
     async def _probe_latency(self, client: Client) -> None:
-        """One of several calls takes no longer than the messages and disk writes of two commits."""
+        """Check that one of several calls takes no longer than the I/O of two commits."""
         options = self.world.options
         limit_s = 0.02 + 10 * sum(options.latency_s) + 4 * sum(options.fsync_s)
         while self.workload.runs[QUICK] < PROBE_RUNS_MAX:
@@ -239,6 +246,7 @@ class ProgramWriter(RoundsClient[Programs]):
         raise Violation(f"effects wait for a timer: no call has returned within {limit_s:.3f} s")
 
     async def _probe_stuck(self, client: Client) -> None:
+        """Check that a program that can never commit does not block another one."""
         key, runs = programs.KEYS[0], self.workload.runs
         stuck = await self._publish(client, STUCK, [["read", key]])
         while runs[STUCK] < 2 and not self._is_completed(STUCK, stuck):

@@ -5,6 +5,9 @@ acknowledged before it. A batch is complete and contiguous, and a rejected one l
 That also holds for one that is sent several times with an idempotency key.
 
 In a run with `SHORT_WINDOWS`, a client reuses idempotency keys and message ids as they expire.
+
+A *submission* is one atomic request with the events that it should create. submissions.py compares
+those with the log.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from tremula.events.event import Event
 from tremula.protocol import IDEMPOTENT
 
 PUBLISHERS = 3
-NUMBER_FROM = 500
+NUMBER_FROM = 500  # each client number identifies a simulated host
 TOPICS = ["news.one", "news.two"]
 EVENT_KEYS = [None, "x", "y"]
 KEYS = [f"b/{number}" for number in range(4)]
@@ -38,7 +41,7 @@ REFUSED_SHARE = 0.2
 """The share of key batches that end with a change whose expected revision cannot match."""
 REPEATED_SHARE = 0.3
 """The share of submissions that have an idempotency key, and are sent twice."""
-_PRECEDENCE = (Outcome.OK, Outcome.INFO, Outcome.FAIL)  # of the outcomes of its attempts
+_PRECEDENCE = (Outcome.OK, Outcome.INFO, Outcome.FAIL)  # the first that any attempt has counts
 
 
 class Publishers(ClientsWorkload):

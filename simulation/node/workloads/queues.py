@@ -1,7 +1,9 @@
-"""Every option of jobs and queues, every answer of a worker and every operator command, mixed.
+"""A random mix of all job and queue options, worker verdicts and operator commands.
 
-The clients send plain requests, several at a time, including late and repeated answers that the
-client library would not send. `models/jobs.py` checks the result of each one.
+The clients send raw requests, several at a time, including late and repeated settlements that the
+client library would not send. This module only generates them, and the reference model in
+`models/jobs.py` checks each result. A job is `[queue, name, payload, content type, headers,
+options]`. It is *held* while its key, its concurrency key or its rate blocks it.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
 from tremula.client import Client
 
-NUMBERS: Final = (920, 921)
+NUMBERS: Final = (920, 921)  # each client number identifies a simulated host
 KEYED: Final = ("one", "two")
 FAIR: Final = "fair"  # all of its jobs have a tenant
 QUEUES: Final = (*KEYED, FAIR)
@@ -65,7 +67,8 @@ class QueuesClient(RoundsClient[Queues]):
         self._unfinished = list(QUEUES)
         self._removes_queue = number == NUMBERS[0]
         self._workers = {
-            # tenants take turns in the order in which jobs return, which a leave does not define
+            # The fair queue's worker never leaves. Its jobs would return in an undefined order, so
+            # the model could not predict the tenants' turns.
             queue: PlainWorker(self, f"job.{queue}", may_leave=queue != FAIR)
             for queue in QUEUES
         }
@@ -157,7 +160,7 @@ class QueuesClient(RoundsClient[Queues]):
             options["delay_ms"] = random.randrange(1_200)
         elif chance < 0.3:
             options["at_ms"] = max(0, self.world.wall_ms() + random.randrange(-300, 1_200))
-        if queue != FAIR:  # the model's turns do not cover held jobs
+        if queue != FAIR:  # the model cannot predict the tenants' turns if jobs are held
             self._add_timed_option(options, kind)
         return [queue, f"job.{kind}", random.randbytes(2), None, None, options]
 

@@ -20,8 +20,7 @@ from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
-NUMBER: Final = 1_700
-"""Chosen so that no other client has the same host."""
+NUMBER: Final = 1_700  # each client number identifies a simulated host
 STEP_BYTES: Final = 1_500
 KEY: Final = f"{NAME}/key"
 TOPIC: Final = f"{NAME}.written"

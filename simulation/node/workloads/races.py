@@ -3,6 +3,9 @@
 A narrow token revokes its lease while the operator attaches a key to it, and cancels a job while
 the operator moves it. Whichever comes first, the token never deletes a key that a veto rule keeps
 or that is outside its grants, and never cancels a job of another queue.
+
+A node checks permissions and veto rules when a request arrives, but the request is applied only
+after its commit. A *narrow* token is one with only the few permissions in `GRANTS`.
 """
 
 from __future__ import annotations
@@ -19,8 +22,7 @@ from simulation.violation import Violation
 from tremula.client import Client
 from tremula.events.event import Event
 
-NUMBER: Final = 1_800
-"""Chosen so that no other client has the same host."""
+NUMBER: Final = 1_800  # each client number identifies a simulated host
 NAME: Final = "racer"
 """The name of the token, of its queue, of the veto rule, and the folder of its keys."""
 FOREIGN: Final = "raced"
@@ -40,7 +42,7 @@ class Races(ClientsWorkload):
         self.has_certificates = True
 
     def check(self, events: Sequence[Event]) -> None:
-        """See the module's docstring."""
+        """Check that no event of the token shows a forbidden change."""
         for event in (each for each in events if each.actor == f"token:{NAME}"):
             key = event.key or ""
             if event.topic == "hooks.kv.delete_committed" and key.startswith(KEPT):

@@ -1,6 +1,8 @@
-"""Competing groups with tight limits, whose members answer in every way: late and twice too.
+"""Competing groups with tight limits, whose members settle events in every way, also late or twice.
 
-`models/competing.py` checks the result of each request.
+The members of a *competing group* lease single events, and *settle* each by acknowledging, failing
+or postponing it. This module only generates the requests. The reference model in
+`models/competing.py` checks the result of each one.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
 from tremula.client import Client
 
-NUMBER: Final = 940
+NUMBER: Final = 940  # each client number identifies a simulated host
 TOPIC: Final = "work.redelivered"
 
 

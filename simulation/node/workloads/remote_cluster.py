@@ -1,6 +1,10 @@
 """A fake remote cluster, with the part of the client API that a forwarding handler needs.
 
 A request or its response may be lost, and a request may arrive long after its sender timed out.
+
+The workload in forwards.py uses it, and checks the recorded `commits`. A handler's *position* is a
+key here that holds the last revision it has forwarded. Each of its transactions compares and
+advances that key, so that a repeated transaction has no effect.
 """
 
 from __future__ import annotations
@@ -82,6 +86,7 @@ class RemoteCluster:
         position_key, after, *_ = calls[-1][1]
         before = self.keys.get(position_key)
         for number, (name, arguments) in enumerate(calls):
+            # The arguments of a publish are `[topic, key, payload, content type, headers]`.
             if name == "publish" and arguments[2] == POISON:
                 if number == 0:
                     assert self.nursery is not None, "the run has begun"
@@ -99,6 +104,7 @@ class RemoteCluster:
         return Decided(True, [self._revision])
 
     async def _skip_event(self, position_key: str, before: Entry | None, revision: str) -> None:
+        """Act as an operator who moves the handler's position past a rejected event."""
         await trio.sleep(SKIP_AFTER_S)
         if self.keys.get(position_key) is before:
             self.put(position_key, revision.encode())

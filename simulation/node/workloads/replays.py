@@ -3,6 +3,10 @@
 Two groups read one topic while operators start and cancel replays and redrive dead letters. The log
 has one record for each replayed or redriven event. The addressed group completes it once, like any
 event, and sees that it is a repetition. The other group never receives it.
+
+A *replay* delivers a range of past events to one group again, and a *redrive* does so for dead
+letters. A record's data starts with the group and the original revision. In the record of a
+redrive, item 4 counts how often that event has been redriven.
 """
 
 from __future__ import annotations
@@ -31,11 +35,11 @@ REPLAYED = "hooks.group.event_replayed"
 REDRIVEN = "hooks.group.event_redriven"
 MEMBERS = 2
 OPERATORS = 2
-NUMBERS = (30, 40)
+NUMBERS = (30, 40)  # the offset of each group's client numbers
 OPERATORS_FROM = 650
 REPLAYS_MAX = 8
-BEFORE_MAX = 60
-RANGE_MAX = 30
+BEFORE_MAX = 60  # a replay starts at most this many revisions back
+RANGE_MAX = 30  # and ends at most this many later, if it has an end
 RATES = [None, None, 20]
 PAUSE_S = 0.3
 

@@ -2,6 +2,10 @@
 
 Clients and a handler compete to reply, often within milliseconds of the deadline. The model finds
 each reply in the committed entries, whose clocks decide which reply was the first one in time.
+
+Each reply has a unique payload, `<reply N>`, by which it is found in the entries' bytes. Deadlines
+are on the *steady clock*, the cluster's clock that never jumps. The cluster is *healthy* once the
+faults are over and all nodes follow one leader.
 """
 
 from __future__ import annotations
@@ -46,8 +50,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
 
-NUMBER_FROM: Final = 1_100
-"""Chosen so that no other client has the same host."""
+NUMBER_FROM: Final = 1_100  # each client number identifies a simulated host
 REQUESTERS, RESPONDERS = 2, 2
 OTHER_CLIENT: Final = NUMBER_FROM + REQUESTERS + RESPONDERS
 HANDLER: Final = "responder"
@@ -55,7 +58,7 @@ FOR_CLIENTS, FOR_ALL, IGNORED = "questions.clients", "questions.all", "questions
 HANDLED: Final = "responded"
 """The handler publishes its reply here too, in the same effects."""
 WITHIN_MS: Final = (30, 100, 100, 300, 2_000)
-KEPT_MS: Final = 15_000
+KEPT_MS: Final = 15_000  # how long a reply can still be fetched after its deadline
 PROMPT_S: Final = 0.7
 """In a healthy cluster a waiter gets its result within this time."""
 FORGET_S: Final = 0.3
@@ -267,6 +270,7 @@ class Requester(LoopingClient[Requests]):
         payload = f"{self.number}.{len(workload.records)}".encode()
         question = workload.records[payload] = RequestRecord(random.choice(WITHIN_MS))
         topic = random.choice((FOR_CLIENTS, FOR_CLIENTS, FOR_ALL, FOR_ALL, IGNORED))
+        # `kind` selects how to send and wait. The value 1.0 stands for the one late fetch.
         key, kind = f"question/{random.randrange(4)}", random.random()
         if topic == IGNORED:
             question.within_ms = min(question.within_ms, 300)

@@ -3,6 +3,10 @@
 A protected group holds back retention for one topic, and nothing protects the other. A subscriber
 that retention overtakes gets `Compacted` and misses nothing else. Queries return what is retained,
 and a removed event never reappears. A rule removes no event that it must keep.
+
+Retention must keep the events that a *protected* consumer group has not completed. The group's
+*floor* is the revision up to which it has completed everything. The checks compare each node's log
+with the run's *archive*, which has every event that was ever applied.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from tremula.events.event import Event
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"
 NUMBER = 60  # first client number of the group
-NUMBER_FROM = 670
+NUMBER_FROM = 670  # each client number identifies a simulated host
 MEMBERS = 2
 READERS = 2
 FOLLOWERS = 2
@@ -40,7 +44,7 @@ COUNTS = [1, 5, 20]
 BATCH_MAX = 4
 CREDITS = 4
 STALL_PROBABILITY = 0.03
-BACK_MAX = 60
+BACK_MAX = 60  # a query starts at most this many revisions back
 CHECK_EVERY_S = 0.5
 RETRY_S = 0.2
 

@@ -2,6 +2,10 @@
 
 The cap would remove the events that other workloads need. It is therefore set on a copy of the
 state at the end of a run, with the log, the rules and the groups that the run left behind.
+
+The *cap* limits the number of events in the log. Unlike a retention rule, it also removes events
+that a *protected* group still needs, and reports that with a `CAPPED` event. Retention works in
+bounded steps (*slices*).
 """
 
 from __future__ import annotations
@@ -44,14 +48,14 @@ def check_cap(original: Machine, random: Random) -> None:
             published += count
             reports += _trim(machine, random)
             _check_log(machine, events_max, published)
-        named = [name for report in reports for name in report.data[1]]
+        named = [name for report in reports for name in report.data[1]]  # the reported groups
         counts = named.count(PROTECTED), named.count(UNPROTECTED)
         expect("the cap's reports of the protected and the unprotected group", counts, (1, 0))
 
 
 def _apply(machine: Machine, name: str, *args: Any) -> None:
     """Apply an operation as the next entry, as a node does for its handlers: without veto rules."""
-    wrapped: list[Any] = [None, [], [], name, args]
+    wrapped: list[Any] = [None, [], [], name, args]  # an empty verdict of the veto rules
     is_exempt = machine.states[RuleCache].active is not None and name == "publish_batch"
     payload = operations.pack(0, 0, *((WITH_VERDICT, wrapped) if is_exempt else (name, args)))
     body = operations.seal([payload], machine.steady_ms, machine.elapsed_ms)

@@ -20,7 +20,7 @@ from tremula.events.event import Event
 from tremula.protocol import LINEARIZABLE, LOCAL
 
 CLIENTS = 3
-NUMBER_FROM = 300
+NUMBER_FROM = 300  # each client number identifies a simulated host
 SIZE = 6
 KEYS = [f"ring/{number}" for number in range(SIZE)]
 END = "ring0"  # "0" follows "/"

@@ -4,6 +4,10 @@ The cluster has one schedule per name, and each version of an entry takes effect
 schedule goes through the same steps. It is created on one node and changed there. Another node gets
 an old copy of the file, which changes nothing. Then all files get the newest version. Finally all
 files drop it, and it ends with the last one. Meanwhile the faults kill, restart and reload nodes.
+
+A schedule's *version* is the number that it publishes as its payload, and a *slot* is a time at
+which it fires. If `world.has_operator`, nodes are also removed along with their files, so some
+checks do not apply.
 """
 
 from __future__ import annotations
@@ -163,4 +167,4 @@ def _active_version(connection: apsw.Connection, name: str) -> int | None:
 
 def _version(definition: dict[str, Any]) -> int:
     ((_, arguments),) = definition["effects"]
-    return int(arguments[2])
+    return int(arguments[2])  # the payload of its publish effect

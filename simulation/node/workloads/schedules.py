@@ -3,6 +3,9 @@
 A run lasts seconds, so some schedules are defined with their first slot in the past, as a node with
 a slow clock would define them. That covers cron, time zones and long outages.
 `models/schedules.py` checks each firing, and `models/jobs.py` the jobs of runs that overlap.
+
+A *slot* is a time at which a schedule should fire. A *backfill* runs a schedule by hand for a range
+of past slots.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
-NUMBERS: Final = (800, 801)
+NUMBERS: Final = (800, 801)  # each client number identifies a simulated host
 PREFIX: Final = "slots."
 QUEUE: Final = "slots"
 FLAKY_QUEUE: Final = "flaky"  # created and removed at random, so effects on it sometimes fail
@@ -230,6 +233,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             self.workload.backfills.append((name, past[:-1]))
 
     async def _define_in_the_past(self, outage: tuple[Any, ...]) -> None:
+        """Define a schedule that has missed slots, from a row of `OUTAGES` or `CALENDARS`."""
         node = self.world.any_node()
         if node is None:
             self.workload.outages.append(outage)

@@ -2,6 +2,9 @@
 
 Every final member has handled every write, with exactly one effect if it was a member throughout.
 The leader's handler leaves one effect for each write, in order per key.
+
+A handler with scope `node` gets each event on every node. One with scope `leader` runs only on the
+Raft leader.
 """
 
 from __future__ import annotations

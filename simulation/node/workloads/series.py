@@ -2,6 +2,10 @@
 
 Each event has one effect. Under one fencing token, an event starts only after the earlier ones of
 its key have succeeded, and its attempts are numbered by its own failures.
+
+A *series* is several events that the hook service runs one after another as one unit of work, to
+save overhead. A fencing token stands for one node's ownership of a partition. Each event's payload
+says how the handler behaves.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
 from tremula.runtime.loading.registry import Registry
 
-NUMBER: Final = 1_550
+NUMBER: Final = 1_550  # each client number identifies a simulated host
 NAME: Final = "quick"
 TOPIC: Final = "series.event"
 DONE: Final = "series.done"

@@ -1,7 +1,9 @@
 """Plain writes, TTLs, leases, batches and transactions on the same few keys, in bursts.
 
-A burst of one kind travels as a series and takes the bulk paths, whose outcome is compared with
-that of the plain ones (`models/plain.py`). A model checks that the events explain each key.
+The client combines concurrent requests of one kind into one operation, which the state machine
+applies with optimized bulk code. `models/plain.py` compares the outcome with that of the
+unoptimized code. `apply` also checks after each committed operation that the stored keys match
+their events.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, Loop
 from simulation.node.workloads.submissions import WRITE
 from tremula.client import Client
 
-NUMBERS = (5_100, 5_101)
+NUMBERS = (5_100, 5_101)  # each client number identifies a simulated host
 KEYS = ("shared/a", "shared/b", "shared/c")
 TOPIC = "shared.news"
 BURST_MAX = 8

@@ -19,7 +19,7 @@ from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event
 
 COUNT = 2
-NUMBER_FROM = 100
+NUMBER_FROM = 100  # each client number identifies a simulated host
 
 
 class Subscribers(Workload):

@@ -26,8 +26,7 @@ from tremula.client import Client
 from tremula.errors import TremulaError
 from tremula.events.event import Event
 
-NUMBER_FROM: Final = 1_000
-"""Chosen so that no other client has the same host."""
+NUMBER_FROM: Final = 1_000  # each client number identifies a simulated host
 OPERATORS, HOLDERS = 2, 3
 NAMES: Final = ("red", "green", "blue")
 LIFETIMES: Final = ("2s", "10s", "never")

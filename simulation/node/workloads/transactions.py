@@ -3,6 +3,10 @@
 Each is in the log completely or not at all, and at its position the keys had the expected values.
 Each key is a register on which a transaction is a compare and set, and the history must be
 linearizable.
+
+A *submission* (submissions.py) is one transaction with the events that it should create. Its unique
+name is also the value that it writes. In the history, `guarded` operations are those on the
+compared keys. A `txn` returns `[whether the comparisons held, the results of that branch]`.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from tremula.client import Client
 from tremula.events.event import Event
 
 CLIENTS = 3
-NUMBER_FROM = 200
+NUMBER_FROM = 200  # each client number identifies a simulated host
 KEYS = [f"t/{number}" for number in range(4)]
 TOPIC = "t.done"
 READ_SHARE = 0.2
@@ -75,6 +79,7 @@ class Transactions(ClientsWorkload):
             if event.topic not in (WRITE, DELETE):
                 continue
             assert event.key is not None, "an event of a key"
+            # The key's previous revision, according to the event.
             before = event.data[3] if event.topic == WRITE else event.data[0]
             previous, revision = current.pop(event.key, (None, 0))
             if before != revision:

@@ -3,6 +3,9 @@
 A watcher measures the time that really passed, while clocks are set wrong and corrected. The
 cluster's clock may run fast by `DRIFT_MAX` (cluster/core/raft/clock.py), so a key may expire that
 much early.
+
+In the data of a write event, item 2 is the key's version, and item 4 is its expiry time or None.
+The data of an expiry event starts with the revision and version of that write, and the expiry time.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from tremula.client.api.events.subscription import Subscription
 from tremula.events.event import Event
 
 CLIENTS = 3
-NUMBER_FROM = 400
+NUMBER_FROM = 400  # each client number identifies a simulated host
 PREFIX = "ttl/"
 KEYS = [f"{PREFIX}{number}" for number in range(8)]
 TTLS_MS = [300, 1_000, 2_000, 5_000]

@@ -2,6 +2,11 @@
 
 Each written value has an id and names its flaw, so the model needs no evaluator to know which rule
 objects to it. The model learns from the log which rules were active and what state each key had.
+
+A *veto rule* can refuse a write before it commits. Clients of the workload (vetoes.py) set and
+change `SET_RULES`, while `FILE_RULES` are in the nodes' configuration files. A *flaw* is a word in
+the value that a particular rule rejects, and several rules reject `many`. A *line* is a sequence of
+writes that apply together, such as one branch of a transaction.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ NO_VERDICT_REASONS: Final = (
     "the hooks of this node",
 )
 """Prefixes of the reason when a rule's code did not respond, which faults can always cause."""
-REWRITTEN: Final = {"raw": "", "hidden": "code"}
+REWRITTEN: Final = {"raw": "", "hidden": "code"}  # how the rule `rewrite` changes flaws
 FLAWS: Final = (
     "even", "odd", "schema", "costly", "lenient", "absent", "many", "many", "warn", "audit",
 )  # fmt: skip

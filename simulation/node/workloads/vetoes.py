@@ -5,6 +5,9 @@ The invariants follow docs/guides/veto.md, with the model in veto_model.py:
 - Each refusal and each success is correct for some position between the request and its response.
 - A refused request writes nothing, and an accepted one writes everything, as rules rewrote it.
 - Refusals, warnings, audits and overrides are counted and reported.
+
+A *veto rule* can refuse a write, and an *override* bypasses the rules. Each write has a unique id,
+and may name a *flaw* that some rule rejects. A *position* is a revision of the log.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ from tremula.errors import DefiniteError, Vetoed
 from tremula.events.event import Event
 from tremula.runtime.loading.registry import Registry
 
-NUMBER_FROM: Final = 1_400
+NUMBER_FROM: Final = 1_400  # each client number identifies a simulated host
 UNEVALUATED: Final = "the rule cannot be evaluated"
 CLIENTS: Final = 4  # the first one changes the rules
 CHANGES: Final = (
@@ -75,7 +78,7 @@ class WriteRequest:
     """Writes that are accepted or refused together, and the response to them."""
 
     method: str
-    branches: list[list[Write]]  # of a transaction, or one line; the first one is taken
+    branches: list[list[Write]]  # a transaction has two, other requests one; the first is taken
     first: int  # the newest revision when it was sent
     last: int = 0  # the newest revision when the response arrived
     outcome: Outcome = Outcome.INFO
@@ -115,7 +118,7 @@ class Vetoes(ClientsWorkload):
         return wanted <= set(map(_id_of, events))
 
     def check(self, events: Sequence[Event]) -> None:
-        """See the module's docstring."""
+        """Check each request and response against the state of the rules according to the log."""
         states = [VetoInputs(dict.fromkeys(FILE_RULES, True), {}, 0)]
         logged: dict[str, Event] = {}
         for event in events:

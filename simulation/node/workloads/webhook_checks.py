@@ -1,4 +1,15 @@
-"""Check the recorded requests and the log against the guarantees in docs/reference/webhooks.md."""
+"""Check the recorded requests and the log against the guarantees in docs/reference/webhooks.md.
+
+The webhook workload calls these with a `Receiver`, which has all HTTP requests of one webhook and
+that webhook's model (webhook_model.py).
+
+- An event's *position* is its revision or, if it was resent, the revision of that resend.
+- An event is *abandoned* when it is skipped or becomes a dead letter.
+- The circuit *breaker* pauses a webhook after repeated failures, and then sends single *probes*. A
+  *hold* is such a pause after the receiver has reported overload.
+- A *tick* is 0.1 s in which the sending node was running.
+- Requests with the same fencing token come from one owner of a partition.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 It follows docs/reference/webhooks.md and calls no product code: it has its own patterns, signatures
 and bodies.
+
+The owner (webhook_owner.py) adds a `Version` for each definition that it requests, and
+`Webhook.follow` learns from the log when each took effect. An event's *position* is its revision
+or, if it was resent, the revision of that resend.
 """
 
 from __future__ import annotations
@@ -103,9 +107,10 @@ class Webhook:
                 continue
             elif event.topic in REDELIVERY_TOPICS and event.data[0] == f"hook.{self.name}":
                 self.status_events.append(event)
+                # The event's data starts with the group and the original revision.
                 self.events[event.revision] = log[event.data[1] - 1]
             elif event.topic == "hooks.audit.changed" and event.data[2] == self.name:
-                self._apply_request(event.revision, event.data[1])
+                self._apply_request(event.revision, event.data[1])  # the name of the request
             elif event.topic.startswith(STATUS_TOPIC_PREFIXES) and event.data[0] == self.name:
                 self._apply_status_event(event)
         self.read_up_to = len(log)
@@ -134,7 +139,10 @@ class Webhook:
         return [before[-1], *(state for state in self.states if first < state.revision <= last)]
 
     def verdicts(self, event: Event) -> set[bool]:
-        """Return whether the event matches, by every version that a node may have read it with."""
+        """Return whether the event matches, by every version that a node may have read it with.
+
+        The payload's `known` is a revision that all nodes had reached when it was published.
+        """
         states = self.states_between(json.loads(event.payload)["known"], math.inf)
         versions = {state.version for state in states if state.version is not None}
         return {self.versions[version].matches(event) for version in versions}

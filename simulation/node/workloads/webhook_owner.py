@@ -1,4 +1,12 @@
-"""A user who creates a webhook through the API, manages it while nodes fail, and checks it."""
+"""A user who creates a webhook through the API, manages it while nodes fail, and checks it.
+
+Each *step* is one action, such as rotating the secret or resending an event. The owner records each
+definition that it requests in the webhook's model (webhook_model.py), against which
+webhook_checks.py checks the HTTP requests.
+
+A request with an unknown outcome (`Outcome.INFO`) may still take effect later. The owner then skips
+the checks that it could disturb, or continues with a new webhook whose name has an `x` appended.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +54,8 @@ FORMS: Final[tuple[dict[str, Any], ...]] = (
     {"body": TEMPLATE},
 )
 RETRIES: Final = {
-    "retry_pauses": ["40ms", "200ms", "90ms"],  # a shift either way makes one of them too short
+    # Not sorted, so that an off-by-one index makes some pause too short.
+    "retry_pauses": ["40ms", "200ms", "90ms"],
     "timeout": "500ms",
     "breaker_open_ms": 500,
 }
@@ -248,6 +257,8 @@ class Owner(LoopingClient[SharedState]):
         if not response.is_ok:
             return
         self._learn_secret(version, response.result)
+        # The old secrets expire `overlap_ms` after the rotation, by the clock of the node that
+        # handled it. That clock may jump, so the model keeps an earliest and a latest end.
         node = self.webhook.status_events_of("hooks.hook.registered")[-1].data[2]
         first_ms, last_ms = self.workload.senders[node].wall_range_ms(began_s)
         overlap_ms = DAY_MS if overlap_ms is None else overlap_ms
@@ -314,7 +325,7 @@ class Owner(LoopingClient[SharedState]):
         window = [self._revision, math.inf]
         self.enables.append(window)
         response = None
-        # this sends no challenge
+        # First try `hooks.enable`, which sends no challenge and must not bypass the verification.
         if start is None and self.webhook.versions[-1].needs_verification:
             response = await self.call("enable as a handler", client.hooks.enable(self._name))
         if response is None or response.error == "webhook_unverified":

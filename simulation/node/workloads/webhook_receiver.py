@@ -1,4 +1,9 @@
-"""The receivers of a run's webhooks: slow, flaky and lying. They record every request."""
+"""Simulated receivers of outgoing webhooks, which record every request for webhook_checks.py.
+
+On each node, a `MachineSender` runs the production webhook sender with a fake connection that calls
+a `Receiver` directly. A receiver is slow, fails at random, and sometimes gives a wrong response to
+a verification challenge. It always fails a *poisoned* event, whose payload names the status.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ from tremula.runtime.api.exceptions import Refused, TryAgain
 
 TICK_S: Final = 0.1
 STALE_TICKS: Final = 4
-"""A node may send by the previous settings for a quarter of a second (docs/adr/0028)."""
+"""A node may keep using the previous settings for a quarter of a second (docs/adr/0028)."""
 LATENCY_S: Final = 0.04
 FAILURE_PROBABILITY: Final = 0.25
 SUCCESSES: Final = (200, 202, 204, 204, 299)
@@ -34,7 +39,7 @@ FAILURES: Final = (
     (429, "seconds"), (500, "seconds"), (503, "date"), (500, "abort-message"), (500, "disable"),
     (204, "disable"), (0, "reset"), (0, "hang"),
 )  # fmt: skip
-"""Receivers take these in turn, so that a run has nearly all of them."""
+"""Each is a status, and a header or connection fault. They are used in turn, so most occur."""
 CONTROL_HEADER: Final = "webhook-delivery"
 
 
@@ -57,14 +62,14 @@ class ReceivedRequest:
     ended_s: float = math.inf
     ended_tick: float = math.inf
     ended_revision: float = math.inf  # the newest of the cluster
-    in_file: Version | None = None  # of a webhook in a file: what the file said
+    in_file: Version | None = None  # the definition in the configuration file, if it has one
     response: Response | None = None
-    retry_after_s: float = 0.0  # what the answer asked for
+    retry_after_s: float = 0.0  # the delay that the response requested
     is_complete: bool = False  # the node has learned the result; else the attempt was cancelled
 
     @property
     def positions(self) -> list[int]:
-        """Return where its events stand in the log; for a resent event, where it was resent."""
+        """The revisions of its events. For a resent event, this is the revision of the resend."""
         return [delivery.revision for delivery in self.context.deliveries]
 
     @property
@@ -94,7 +99,7 @@ class Receiver:
     verifications: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
     """By URL: the requests whose challenge it answered correctly."""
     is_down: bool = False  # it fails every request
-    successes_left: int = 0  # but for this many
+    successes_left: int = 0  # this many requests succeed although it is down
     in_file: Version | None = None
     is_flaky: bool = True
 
@@ -140,7 +145,8 @@ class Receiver:
         status = next(filter(None, statuses), None)
         if status is None or self.webhook.on_failure == "block":
             return None
-        # An open breaker must take the other statuses for an outage, and each outage ends.
+        # An open circuit breaker treats any status but 400 as an outage, and would probe with this
+        # event forever. So accept a repeated probe once the run is finishing.
         has_recovered = status != 400 and not self.is_flaky and self._repeats_probe(request)
         return None if has_recovered else status
 

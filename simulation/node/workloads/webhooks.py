@@ -3,6 +3,10 @@
 A shop publishes events. Owners create and manage webhooks through the API (`webhook_owner.py`). One
 more webhook is defined in the nodes' configuration files, and its receiver has repeated long
 outages.
+
+The simulated receivers (`webhook_receiver.py`) record each HTTP request, and `webhook_checks.py`
+checks those at the end. The cluster is *healthy* once the faults are over and all nodes follow one
+leader.
 """
 
 from __future__ import annotations
@@ -34,8 +38,7 @@ from tremula.effects import publish
 from tremula.events.event import Event
 from tremula.runtime.loading.registry import Registry
 
-NUMBER_FROM: Final = 1_300
-"""Chosen so that no other client has the same host."""
+NUMBER_FROM: Final = 1_300  # each client number identifies a simulated host
 OWNERS: Final = 2
 KEYS: Final = 4
 POISONED: Final = 0.15

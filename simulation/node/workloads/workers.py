@@ -1,4 +1,9 @@
-"""A worker that sends plain requests, so that it can also answer late, twice, or as another."""
+"""A worker that sends raw requests, so that it can settle late, twice, or under another's name.
+
+The workloads for queues, schedules and redeliveries use it, and their reference models check the
+results. It fetches jobs or events under a fencing token, and *settles* each with `[id, token,
+verdict, argument]`. The verdict `forget` is never sent: the worker lets that lease expire.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +29,14 @@ class PlainWorker:
         self._may_leave = may_leave
         self._has_joined = False
         self._leased: list[tuple[int, int]] = []  # (id, token)
-        self._old: list[tuple[int, int]] = []  # answered or forgotten
+        self._old: list[tuple[int, int]] = []  # settled or forgotten
 
     async def work(self, client: Client) -> None:
-        """Answer for some of its deliveries, and fetch more."""
+        """Settle some of its deliveries, and fetch more."""
         random, chance = self._random, self._random.random()
         if chance < 0.03 and self._may_leave:
             await self._send(client, "group.leave", self._member, self._group)
-        self._has_joined = self._has_joined and chance > 0.06  # or it starts again
+        self._has_joined = self._has_joined and chance > 0.06  # sometimes join again
         if self._queue and self._leased and random.random() < 0.3:
             job_id, token = random.choice([*self._leased, *self._old[-2:]])
             note = (job_id, token, random.choice((None, 50)), "working\n")
@@ -69,7 +74,7 @@ class PlainWorker:
         chosen = dict(each for each in self._leased if random.random() < 0.65)
         if self._old and random.random() < 0.3:
             chosen |= random.sample(self._old[-20:], 1)
-        only_acks = random.random() < 0.15  # they take a path of their own
+        only_acks = random.random() < 0.15  # the product has a fast path for these
         answers, effects = [], []
         for delivery in chosen.items():
             verdict = "ack" if only_acks else random.choice(VERDICTS)

@@ -1,4 +1,9 @@
-"""Runs of generated workflow programs, which are compared with the model in `workflows/`."""
+"""Runs of generated workflow programs, which are compared with the model in `workflows/`.
+
+A `Case` (simulation/workflows/case.py) is one random workflow program, with everything that was
+observed of its run. The client sends what each case needs next: its start, a signal, a cancellation
+or a retry.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +27,13 @@ from tremula.jobs.states import NAMES
 from tremula.runtime.loading.registry import Registry
 from tremula.values.rejection import Rejection
 
-NUMBER: Final = 1_900
+NUMBER: Final = 1_900  # each client number identifies a simulated host
 RUNTIMES: Final = ("trio", "trio", "trio", "sync")
 RUNS: Final = 3
 
 
 class Workflows(ClientsWorkload):
-    """The nodes are the workers, so their faults cause replays."""
+    """Runs the workflows on the nodes, so that the nodes' faults make runs replay."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, RunStarter, [NUMBER])
@@ -52,7 +57,7 @@ class Workflows(ClientsWorkload):
         """Do nothing: the client continues until the runs have ended."""
 
     def is_done(self) -> bool:
-        """A lost wake-up, a join that never fires and an orphaned child all keep a job waiting."""
+        """Return whether the queue is empty. A lost wake-up or an orphaned child prevents it."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
