@@ -1,4 +1,4 @@
-"""A project's declarations about how its code runs (docs/guides/workers.md).
+"""A project's declarations about how its code runs (docs/reference/workers.md).
 
 Each process reads them from its environment. A node copies them there from `[hooks]`.
 """

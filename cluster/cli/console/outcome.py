@@ -138,7 +138,7 @@ _HINTS: dict[type | tuple[type, ...], str] = {
     Unreachable: (
         "Is a node running there? `cluster dev` starts a cluster on this machine. "
         "If the node uses TLS, pass --ca (TREMULA_CA), --certificate and --key-file, even with"
-        " a token; see `cluster docs access`."
+        " a token; see `cluster docs tls`."
     ),
     (NoLeader, NoMajority): (
         "A majority of the voters must be running. `cluster doctor` says what to do."

@@ -27,7 +27,9 @@ UNCONFIRMED = (
     "the data directory is a copy, which may be out of date: this node does not vote until a "
     "leader has confirmed that it lacks nothing, or all voters are up"
 )
-UNCONFIRMED_REMEDY = "Start the other voters. If one is lost for good, see `cluster docs backups`."
+UNCONFIRMED_REMEDY = (
+    "Start the other voters. If one is lost for good, see `cluster docs reference/backups`."
+)
 
 
 async def open_directory(

@@ -63,7 +63,7 @@ class Credentials:
         try:
             for problem in credential_problems(self._config):
                 # Only a warning: peers may trust more CAs than this node does.
-                yield Finding("certificate", "warning", problem, "See `cluster docs access`.")
+                yield Finding("certificate", "warning", problem, "See `cluster docs credentials`.")
         except CertificateError as error:
             yield Finding("certificate", "problem", str(error), "The node would not start again.")
 

@@ -29,7 +29,7 @@ T = TypeVar("T")
 PREFIX: Final = "/api/v1"
 STREAM_PATH: Final = f"{PREFIX}/events/stream"
 BREAK_GLASS: Final = b"tremula-break-glass"
-"""The header that bypasses veto rules. Its value is the reason (docs/guides/veto.md)."""
+"""The header that bypasses veto rules. Its value is the reason (docs/reference/veto-rules.md)."""
 INLINE_BODY_BYTES_MAX: Final = 32 * 1024
 """A JSON body up to this size is decoded on the event loop, in at most some 20 ms."""
 

@@ -1,4 +1,4 @@
-"""Forwarding to another cluster, checked against the guarantees in docs/guides/forwarding.md.
+"""Forwarding to another cluster, checked against the guarantees in docs/reference/forwarding.md.
 
 Each transaction on the remote cluster advances a handler's position. The model derives from the log
 what the transaction must contain: exactly the events or changes between the old and the new

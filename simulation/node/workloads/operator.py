@@ -1,6 +1,6 @@
 """An operator who adds, promotes, removes and replaces members during the faults.
 
-The operator completes one procedure at a time, as the operations guide describes: a voter whose
+The operator completes one procedure at a time, as the runbooks describe: a voter whose
 disk is lost is removed before its successor is added.
 """
 

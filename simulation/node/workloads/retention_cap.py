@@ -1,4 +1,4 @@
-"""The cap on the whole log, checked against the promises of docs/guides/retention.md.
+"""The cap on the whole log, checked against the promises of docs/reference/retention.md.
 
 The cap would remove the events that other workloads need. It is therefore set on a copy of the
 state at the end of a run, with the log, the rules and the groups that the run left behind.

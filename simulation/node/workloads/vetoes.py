@@ -1,6 +1,6 @@
 """Veto rules that change while nodes fail, and clients that violate them by every kind of write.
 
-The invariants follow docs/guides/veto.md, with the model in veto_model.py:
+The invariants follow docs/reference/veto-rules.md, with the model in veto_model.py:
 - Everything in the log was allowed at its position, apart from overrides and writes of handlers.
 - Each refusal and each success is correct for some position between the request and its response.
 - A refused request writes nothing, and an accepted one writes everything, as rules rewrote it.

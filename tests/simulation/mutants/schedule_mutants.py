@@ -1,4 +1,4 @@
-"""Bugs planted into schedules, each of which breaks one guarantee of docs/guides/schedules.md."""
+"""Bugs planted into schedules. Each breaks one guarantee of docs/reference/schedules.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs planted into the veto rules, at least one for each guarantee of docs/guides/veto.md."""
+"""Bugs planted into veto rules, at least one per guarantee of docs/reference/veto-rules.md."""
 
 from __future__ import annotations
 

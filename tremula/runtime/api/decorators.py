@@ -71,9 +71,9 @@ def hook(
     and then for each write, delete and expiry (docs/guides/key-hooks.md).
 
     Without either, the function runs only if a `[[hooks.handlers]]` table names it. The
-    arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
-    validated when the node starts. Unknown arguments are reported then too, because raising here
-    would keep the module's other handlers from loading.
+    arguments are the keys of that table (docs/reference/configuration.md), with the same defaults.
+    They are validated when the node starts. Unknown arguments are reported then too, because
+    raising here would keep the module's other handlers from loading.
 
     Stacked decorators define separate handlers, each of which needs its own `name`.
 

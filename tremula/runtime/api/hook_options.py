@@ -11,7 +11,7 @@ IN_WORKER: Final = "worker:"  # in `after`, marks a name that a node cannot find
 
 
 class HookOptions(TypedDict, total=False):
-    """The options of a hook; see docs/guides/hooks.md. None means the default."""
+    """The options of a hook; see docs/reference/configuration.md. None means the default."""
 
     keys: str | None  # instead of a pattern: get the keys with this prefix, and their changes
     on_reset: Callable[[Any], object] | None  # with `keys`: clears its results before each pass

@@ -1,5 +1,5 @@
 """`cluster node recover` after the loss of a majority, by the steps of
-docs/guides/deployment.md."""
+docs/runbooks/quorum-lost.md."""
 
 from __future__ import annotations
 

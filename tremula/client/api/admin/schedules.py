@@ -3,7 +3,7 @@
     await client.schedules.add("nightly", "30 2 * * *", publish("reports.due", b""))
     slots_ms = await client.schedules.next("nightly")
 
-docs/reference/schedules.md describes the options. Times are in milliseconds since 1970.
+docs/reference/schedules.md has the rules. Times are in milliseconds since 1970.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     created = await client.tokens.create("ci", ["keys.read:app/", "topics.publish:builds.>"])
     print(created["token"])  # it cannot be shown again
 
-docs/guides/access.md describes grants and roles. Times are in milliseconds since 1970.
+docs/reference/grants.md lists the grants. Times are in milliseconds since 1970.
 """
 
 from __future__ import annotations
