@@ -6,7 +6,6 @@ It prints the results as one line of JSON and exits.
 import json
 import os
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import trio
@@ -17,7 +16,7 @@ from tests.harness.process_state import is_alive
 from tests.harness.waiting import until
 from tests.hooks.workbench import ListLog, attempt, definition
 
-DAEMON = find_spec("tests.hooks.handlers.daemon").origin  # in a release, it is in another folder
+DAEMON = Path(__file__).with_name("daemon.py")
 
 
 async def main(folder: Path, *before: str) -> None:
