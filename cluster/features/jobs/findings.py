@@ -70,7 +70,7 @@ def _queue_findings(
     members = [] if described is None else [each["member"] for each in described["members"]]
     if not members:
         text = f"queue {queue}: jobs wait ({waiting}), and it has no worker"
-        remedy = f'A handler with queue = "{queue}" does, or a program with client.jobs("{queue}")'
+        remedy = f'Start tremula-worker with a module that has @job("{queue}"), or another worker.'
         yield Finding("jobs", "warning", text, remedy)
         return
     nodes = [name for name, *_ in machine.members]
