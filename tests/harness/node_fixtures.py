@@ -1,4 +1,4 @@
-"""A pytest plugin with a real node that the tests of one module share."""
+"""A pytest plugin with a real node, for the tests of one module or for a single test."""
 
 from collections.abc import Iterator
 
@@ -10,6 +10,13 @@ from tests.harness.cli_node import running_node
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a node with the default settings, and yield its client address as `HOST:PORT`."""
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+@pytest.fixture
+def fresh_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Like `endpoint`, but no other test uses the node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
