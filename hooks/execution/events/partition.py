@@ -114,6 +114,7 @@ class Item:
     conflict: str | None = None  # why it last had to run again
     conflicts = 0  # how often its reads were changed
     run_ms = 0  # the duration of its last run as a transaction
+    is_yielding = False  # its next run queues behind the ready events; see `should_yield`
     stuck_runs = 0  # see `Reruns`
     is_isolated = False  # it reads only committed values, and only the cluster validates them
     waits = 0  # how often a key that it writes was reserved

@@ -170,7 +170,7 @@ class StartQueue:
         is_first = self.shaping is None or not self.shaping.is_tripped
         for item in reversed(woken) if is_first else woken:
             if item.failure is None and not item.was_snoozed:
-                self.make_ready(item, first=is_first)
+                self.make_ready(item, first=is_first and not item.is_yielding)
         # Snoozed events go last, because there may be so many that no other would get a turn.
         for item in woken:
             if item.failure is None and item.was_snoozed:

@@ -14,7 +14,14 @@ from typing import Final
 from hooks.execution.events.partition import Item, ItemState, PartitionWork
 from hooks.execution.scheduling.start_queue import StartQueue
 from hooks.execution.transactions import conditional_writes
-from hooks.execution.transactions.reruns import STARVING_FROM, STUCK_FROM, Reruns, is_slow, is_stuck
+from hooks.execution.transactions.reruns import (
+    STARVING_FROM,
+    STUCK_FROM,
+    Reruns,
+    is_slow,
+    is_stuck,
+    should_yield,
+)
 from hooks.execution.transactions.uncommitted import Uncommitted, read_set
 from hooks.ports import Keys
 from tremula.effects import Effect
@@ -247,6 +254,7 @@ class Transactions:
 
     def _set_aside(self, item: Item) -> None:
         """Keep an event that is stuck from holding other keys."""
+        item.is_yielding = should_yield(item, self.losers)
         item.is_isolated = is_stuck(item)
         if item.is_isolated:
             item.alone |= item.conflicts >= STARVING_FROM  # the rest of its batch may commit

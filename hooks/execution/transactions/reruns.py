@@ -45,6 +45,17 @@ def is_slow(item: Item) -> bool:
     return item.run_ms > WRITE_DELAY_MS_MAX
 
 
+def should_yield(item: Item, losers: Collection[Item]) -> bool:
+    """Return whether a loser queues behind the ready events, instead of before them.
+
+    Of those that lost for the same reason, the cluster favours the oldest. The others will probably
+    lose again, so their long runs must not keep unrelated events from a slot.
+    """
+    return item.run_ms >= _SLOW_FROM_MS and any(
+        each.conflict == item.conflict and each.revision < item.revision for each in losers
+    )
+
+
 class Reruns:
     """The starving and stuck events of one handler on one node."""
 

@@ -106,6 +106,27 @@ def test_stuck_transactions_hold_neither_keys_nor_slots(source: str) -> None:
     SimulatedCluster(1).run(scenario, hooks=[report_hook, report_job, report_run, update], nodes=1)
 
 
+def test_a_burst_of_reruns_does_not_overtake_other_keys() -> None:
+    """They are not stuck yet, and only the oldest of them can win."""
+
+    @hook("report", start="earliest", concurrency=4)
+    async def contended(context: HookContext, is_slow: bool) -> None:
+        if is_slow:
+            count = await context.store.get("busy", int) or 0
+            await trio.sleep(1.5)  # sleep: the function's work, in virtual time
+            context.store.put("busy", count + 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            await client.batch([publish("report", True, key=str(n)) for n in range(12)])
+            began = trio.current_time()
+            await client.call("contended", False, key="other", timeout="1m")
+            assert trio.current_time() - began < 8  # the first runs alone take 4.5 s
+
+    SimulatedCluster(1).run(scenario, hooks=[contended], nodes=1)
+
+
 @pytest.mark.full
 def test_a_stuck_key_does_not_stop_its_partition() -> None:
     """Neither the events behind it nor the completions above it fill the partition's limits."""
