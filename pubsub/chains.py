@@ -6,6 +6,10 @@ the hop limit is rejected, which ends an endless loop. The error names the handl
 
 The *source* of a write is the handler, job or group that made it. A handler may declare a higher
 limit for its own writes. A long delay, or the retry of a dead letter, starts a new chain.
+
+`ChainReader` follows the causes of the current write back through the log, and checks the limit.
+`meta_after` and `restart_job` reset the count. The cause, the hop count and the source are stored
+in an event's metadata, its *meta*.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,9 +1,9 @@
 """Decide what a member of a partitioned group is sent next. This module does no I/O.
 
-It is for a group what `subscription` is for a reader. It is pumped when events are applied, credits
-arrive or the assignment changes. It tracks the member's partitions in the applied state, starts
-each at its floor, and skips completed events above the floor. It reports that a partition is
-assigned, releasing or lost before it sends any later event.
+The server keeps a `Consumption` for each member's stream, and calls `pump` when events are applied,
+credits arrive or the assignment changes. A pump first reports which partitions were assigned, are
+to be released or were lost. It then reads on in the log, and returns the uncompleted events of the
+member's partitions. The events of a large batch are *packed*: sent as their stored bytes.
 
 One pass over the log serves all partitions of the member. A new partition that lags behind the
 others rewinds the pass to its floor. The others remember their position (`sent`), so nothing is
@@ -171,7 +171,11 @@ class Consumption:
         return min(read_to, self.matched_to) if self.idles else read_to
 
     def following(self) -> Idle | None:
-        """Describe since when the group has had no event, or return None if it is not reading."""
+        """Return the revision after which the group has had no event, for `idle_floors.advance`.
+
+        Return None if the member is not reading: it is paused, or has no credits or no active
+        partition.
+        """
         if self.pattern is None or not self.credits or not self._is_reading():
             return None
         return Idle(self.group, self.pattern.text, self.member, self.matched_to)
@@ -220,9 +224,11 @@ class Consumption:
         return PackedItem(numbers, tokens, split.pack([revisions[at] - first for at in chosen]))
 
     def _select(self, revisions: Sequence[int], numbers: list[int], read_to: int) -> list[int]:
-        """Choose among the group's events up to `read_to`, given with their partitions.
+        """Choose the events to send, and advance `next_revision`. Hot path.
 
-        Return the positions of this member's, as far as its credits allow, and move on. Hot path.
+        `revisions` are the group's events up to `read_to`, and `numbers` are their partitions.
+        Return the list positions of the events that this member still needs, as many as it has
+        credits for.
         """
         active = {number: held for number, held in self._owned.items() if not held.releasing}
         chosen: list[int] = []

@@ -102,6 +102,7 @@ class LoopGuard:
         return result
 
     def _count_events(self, packed: list[bytes], ancestors: list[Ancestor]) -> Rejection | None:
+        """Count an operation's events for each key that they change, and then for its handler."""
         apply = self._apply
         for key in _changed_keys(packed):
             if apply.version < chains.SINCE:
@@ -119,16 +120,21 @@ class LoopGuard:
         return self._count(_SAME_HANDLER, list(by_hops.values()))
 
     def _count(self, rule: _Rule, lineage: list[Ancestor]) -> Rejection | None:
-        """Add the current write to the loop of its lineage, or reject it."""
+        """Add the current write to the loop of its lineage, or reject it.
+
+        `lineage` starts with the newest write. The steps are: find the loop's origin, reject the
+        write if the loop already has too many branches, count the write as a descendant, and store
+        the new number of branches.
+        """
         meta = self._apply.meta
-        # A cycle of many handlers repeats only a few times among the causes that are read.
+        # A cycle of many handlers repeats only a few times among the ancestors that are read.
         _, _, _, hops, _ = expand_meta(meta)
         depth_min = 2 if hops > EFFECT_HOPS_MAX else LOOP_DEPTH_MIN
         if len(lineage) < depth_min:
             return None
         execute = self._apply.connection.execute
         parent, grandparent = lineage[:2]
-        # The origin of a long chain is no longer among those causes, so it is passed down.
+        # The origin of a long chain is too far back to be read, so each write's row stores it.
         query = "SELECT origin FROM loop_writes WHERE revision = ? AND kind = ?"
         origin = execute(query, (grandparent.write, rule.kind)).get or lineage[-1].write
         is_first_child = execute(query, (parent.write, rule.kind)).get is None
@@ -146,7 +152,7 @@ class LoopGuard:
             query = "INSERT OR IGNORE INTO loop_writes VALUES(NULL, ?, ?, ?, 0)"
             execute(query, (rule.kind, parent.write, origin))
         for ancestor in counted:
-            # The second one makes it a branch.
+            # An ancestor becomes a branch when it gets its second descendant.
             if self._add_descendant(rule, ancestor, origin) != 2:
                 continue
             if ancestor.hops > deepest:  # a chain that only gets longer is left to the hop limit

@@ -1,13 +1,16 @@
-"""Enforce retention in bounded slices that count events and remove those the rules do not keep.
+"""Remove the events that the retention rules do not keep, a bounded amount at a time.
 
-The leader proposes `retention.trim` while `is_due` is true. The amount of work and the events to
-remove depend only on the state. A rule is held back by the slowest protected group whose pattern
-overlaps its own. The cap on the whole log is not, and emits an event when it removes unread events.
-Nothing is counted on the write path: each slice counts what was written since the last one.
+A *rule* limits the age, number or size of the events that match its topic pattern. The *cap* is a
+rule for the whole log. The leader proposes `retention.trim` while `is_due` is true. Each such
+operation does one *slice* of work, which depends only on the replicated state:
 
-A *slice* is the work of one `retention.trim`. Each rule has two positions in the log: its events
-are removed up to `gone_to`, and counted up to `counted_to`. A *protected* consumer group is one
-that retention waits for, and its *floor* is the revision up to which it has completed all events.
+1. It counts the events that were written since the last slice, so the write path counts nothing.
+   This advances `counted_to` in the rules that limit a number or size.
+2. Each rule that is over its limit removes its oldest events. This advances its `gone_to`.
+
+A *protected* consumer group is one that retention waits for. Its *floor* is the revision up to
+which it has completed all events. A rule stops at the lowest floor of the protected groups whose
+pattern overlaps its own. The cap does not, and emits an event when it removes unread events.
 """
 
 from collections.abc import Mapping, Sequence

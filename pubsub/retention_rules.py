@@ -176,7 +176,8 @@ def compacted(connection: apsw.Connection, pattern: str, from_revision: int) -> 
     ).fetchall()
     if not trims:
         return None
-    # A rule that covers the pattern shields it from all less specific rules.
+    # A rule that covers the reader's pattern is its shield: less specific rules remove none of its
+    # events. `shields` holds the sort key of that rule, which is lower if it is more specific.
     rules = [rule for rule in load(connection) if not rule.is_cap]
     shields = {
         own: next((_order(rule) for rule in rules if pattern_covers(rule.pattern, own)), None)
@@ -198,7 +199,10 @@ def trimmed_to(connection: apsw.Connection) -> int:
 
 
 def protected_groups(connection: apsw.Connection) -> list[ProtectedGroup]:
-    """Return the groups that retention waits for, slowest first."""
+    """Return the groups that retention waits for, slowest first.
+
+    A sleeping group (`sleeping`) has no unread event, so it is left out.
+    """
     found = protected_floors(connection, awake_only=True)
     found += former_patterns.unread(connection, {name: floor for name, _, floor in found})
     return sorted(ProtectedGroup(floor, name, pattern) for name, pattern, floor in found)

@@ -9,6 +9,9 @@ The group's *cursor* is the revision up to which it has read the log. An uncompl
 is *in flight* (leased), *waiting* for its redelivery, *held* behind an earlier event of its key, or
 *dying* (it waits for space among the dead letters). A job queue is a competing group too, but takes
 its jobs from a table instead of the log.
+
+`fetch` first takes the redeliveries that are due, then reads new events from the cursor on, and
+stores all of them as one lease. `fetch_state` lets a server wait until a fetch is worth proposing.
 """
 
 from typing import Any, Final, NamedTuple

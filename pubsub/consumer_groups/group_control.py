@@ -2,6 +2,10 @@
 
 A group can be stopped in two independent ways: an operator pauses it, or its owner holds it (a
 disabled handler holds its groups). It runs when neither applies.
+
+A partition's *floor* is the revision up to which all of its events are completed. A competing group
+has a *cursor*, up to which it has read the log. Skipping a later event stores it as completed, so
+that readers pass over it. A member is *fenced* when its outcomes are no longer accepted.
 """
 
 from typing import Any, Final
@@ -79,6 +83,7 @@ def skip(apply: Apply, group: Any, revision: Any) -> bool | Rejection:
 
 
 def _change(apply: Apply, group: Any, statement: str) -> bool | Rejection:
+    """Run a statement that adds or removes a pause or hold. Return whether it changed a row."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)

@@ -8,6 +8,9 @@ Retention passes each batch of the log to a `LossCounter` before it deletes from
 compares the events with each group's *floors*, the revisions up to which its partitions are
 completed. *Sleepers* are the groups of webhooks, which are suspended while idle (`sleeping`). There
 may be thousands, so they are looked up by topic.
+
+Events that were removed before a group started are not losses. `record_start` stores where those
+end, and `expected_from` lets readers ignore that gap.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ class LossCounter:
         )
 
     def _find_sleepers(self, column: str, value: str) -> list[_LaggingGroup]:
-        """Return the groups with this pattern or name that may sleep, and are awake."""
+        """Return the sleepers that are awake, and whose pattern or name (`column`) is `value`."""
         connection = self._apply.connection
         limit = min(RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX - len(self._sleepers))
         rows: list[Any] = connection.execute(

@@ -55,8 +55,10 @@ class Starving(NamedTuple):
 def validate(apply: Apply, events: Sequence[int], check: Any, writes: Any) -> Rejection | None:
     """Reject a transaction whose reads have changed, or whose writes are reserved. Hot path.
 
-    `events` are the revisions that it handles. `check` is `[operation, arguments]`, and those
-    arguments are the last ones of `_on_conflict`.
+    `events` are the revisions that the transaction handles. `check` is `[operation, [reads,
+    reserve_ms, positions of read-only keys]]`, of which the last two are optional. A conflict makes
+    the transaction a contender. Otherwise its reservations end, and so do those of the newer
+    transactions whose keys it writes.
     """
     if apply.version < reservations.SINCE:
         return released_reservations.validate(apply, events, check, writes)
@@ -174,6 +176,7 @@ def _span_of(read: read_sets.Read) -> KeySpan:
 
 
 def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> None:
+    """Count a contender's conflict, and store its pause. A protected one needs no pause."""
     execute, now_ms = apply.connection.execute, apply.elapsed_ms
     key = (conflict.revision, conflict.source)
     query = "DELETE FROM contenders WHERE revision = ? AND source = ? RETURNING conflicts, first_ms"

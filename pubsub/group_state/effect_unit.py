@@ -145,7 +145,7 @@ def _chain_of_job(apply: Apply, job_id: int, submission: Meta | None) -> tuple[i
 
 
 def _hops_problem(apply: Apply, operations: Any, hop: int) -> Rejection | None:
-    """Decide about effects that are beyond the default hop limit."""
+    """Reject effects beyond the default hop limit, unless they are exempt from it."""
     if apply.version < chains.SINCE:
         return released_loops.reject_hops(apply)
     if not hop or all(name == read_sets.CHECK for name, _ in operations):
@@ -202,6 +202,7 @@ def replace_operations(unit: Any, operations: list[Any]) -> None:
 
 
 def _position_in(unit: Any) -> int:
+    """Return the index of a unit's operations: 2 in a checkpoint, and 1 in an ack."""
     return 2 if isinstance(unit[1], int) else 1
 
 

@@ -1,8 +1,9 @@
 """Count the outcomes for a handler that runs each of its events as a job.
 
-The group counts an event as completed once its job is submitted. The jobs that have not ended are
-counted from their rows. Those that died or were cancelled are counted here, because their rows
-can be deleted. A job that completes costs nothing.
+The handler's consumer group counts an event as completed once its job is submitted, so the group's
+counters miss later failures. `counts` supplies them. Unfinished jobs are counted from their rows.
+The rows of dead and cancelled jobs can be deleted, so the queue calls `count_end` and `count_retry`
+to keep totals here. Nothing is written for a job that completes.
 """
 
 from typing import Any, Final, NamedTuple
@@ -84,7 +85,7 @@ def dead_letters(
 
 
 def _add(apply: Apply, name: str, order_key: str | None, *, deaths: int, failed: int) -> None:
-    # Such a job has the name of its handler, and a key that starts with it.
+    # A job for an event is named after its handler, and its order key starts with that name.
     if apply.version >= COUNTED_SINCE and (order_key or "").partition(":")[0] == name:
         apply.connection.execute(
             "INSERT INTO group_job_failures"

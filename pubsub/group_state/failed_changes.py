@@ -8,6 +8,10 @@ through a redrive until it is handled, because a newer change may be handled in 
 
 A handler may also run each event as a job. The change then counts as handled when the job
 completes. Its row belongs to no group, since a job keeps its id when it moves to another queue.
+
+`record` (for a checkpoint) and `end_job` (for a job) do the tracking. They add a row when a change
+becomes a dead letter. When a change is handled, they mark the older rows of its key as superseded.
+A redrive then skips those, unless it is forced.
 """
 
 from collections.abc import Iterable

@@ -4,6 +4,9 @@ The jobs of a tenant get increasing turn numbers, and a new tenant starts at the
 dispatched. So each tenant runs one job before any runs its next, however many it has submitted.
 Jobs without a tenant take turns as one more tenant. While there is no other, they all have turn 0
 and run in submission order.
+
+For example, tenant A submits three jobs, which get the turns 0, 1 and 2. Tenant B's first job then
+gets turn 0, and runs second. The table `job_turns` stores each tenant's next turn.
 """
 
 from typing import Final
@@ -54,6 +57,7 @@ def _has_tenants(connection: apsw.Connection, group_id: int, priority: int) -> b
 
 
 def _take_turn(connection: apsw.Connection, group_id: int, priority: int, tenant: str) -> int:
+    """Return the tenant's next turn, which is at least the current one, and advance it."""
     current: int | None = connection.execute(
         "SELECT turn FROM jobs WHERE group_id = ? AND state = ? AND priority = ?"
         " ORDER BY turn, id LIMIT 1",

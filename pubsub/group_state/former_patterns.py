@@ -53,8 +53,11 @@ def load(connection: apsw.Connection, group: str, after: int = 0) -> list[Former
 def unread(
     connection: apsw.Connection, floors: Mapping[str, int]
 ) -> Iterator[tuple[str, str, int]]:
-    """Yield a group, a pattern and a floor for events that these groups still need, although their
-    own patterns and floors do not show it."""
+    """Yield `(group, pattern, floor)` for unread events that a group's own row does not show.
+
+    `floors` has the lowest floor of each group to consider. The events belong to a removed pattern
+    that still has a backlog, or to a source whose position is not merged yet.
+    """
     for name, pattern, until, current in connection.execute(
         "SELECT name, f.pattern, until, g.pattern FROM group_former_patterns AS f"
         " CROSS JOIN consumer_groups AS g ON id = group_id"
@@ -72,7 +75,7 @@ def unread(
 
 
 def positions_for(apply: Apply, group: Group, pattern: str) -> list[GroupPosition]:
-    """Return what a group has completed of a pattern, which it may have lost."""
+    """Return the positions that a group has reached for a current or former pattern."""
     position = inheritance.position_of(apply.connection, group)
     known = _patterns_of(apply, group, position)
     found = [each.position for each in known if pattern_covers(each.pattern, pattern)]
@@ -88,7 +91,12 @@ def merge(
     floor_max: int,
     omitted: Collection[str],
 ) -> GroupPosition:
-    """Make the patterns of `sources` the group's former ones, and return where it must restart."""
+    """Make the patterns of `sources` the group's former ones, and return where it must restart.
+
+    `patterns` are the group's new patterns. The `omitted` patterns of the sources are not taken
+    over. Each partition restarts at the lowest floor among the patterns that are still wanted or
+    have a backlog, and at `floor_max` at the latest.
+    """
     by_pattern: dict[str, list[FormerPattern]] = {}
     completions: set[int] = set()
     for source in sources:
@@ -141,6 +149,7 @@ def _patterns_of(apply: Apply, group: Group, position: GroupPosition) -> Iterato
 
 
 def _union(alike: Sequence[FormerPattern]) -> FormerPattern:
+    """Combine the records of one pattern. An event is completed if any of them covers it."""
     position = inheritance.union([each.position for each in alike])
     return FormerPattern(alike[0].pattern, max(each.until for each in alike), position)
 

@@ -13,6 +13,9 @@ count` is its partition at any count.
 The same position has a second use. An event that its handler has snoozed (postponed) holds back the
 floor, and completions pile up above it. They are then *folded*: replaced by a higher inherited
 floor, with the snoozed events as `waiting` exceptions (docs/adr/0084-snoozed-keys.md).
+
+`position_of` reads a position, `union` combines several, and `rebuild` replaces a group's
+partitions so that they start from the result. Readers call `inherited(...).covers` to skip events.
 """
 
 from collections.abc import Mapping, Sequence
@@ -129,7 +132,10 @@ def _store(
 
 
 def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
-    """Replace the completions of some partitions with marks, unless too many events would wait."""
+    """Raise the inherited floors to the marks of `folds`, and delete the completions up to there.
+
+    Do nothing if that would leave more than `LEFT_WAITING_MAX` events as exceptions.
+    """
     connection = apply.connection
     group = tables.load_group(connection, name)
     assert group is not None, "its checkpoint was accepted"
@@ -137,12 +143,15 @@ def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
     count = group.partitions
     floors = [before.floors[n % len(before.floors)] for n in range(max(count, len(before.floors)))]
     marks = {each.partition: min(each.mark, apply.revision) for each in folds}
+    # Keep the earlier exceptions above the new marks. The folds list those below. `r` is a
+    # revision.
     waiting = {r: slot for r, slot in before.waiting.items() if r > marks.get(slot % count, 0)}
     for each in folds:  # a checkpoint may be repeated, so its events may be completed by now
         listed = each.waiting.items()
         waiting |= {r: slot for r, slot in listed if not before.covers_slot(slot, r)}
         for number in range(each.partition, len(floors), count):
             floors[number] = max(floors[number], marks[each.partition])
+    # Drop the exceptions that the group has completed since.
     waiting = {r: slot for r, slot in waiting.items() if not own.covers_slot(slot, r)}
     if len(waiting) > LEFT_WAITING_MAX:
         return
@@ -173,7 +182,7 @@ def add_source(apply: Apply, group: Group, source: Group, *, is_pending: bool) -
 
 
 def detach(apply: Apply, group: Group) -> None:
-    """Make a group independent of its sources and its heirs."""
+    """Unlink a group from its sources, and from the groups that have it as a source."""
     apply.connection.execute(
         "DELETE FROM group_sources WHERE ? IN (group_id, source_id)", (group.id,)
     )
@@ -186,7 +195,11 @@ def record_start(apply: Apply, group: str, floor: int) -> None:
 
 
 def latecomers(connection: apsw.Connection, groups: Sequence[Group]) -> list[Group]:
-    """Return the groups that began after events which none of the others has completed."""
+    """Return the groups that began after events which none of the others has completed.
+
+    For example, one group has reached revision 100, and another began at 150. The floor of the
+    second does not mean that the events in between were handled.
+    """
     query = "SELECT floor FROM group_starts WHERE group_id = ?"
     starts = {each: connection.execute(query, (each.id,)).get or 0 for each in groups}
     reached = min(starts.values(), default=0)
@@ -223,9 +236,9 @@ def union(positions: Sequence[GroupPosition], partitions: int = 1) -> GroupPosit
 def rebuild(
     apply: Apply, group: Group, partitions: int, positions: Sequence[GroupPosition]
 ) -> None:
-    """Give a group new partitions, in which all is completed that one of `positions` covers.
+    """Replace a group's partitions. Each event that one of `positions` covers stays completed.
 
-    Neither it nor its pending sources may have members.
+    Neither the group nor its pending sources may have members.
     """
     connection = apply.connection
     merged = [group, *sources(connection, group, pending_only=True)]

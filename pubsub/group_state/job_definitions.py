@@ -1,8 +1,9 @@
 """The functions that the workers of a queue have registered (docs/adr/0079).
 
-Each name has the definition of the newest running worker that has it. So a deploy, a rollback and
-the removal of a function all follow from which workers run. While an owner has no worker, its last
-definitions stay.
+`add_worker` and `remove_worker` record what each running worker declares. `_elect` then chooses,
+for each function name, the declaration of the newest worker. So a deploy, a rollback and the
+removal of a function all follow from which workers run. If all workers of an owner stop, that
+owner's last definitions stay.
 
 A *definition* holds the default options of the jobs with one name or name pattern. Its *owner* is
 the principal whose worker registered it. Jobs may have been submitted before the definition
@@ -124,7 +125,7 @@ def add_worker(
     schedules: dict[str, dict[str, bytes] | None],
     limits: dict[str, int | None],
 ) -> None:
-    """Register a worker's functions. The maps are by name, in its order."""
+    """Register a worker's functions. The maps are by function name, in the worker's order."""
     functions = msgpack.packb(
         {name: [msgpack.packb(each), schedules[name]] for name, each in options.items()}
     )
@@ -202,7 +203,10 @@ def _declared(
 
 
 def _late_options(old: Definition | None, new: Definition) -> dict[str, Any]:
-    """Return the options of a definition that unfinished jobs may lack, and should get."""
+    """Return the options of a definition that unfinished jobs may lack, and should get.
+
+    These are the options that `new` adds to `old`, and those whose backfill is still running.
+    """
     skipped = {DERIVES_KEY, *UNIQUENESS}  # each submitter was told that its job is new
     if old is not None:
         skipped.update(msgpack.unpackb(old.options), TIMES)  # a deploy must not cancel a backlog

@@ -1,11 +1,14 @@
-"""The schedules that a queue's definitions declare (docs/adr/0091-periodic-jobs.md).
+"""Store the schedules of periodic jobs that workers declare (docs/adr/0091-periodic-jobs.md).
 
-A new or changed row is pending until the leader has computed its first run time, and has installed
-it as an ordinary schedule (hooks/schedules/periodic.py). Deleting the row deletes that schedule.
+A worker registers schedules with its job functions. Whenever a queue's workers change, `update`
+brings this table in line with them. A new or changed row is *pending* until the leader has computed
+its first run time, and has installed it as an ordinary schedule (hooks/schedules/periodic.py).
+Deleting the row deletes that schedule.
 
-A worker registers these schedules with its job functions. The *owner* of a row is that worker's
-principal, and its *program* identifies the worker's application across versions. A schedule ends
-when its owner's running workers no longer declare it, but not merely because all of them are down.
+The *owner* of a row is the worker's principal (its authenticated identity). Its *program*
+identifies the worker's application across versions. A schedule ends when its owner's running
+workers no longer declare it, or when its program stops serving the queue (`withdraw`). It does not
+end merely because all workers are down.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -71,13 +74,13 @@ def update(apply: Apply, group_id: int, by_job: Mapping[str, Declared], running:
 
 
 def retry_refused(connection: apsw.Connection, group_id: int) -> None:
-    """Have the leader try again, because a name may have become free."""
+    """Have the leader retry the schedules that it refused, because a name may be free now."""
     query = "UPDATE job_schedules SET is_pending = 1 WHERE group_id = ? AND problem NOT NULL"
     connection.execute(query, (group_id,))
 
 
 def prune(apply: Apply, group_id: int, owner: str | None = None) -> None:
-    """Delete the rows of one owner, or of all, unless it has a worker on the queue."""
+    """Delete the schedules whose owner has no worker on the queue, optionally only `owner`'s."""
     rows: Iterable[Any] = apply.connection.execute(
         "SELECT name FROM job_schedules WHERE group_id = ? AND owner = coalesce(?, owner)"
         f" AND {HAS_NO_WORKER} ORDER BY name",
@@ -105,7 +108,7 @@ def _delete_with_jobs(apply: Apply, group_id: int, name: str) -> None:
 
 
 def _unfinished_jobs(connection: apsw.Connection, group_id: int, name: str) -> Iterator[int]:
-    """Yield a schedule's last job, and its others near the front of the queue."""
+    """Yield a schedule's unfinished jobs: the last one, and any near the front of the queue."""
     query = "SELECT job, last_job_id FROM job_schedules WHERE group_id = ? AND name = ?"
     job, last_job_id = connection.execute(query, (group_id, name)).get
     for state in (SCHEDULED, READY, HELD, RUNNING):

@@ -7,6 +7,9 @@ ready jobs. The others are held, where no claim reads them, until `job.due` admi
 A *claim* is a worker's request for jobs. `job.due` is the operation that the leader proposes when a
 stored due time has come. A bucket stores no token count, only the time `full_us` at which it is
 full again. Taking a token moves that time forward by one interval.
+
+The queue calls `admit_or_hold` when a job becomes due, and `charge_or_hold` when a claim is about
+to start it. Only the second takes a token. `job.due` calls `admit_due`.
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ class _Bucket:
         )
 
     def hold(self, place: _Place) -> None:
-        """Hold a job. If it has an order key, it is first for that key, and stays so."""
+        """Make a job wait for a token. Later jobs with its order key stay behind it (`leads`)."""
         self.add_to_line(place, is_admitted=False)
         self._execute(
             "UPDATE jobs SET state = ?, held_by = ?, due_ms = NULL, leads = 1 WHERE id = ?",

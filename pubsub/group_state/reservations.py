@@ -115,7 +115,12 @@ def last_delay_ms(connection: apsw.Connection) -> int:
 
 
 def reserve(apply: Apply, conflict: Conflict) -> bool:
-    """Protect the next run of a transaction. Return False if no reservation can help it now."""
+    """Protect the next run of a transaction. Return False if no reservation can help it now.
+
+    The function's earlier reservations divide the spans (keys and ranges) into sets: `cooling`
+    spans are in their cooldown, `taken` spans belong to an older event, and `held` spans belong to
+    this event. The held spans show which stage of the escalation it has reached.
+    """
     now_ms, changed = apply.elapsed_ms, conflict.changed
     _forget_old(apply)
     rows = _load(apply, conflict)
@@ -187,6 +192,10 @@ def _store(
     *,
     conflicts: int,
 ) -> None:
+    """Reserve `spans`. `rows` are their earlier reservations.
+
+    A span whose last reservation ended without a commit gets a longer cooldown than before.
+    """
     execute, now_ms = apply.connection.execute, apply.elapsed_ms
     until_ms = now_ms + conflict.reserve_ms
     delay_until_ms = 0

@@ -7,6 +7,10 @@ pending.
 In the arguments, `floor` is the revision up to which the group has completed everything, `state` is
 the database with the log, and `parts` are the pieces of the index, each for a range of revisions.
 An *addressed* event, such as a redrive, is for one named group, whatever its pattern.
+
+`_find` splits the revisions after the floor into ranges, and searches each in the index or the log.
+It returns the first matching revisions, and an estimate of how many follow. `backlog` adds those
+up. `waiting_among` also leaves out the events that its caller no longer counts as waiting.
 """
 
 from __future__ import annotations
@@ -139,6 +143,7 @@ def _find_indexed(
     first: int,
     last: int,
 ) -> _Matches:
+    """Look up each matching topic in one index part, and extrapolate beyond the limit."""
     revisions: list[int] = []
     more, event_at = 0, EventLookup().event_at
     matches = compiled(pattern).matches
@@ -168,6 +173,7 @@ def _find_scanned(
     first: int,
     last: int,
 ) -> _Matches:
+    """Read a range from the log. Beyond the limit, count every revision as a match."""
     revisions: list[int] = []
     examined, size = 0, 0
     matches = cache(compiled(pattern).matches)

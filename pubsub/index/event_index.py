@@ -13,6 +13,9 @@ from either end and stops when its page is full.
 
 Hashes can collide, so readers must check the events themselves. A run is dropped only when its last
 event leaves the log. Until then, the index may return revisions that the log no longer has.
+
+A *stretch* is such a shared term with its range of revisions. A *fence* is the first posting of a
+block, by which a lookup finds that block. Variables called `number` usually hold a term's hash.
 """
 
 from array import array

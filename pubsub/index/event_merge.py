@@ -261,11 +261,11 @@ class _StretchReader:
         self.last = -1
 
     def fill(self) -> bool:
-        """See `_RunReader.fill`."""
+        """Set `last` to the end of the next block of postings. Return whether any are left."""
         self.last = min(self._next + event_index.BLOCK_POSTINGS - 1, self._end)
         return self._next <= self._end
 
     def take(self, bound: int) -> list[int]:
-        """See `_RunReader.take`."""
+        """Consume the postings of the current block up to `bound`."""
         begin, self._next = self._next, max(self._next, min(bound, self.last) + 1)
         return list(range(begin, self._next))

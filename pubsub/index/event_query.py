@@ -97,13 +97,16 @@ class IndexPart(Protocol):
     def revisions(
         self, term: IndexTerm, low: int, high: int, limit: int, *, descending: bool
     ) -> list[int]:
-        """See `RunSource.revisions`."""
+        """Return the revisions from `low` to `high` that may have the term, in order.
+
+        The result has at least `limit` items if that many exist.
+        """
 
     def among(self, term: IndexTerm, candidates: Sequence[int]) -> list[int]:
-        """See `RunSource.among`."""
+        """Return the candidates that may have the term. They must be in ascending order."""
 
     def estimate(self, term: IndexTerm, low: int, high: int) -> int:
-        """See `RunSource.estimate`."""
+        """Estimate cheaply how many revisions from `low` to `high` have the term."""
 
 
 class RecentSource:
@@ -396,6 +399,7 @@ def _between(state: apsw.Connection, low: int, high: int) -> list[Event]:
 
 
 def _read_chunk(state: apsw.Connection, ascending: Sequence[int]) -> tuple[list[Event], int]:
+    """Read nearby revisions together. Return their events, and how many were examined."""
     events: list[Event] = []
     scanned = begin = 0
     count = len(ascending)

@@ -103,6 +103,7 @@ def _fill_slice(apply: Apply, group_id: int, after_id: int, last_id: int) -> int
 
 
 def _fill(apply: Apply, queue: Queue, job: JobRow, defaults: dict[str, Any]) -> None:
+    """Give one job those of the defaults for which it has no option of its own."""
     if job.attempt or apply.jobs.has_begun(job.id):
         defaults = {name: defaults[name] for name in defaults if name not in _ONLY_BEFORE_START}
     own = _options_of(apply.connection, job)

@@ -2,6 +2,11 @@
 
 SQLite does all of the matching, so that a search in a thread does not hold the GIL while it scans.
 Only a long text is matched in Python, because SQLite's `instr` can take quadratic time.
+
+`condition_of` validates the filters, and joins their clauses from `_FILTERS`. The filter `search`
+looks in a job's id, name, keys, tenant, tags and errors. The filter `text` also looks in its
+payload, which SQL cuts out of the stored msgpack. For a *restricted* caller, who may not read every
+job's content, a match in a redacted field does not count.
 """
 
 import json
@@ -75,7 +80,7 @@ _FILTERS: Final = {  # the cheap ones first
     "unique_key": "unique_key = :unique_key",
     "tenant": "tenant = :tenant",
     "tag": "id IN (SELECT id FROM job_tags WHERE tag = :tag)",
-    # A run has no journal before its first step, but it has the name of other runs.
+    # Workflow runs are recognized by name, since a run has no journal before its first step.
     "runs": (
         ":runs = ((group_id, name) IN (SELECT j.group_id, j.name"
         " FROM workflow_runs AS r CROSS JOIN jobs AS j ON j.id = r.id))"

@@ -53,7 +53,10 @@ CREATE TABLE IF NOT EXISTS delayed_totals(
 INSERT OR IGNORE INTO delayed_totals VALUES(0, 1, 0, 0);
 """
 NAMED: Final = 2**63 - 1
-"""The `due_ms` of an event that is scheduled for an absolute time."""
+"""The `due_ms` of an event that is scheduled for an absolute time, which is in `delayed_times`.
+
+The request has named a time instead of a delay. This is unrelated to the names of timers.
+"""
 NAMED_SINCE: Final = 4
 """The entry version that introduced `NAMED`. Events from older entries use the steady clock."""
 

@@ -27,7 +27,7 @@ class Checker:
     def on_applied(self, entry: LogEntry) -> None:
         """Check that no value is applied twice, or after its writer got a definite error.
 
-        `Invariants.applies` checks that all nodes apply the same entries.
+        `Invariants.check_apply` checks that all nodes apply the same entries.
         """
         if entry.index not in self.log:
             self.log[entry.index] = (entry.term, entry.command)

@@ -40,8 +40,14 @@ def move_disks(world: Hosts, stage: FaultStage, random: Random) -> Script:
 
 
 def restore_old_copy(world: Hosts, stage: FaultStage, random: Random) -> Script:
-    """Let a bare majority continue, and replace one of its directories with an earlier copy. That
-    node then meets only the minority, which may include a deposed leader."""
+    """Let a node forget committed entries, and then meet only nodes that never had them.
+
+    1. Cut off a minority, and copy the directory of the `victim`, a node of the majority.
+    2. Let the victim and the other nodes of the majority (`witnesses`) commit more entries.
+    3. Restart the victim from the copy. Connect it only to the minority, which may include a
+       deposed leader.
+    4. Heal all links.
+    """
     names = random.sample(list(stage.names), len(stage.names))
     if random.random() < 0.5:
         names.sort(key=lambda name: not stage.is_leader(name))

@@ -6,6 +6,9 @@ or between two applied entries. Messages that it sent before the crash still go 
 Its *ports* are the network, the log and the state. A *step* is one iteration of the node's loop. A
 step runs at a single instant of the simulation, and adds the virtual time of its disk and apply
 work to `step_cost`. Its messages, and the next step, are delayed by that time.
+
+`wake` schedules the next `step`, which passes the `inbox` to the driver. Each port calls
+`crash_point`, which raises `Crashed` once a fault's countdown has run out.
 """
 
 from __future__ import annotations
@@ -272,6 +275,7 @@ class Process:
         self.world.after(self.step_cost, noticed)
 
     def finish_crash(self) -> None:
+        """If the process has died during a step, stop it fully and close its connections."""
         if self._dying:
             self._dying = False
             self.stop(power=self.loses_power)

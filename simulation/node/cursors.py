@@ -229,12 +229,14 @@ def _operations(entries: Iterable[LogEntry]) -> Iterator[tuple[str, list]]:  # t
 
 
 def _check_group(before: GroupColumns, after: GroupColumns, step: GroupChanges) -> None:
+    """Check a group's tokens, and that a request justifies each change of its partitions."""
     name = before.name
     tokens = [partition.token for partition in after.partitions.values() if partition.owner]
     if len(set(tokens)) != len(tokens) or max(tokens, default=0) > after.token:
         raise Violation(f"group {name} issued a token twice: {tokens}, last {after.token}")
     if after.token < before.token:
         raise Violation(f"the last token of group {name} went from {before.token} back")
+    # A deploy may rebuild the partitions of a group that has no owners.
     if name in step.defined and not any(each.owner for each in before.partitions.values()):
         return
     if list(after.partitions) != list(before.partitions):
@@ -244,6 +246,7 @@ def _check_group(before: GroupColumns, after: GroupColumns, step: GroupChanges) 
         _check_competing_group(before, after, step, moved=moved)
         return
     claims = [claim for claim in step.claims if claim.group == name]
+    # The counts may change only after a skip, or a checkpoint that was not fenced.
     honoured = skipped = any(group == name for group, _ in step.skips)
     for number, partition in after.partitions.items():
         mine = [claim for claim in claims if claim.partition == number]
@@ -279,7 +282,10 @@ def _check_competing_group(
 def _advances(
     step: GroupChanges, group: str, before: PartitionColumns, claims: list[Claim]
 ) -> list[Claim]:
-    """Return the advances that a partition's floor can have reached, as claims."""
+    """Return a claim for each `group.advance` that may have moved this partition's floor.
+
+    That operation moves the floors of idle groups without a checkpoint.
+    """
     floor, found = max([before.floor, *(claim.floor for claim in claims)]), []
     for to, reader in step.advances:
         if reader.group == group and reader.after <= floor < to:

@@ -4,6 +4,10 @@ Implements `cluster.core.net.network.Network` for each host on trio's clock, wit
 seed. A cut direction drops what is sent. As in TCP, the sender retransmits with exponential
 backoff, so the data arrives some time after the cut heals unless either end gives up first. A host
 that dies breaks its sessions immediately or, after a power loss, silently.
+
+`Links` holds the cuts and delays of a run. A connection is two `SimulatedSession`s. Sending appends
+`(arrival time, bytes)` to the other end's queue, and `receive` returns the first item once its time
+has come and the link is not cut.
 """
 
 from __future__ import annotations
@@ -148,6 +152,7 @@ class SimulatedSession:
         """Do nothing: every simulated session is monitored."""
 
     def is_silent(self) -> bool:
+        """Return whether production's probes would have found the peer unreachable by now."""
         now = trio.current_time()
         silent_since_s = self._silent_since()
         if silent_since_s < inf:
@@ -197,7 +202,7 @@ class SimulatedSession:
                 self._links.on_send(self.host, self._peer, data, arrival_s)
 
     async def drain(self) -> None:
-        """See `tremula.net.dialer.Session`; a cut is drained when it heals."""
+        """Wait until no cut holds back the data that this end has sent."""
         while self.buffered_bytes and not self.closed:  # noqa: ASYNC110 - on virtual time
             await trio.sleep(0.01)
         await trio.lowlevel.checkpoint()
@@ -261,6 +266,7 @@ class SimulatedSession:
         return min(*directions, self.other._died_at)
 
     def _due(self) -> float:
+        """Return when the next data can be received, or infinity if there is none or it is cut."""
         if self._dead or not self._incoming or self.inbound_link in self._links.cut:
             return inf
         return max(self._incoming[0][0], self._lost[1])

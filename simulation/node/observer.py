@@ -4,6 +4,11 @@ The observer wraps public hooks of a production node (`on_flush`, the transport'
 `truncate`) and reads attributes. It draws no random numbers and writes nothing, so it does not
 change the run. A violation is raised where it is found, which stops that node, and is also recorded
 for `raise_violation`.
+
+A machine calls `watch` for each node process that it starts. After each *tick* (one step of the
+node's Raft loop), `check` passes the node to `Invariants` for Raft's rules and to `CursorChecker`
+for those of consumer groups. It also compares the digest of the state with that of the other nodes.
+All applied entries and events are copied to the `archive`, which the workloads read.
 """
 
 from __future__ import annotations

@@ -115,6 +115,7 @@ class HandlerHost:
                     return
 
     def _install(self, hooks: LoadedHooks) -> None:
+        """Put the wrapped functions of this copy of the modules into the node's registry."""
         for handler_id, function in hooks.registry.functions.items():
             wrap = self._wrap_async if is_async(function) else self._wrap_sync
             self.registry.functions[handler_id] = wraps(function)(wrap(function))
@@ -138,6 +139,8 @@ class HandlerHost:
         return handler
 
     def _wrap_sync(self, function: Function) -> Function:
+        """Wrap a plain function. If it returns an awaitable, its attempt lasts until that ends."""
+
         async def finish(awaitable: Awaitable[object], attempt: ExitStack) -> object:
             is_sync_workflow = getattr(awaitable, "cr_code", None) is take_turns.__code__
             try:

@@ -6,6 +6,10 @@ scenario sees the run through `Cluster` (cluster.py).
 A *scenario* is the async function that a user's test passes to the `simulated_cluster` fixture.
 `outside` has the test's fakes of external systems, and a *program* is a client process that the
 scenario spawns.
+
+`play` starts the nodes, waits until the handlers own their partitions, and runs the scenario.
+Meanwhile `_poll` copies the log and looks for broken invariants. The first error from any source
+ends the run, and `play` raises it. The other public methods mostly serve `Cluster`.
 """
 
 from __future__ import annotations

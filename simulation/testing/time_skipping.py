@@ -8,6 +8,9 @@ The cluster's *steady clock* follows real time, and drives TTLs, delays and sche
 clock* runs only while a leader is running, and drives leases and redeliveries. The extra operation
 `SKIP` moves those deadlines in the replicated state, and `skipped_ms` moves the hook service's
 timers.
+
+`TimeSkipper.advance` repeats three steps: simulate until the cluster is idle, find the next timer,
+and jump to just before it.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ class TimeSkipper:
         return False
 
     def _is_busy(self) -> bool:
+        """Return whether a recovery, an election, a leased job or a handler is in progress."""
         if trio.current_time() < self._run.last_fault_s() + RECOVERY_S:
             return True
         if (leader := self._leader()) is None:

@@ -1,9 +1,17 @@
-"""Generate a program from a seed. A call blocks forever only where something will interrupt it.
+"""Generate a random workflow from a seed, to test that replays of a workflow are correct.
 
 A *program* is a tree of workflow statements (programs.py), which interpreter.py executes and
-model.py checks. A *call* is a step, a sleep, a wait, or the start of child runs. A wait receives
-from a named *channel*. Each program has one of four plots: it returns, it is cancelled, it fails
-and is retried, or its code is replaced by a deploy while it waits.
+model.py checks. Its leaves are *calls*: a step, a sleep, a wait, or the start of child runs. A wait
+receives messages from a *channel*, which names a signal or a key. A call blocks forever only where
+something will interrupt it, so every program ends.
+
+`_Generator.program` draws a body of calls, branches, timeouts and `Try` blocks. It then adds one of
+four scenarios:
+
+- `return`: the run completes.
+- `cancel`: the client cancels the run, which then cleans up.
+- `retry`: a step fails until the run is dead, and the client retries the run.
+- `deploy`: the code is replaced during a wait. Only the new code has the `Patched` steps.
 """
 
 from __future__ import annotations
@@ -48,7 +56,7 @@ class _Generator:
         self._restarts = 0
 
     def program(self) -> WorkflowProgram:
-        earlier: tuple[Block, ...] = ()
+        earlier: tuple[Block, ...] = ()  # the part before the run restarts itself, if any
         if self._chance(0.2):
             earlier = (self._block(MAIN, depth=1),)
             self._restarts += 1

@@ -153,6 +153,7 @@ class _Interpreter:
                         await self._block((step,))
 
     async def _observe(self, name: str, work: Awaitable[Any]) -> None:
+        """Await a statement, and record its value or its kinds of error."""
         self._case.reached.add(name)
         try:
             value = await work
@@ -162,6 +163,7 @@ class _Interpreter:
         self._outcomes.append(StatementOutcome(name, value, []))
 
     async def _try(self, statement: Try) -> None:
+        """Run the body, and then the cleanup if a step has failed or the run was cancelled."""
         try:
             await self._block(statement.body)
         except BaseException as error:
@@ -207,6 +209,7 @@ class _Interpreter:
             await _result(self._run.sleep(sleep.name, SHORT))
 
     async def _wait(self, wait: Wait) -> Any:
+        """Wait for a message. Adding the wait to `due_messages` asks the client to send one."""
         case = self._case
         if wait.sent == "on demand":
             case.due_messages[wait.name] = wait

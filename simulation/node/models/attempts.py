@@ -61,7 +61,7 @@ class AttemptsModel:
             raise Violation(f"job {run.job} ran twice for one delivery")
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if step.name == "job.cancel":
             self._cancelled.update(step.args[1])  # the job ids
         if step.code is not None or not step.args or step.args[0] not in self._groups:
@@ -85,6 +85,11 @@ class AttemptsModel:
     def _check_settlement(
         self, step: AppliedStep, job: int, token: int, verdict: str, argument: Any
     ) -> None:
+        """Check that a verdict matches how the function ended.
+
+        A stop can race with the function's end. So a worker may also release the job, or fail it if
+        it was overdue or cancelled. `check` detects a worker that always does so.
+        """
         run, (attempt, fetched_ms) = self._runs.get((job, token)), self._fetched[job, token]
         # A worker that freezes before the call may find that the job has already timed out.
         timeout_ms = TIMEOUT_MS_MIN if run is None else run.timeout_ms

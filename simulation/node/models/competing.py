@@ -46,7 +46,7 @@ class CompetingModel:
         self._is_paused = False
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         events = [event for event in step.events if event.topic == self._topic]
         self._pending |= {event.revision: Pending(event.key) for event in events}
         if step.code is not None or not step.name.startswith(("group.", "lease.")):

@@ -38,7 +38,7 @@ class DeduplicationModel:
         self._ids: dict[str, tuple[int, int]] = {}  # each id's window end, and its revision
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if step.code is not None:
             return
         match step.name, step.args:

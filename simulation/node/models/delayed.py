@@ -35,7 +35,7 @@ class DelayedModel:
         self._last_id = 0
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if step.code or step.name not in ("publish_later", "delayed.cancel", "delayed.publish"):
             return
         offset_ms = correction_at(connection).offset_ms

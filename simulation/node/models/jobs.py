@@ -58,7 +58,7 @@ class JobsModel:
         }  # fmt: skip
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if not (step.nested or step.name.startswith(("job.", "queue.", "group.", "lease."))):
             return
         self._changed, self._events = {}, []

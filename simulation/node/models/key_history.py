@@ -42,7 +42,7 @@ class HistoryModel:
         self._rows: dict[bytes, Row] = {}
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if step.name == "etcd.compact" and step.code is None:
             self.floor = step.args[0]
         bounds = history.bounds(connection)

@@ -65,7 +65,7 @@ class LeaseModel:
         return lease_id in self._leases and self._leases[lease_id].deadline_ms > self._now_ms
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         self._now_ms = step.elapsed_ms
         for lease_id in self._leases:
             if not self.is_alive(lease_id):

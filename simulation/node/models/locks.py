@@ -50,7 +50,7 @@ class LockModel:
         self._holders: dict[str, list[ModelContender]] = {name: [] for name in limits}
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         self._check_result(step)
         for event in step.events:
             if event.topic in (ACQUIRED, RELEASED, LOST) and event.key in self._limits:

@@ -32,7 +32,7 @@ class QuotaModel:
         self._message_ids: set[str] = set()
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Follow one committed operation, and raise Violation if it contradicts the model."""
         if step.wall_ms // DAY_MS != self._day:
             self._day, self._least, self._most = step.wall_ms // DAY_MS, 0, 0
         if step.name in ("access.create", "access.change") and step.args[0] == NAME:

@@ -6,6 +6,11 @@ Violation if the product differs from the model.
 A *slot* is a time at which a schedule should fire, and it is *due* after its jitter. A *firing*
 applies the schedule's effects for one slot, as one *unit* of nested steps with the correlation id
 `NAME@SLOT`. The option `missed` decides which overdue slots still fire: all, the latest or none.
+
+The model predicts the result of each command, such as a pause. It cannot predict how far a
+`schedule.fire` advances, because the log does not show when the leader planned it. So `_fire_all`
+reads the next slot from the product's row, checks that `missed` allows the slots that fired before
+it, and adopts it. After each step, all rows must match the model.
 """
 
 from __future__ import annotations
@@ -112,7 +117,7 @@ class SchedulesModel:
         self._owners: dict[int, str] = {}  # the schedule that submitted each job
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
-        """See `Model`."""
+        """Update the model with one operation, and compare the stored schedules with it."""
         ended = [e for e in step.events if e.topic in ("hooks.job.completed", "hooks.job.dead")]
         for event in ended:
             if schedule := self._schedules.get(self._owners.get(event.data[1], "")):
@@ -272,6 +277,7 @@ def _check_policy(
     passed = list(islice(pending, PASSED_MAX + 1))
     if not passed or passed[-1] > wall_ms:
         raise Violation(f"schedule {name} went from slot {schedule.next_ms} to {next_ms}")
+    # A large backlog may be skipped without a firing: in several steps, or after a clock jump.
     may_continue = missed != "all" and next_ms is not None and next_ms <= wall_ms
     is_clock_jump = wall_ms - passed[0] > OUTAGE_MS_MAX
     if len(passed) >= MISSED_MAX and not fired and (may_continue or is_clock_jump):
@@ -320,7 +326,7 @@ def _check_skipped(
 def _set_next(
     schedule: ModelSchedule, slot_ms: int | None, due_ms: int | None, wall_ms: int
 ) -> None:
-    """Check the next slot that a node computed, and its jitter."""
+    """Adopt the next slot that a node has computed, and check that slot and its jitter."""
     if slot_ms != schedule.next_ms:
         schedule.next_since_ms = wall_ms
     schedule.next_ms, schedule.due_ms = slot_ms, due_ms or 0

@@ -61,6 +61,7 @@ class Observed:
         return int(changes[-1][0] if changes else revision) + 1
 
     def expected(self, model: HistoryModel, first: int, last: int) -> list[ModelChange]:
+        """Return the changes from revision `first` to `last` that this watch must receive."""
         return [
             each if "prev_kv" in self.options else each._replace(prev=None)
             for each in model.changes
@@ -105,6 +106,7 @@ class Etcd(ClientsWorkload):
             self._check_watch(watch)
 
     def _check_watch(self, watch: Observed) -> None:
+        """Check that each response has exactly the new changes, in whole transactions."""
         name, first = f"the watch of {watch.key!r} from {watch.start}", watch.start
         delivered: set[int] = set()
         for revision, changes in watch.responses:
@@ -172,7 +174,7 @@ class EtcdWriter(LoopingClient[Etcd]):
 
 
 class Watcher(LoopingClient[Etcd]):
-    """One stream of watches. It implements `Listener`."""
+    """One stream of watches, which calls the `on_` methods with what it receives."""
 
     def __init__(self, world: Environment, number: int, random: Random, workload: Etcd) -> None:
         super().__init__(world, number, random, workload)

@@ -92,7 +92,7 @@ class Forwards(ClientsWorkload):
         return EPOCH_MS + self.world.options.clocks_off_ms + int(trio.current_time() * 1000)
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        """See `Workload`."""
+        """Configure the three handlers on a node, and connect them to the fake cluster."""
 
         async def connect(settings: object) -> Any:
             return RemoteClient(self.remote)
@@ -129,7 +129,7 @@ class Forwards(ClientsWorkload):
         self.remote.is_reliable = True
 
     def is_done(self) -> bool:
-        """See `Workload`."""
+        """Return whether all events are forwarded, and the keys without a TTL are mirrored."""
         node, log = self.world.any_node(), self.world.archive.events
         if node is None or not super().is_done():
             return False
@@ -148,7 +148,7 @@ class Forwards(ClientsWorkload):
         )
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Check that each remote transaction is a page of a copy, or has exactly the due events."""
         node = self.world.final_node()
         cluster_id = str(node.cluster_id)
         is_first_copy = False
@@ -157,6 +157,7 @@ class Forwards(ClientsWorkload):
             if commit.before == b"closed\n":
                 raise Violation(f"{handler} wrote to a cluster that has closed the forward")
             first, last = _revision(commit.before), _revision(commit.after)
+            # A page of a copy creates the position, or leaves its revision unchanged.
             if handler == KEYS and (commit.before is None or first == last):
                 self._check_copy(commit)
                 is_first_copy = is_first_copy or commit.before is None
@@ -190,6 +191,7 @@ class Forwards(ClientsWorkload):
         key, arguments = str(event.key), effect.arguments
         if arguments[0] != key or commit.cause.split() != [PATH, *_path(event), cluster_id]:
             return False
+        # For a replay, or a value that is not in the log, a newer value may be sent.
         if is_replayed or (event.topic == WRITES and event.value is None):
             newer = _values_since(self.world.archive.events, event, commit)
             return effect.name == "delete" or newer is None or arguments[1] in newer
@@ -316,6 +318,7 @@ class Exporter(LoopingClient[Forwards]):
         return put(key, b"%d" % self._count, ttl_ms=ttl_ms)
 
     def _draw(self, cause: str | None) -> Effect:
+        """Draw a write or an event. `cause` makes it look forwarded from other clusters."""
         random, chance = self.random, self.random.random()
         if cause is not None and cause.endswith("elsewhere"):
             return self._put(REMOTE_ORIGIN_KEY)

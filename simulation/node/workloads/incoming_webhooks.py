@@ -7,6 +7,10 @@ production receiver handles them; only the HTTP server around it is missing.
 A *sender* is a service such as GitHub or Slack, and a *delivery* is one of its events. However
 often a delivery arrives, it must be published at most once, and get the same reply. Time is divided
 into *turns* of `EVERY_S`, each with one delivery.
+
+In each turn, a `Gateway` first sends a forged request, which must get 401. It then sends the
+genuine one, and checks the response against the log. A hook replies to most of the deliveries that
+want a reply. The cluster is *healthy* once the faults are over and all nodes follow one leader.
 """
 
 from __future__ import annotations
@@ -132,6 +136,7 @@ class IncomingWebhooks(ClientsWorkload):
             if deliveries and random.random() < REPEAT_SHARE:
                 self._sent = random.choice((random.randrange(len(deliveries)), len(deliveries) - 1))
             elif deliveries and deliveries[-1].number == self._sent - 1 and random.random() < 0.3:
+                # The same number on the sender's other path must count as a new delivery.
                 previous = deliveries[-1]
                 deliveries.append(
                     SentDelivery(previous.number, previous.kind, not previous.wants_reply)
@@ -151,7 +156,7 @@ class IncomingWebhooks(ClientsWorkload):
         ]
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Check that each delivery has at most one event, with the right content and reply."""
         for delivery in self.deliveries:
             found, name = self.published(delivery), f"delivery {delivery.number}"
             if len(found) > 1:

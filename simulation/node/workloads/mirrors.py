@@ -87,7 +87,7 @@ class Mirrors(ClientsWorkload):
         return Succeeded((effects.publish(DONE, handled, key=delivery.order_key),))
 
     def is_done(self) -> bool:
-        """See `Workload`."""
+        """Return whether the hook has finished its pass, and the last change of every key."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
@@ -102,7 +102,7 @@ class Mirrors(ClientsWorkload):
         )
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Rebuild the keys from the hook's effects, and compare them with the store."""
         stored: dict[str, bytes | None] = dict.fromkeys(KEYS)
         mirrored, revisions = dict(stored), dict.fromkeys(KEYS, 0)
         for event in events:

@@ -82,6 +82,8 @@ class Policies(ClientsWorkload):
             registry.add(hook(TOPIC, name=name, **options)(self._handler(machine, name)))
 
     def _handler(self, machine: Machine, name: str) -> Callable[..., Any]:
+        """Return a handler that records its calls, and publishes each revision that it handles."""
+
         async def handle(context: HookContext) -> list[effects.Effect]:
             assert machine.node is not None, "it runs this handler"
             now_s, calls = self.world.time_s(), self._calls[name]
@@ -141,7 +143,7 @@ class Policies(ClientsWorkload):
         )
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Check each handler's calls against its policy, and then the timing of the probe."""
         for name in POLICIES:
             self.check_of(name).run()
         probe = ProbeCheck(self._calls, self.probe, self.world.archive.seen_s)

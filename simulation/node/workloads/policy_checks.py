@@ -7,6 +7,9 @@ publishes its events' revisions as effects. *Shaping* is debouncing, throttling,
 limits. An event is *coalesced* if a newer one with its key replaces it. The *archive* has all
 events, and `seen_s[revision - 1]` is when a node first applied one. A fencing token stands for one
 node's ownership of a partition.
+
+`HandlerCheck.run` first checks each call by itself, then the sequence of calls for each key, and
+finally that the log has the right outcome for every event.
 """
 
 from __future__ import annotations
@@ -156,6 +159,7 @@ class HandlerCheck:
         self._require(has_failed, call, f"did not wait for {other}")
 
     def _is_last(self, call: ObservedAttempt) -> bool:
+        """Return whether the policy allows no retry if this attempt fails."""
         is_last = call.outcome == "gave up" or call.context.attempt > self._policy["retry_count"]
         return is_last and self._policy.get("on_failure") != "block"
 
@@ -192,6 +196,7 @@ class HandlerCheck:
             self._require(is_within, calls[last], "exceeds the rate of the cluster")
 
     def _effects(self, handler: str, up_to: int | None = None) -> list[int]:
+        """Return the revisions that a handler has handled, according to the log up to `up_to`."""
         events = self._archive.events[:up_to]
         return [int(event.payload) for event in events if event.topic == f"{DONE}{handler}"]
 

@@ -108,7 +108,7 @@ class Programs(ClientsWorkload):
         return handle
 
     def is_done(self) -> bool:
-        """See `Workload`."""
+        """Return whether no timer is pending, and the handlers have completed every program."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
@@ -122,7 +122,7 @@ class Programs(ClientsWorkload):
         )
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Check the serial order of all commits, and that each program has exactly one outcome."""
         if self._misrouted:
             raise Violation(f"events went to the wrong function: {self._misrouted}")
         log = [decoded.Event._make(_carried(event)) for event in events]

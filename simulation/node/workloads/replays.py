@@ -7,6 +7,10 @@ event, and sees that it is a repetition. The other group never receives it.
 A *replay* delivers a range of past events to one group again, and a *redrive* does so for dead
 letters. A record's data starts with the group and the original revision. In the record of a
 redrive, item 4 counts how often that event has been redriven.
+
+`ReplayOperator` sends the requests. Each `ReplayedGroup` (a `taker`) checks its deliveries as they
+arrive. At the end, `Replays.check` compares the requests with the cluster's list of replays, and
+that list with the records in the log.
 """
 
 from __future__ import annotations
@@ -200,6 +204,7 @@ class Replays(Workload):
             raise Violation(f"not replayed once each: {differences[:10]}")
 
     def _check_requested(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Check that each acknowledged replay has a row, and that each row has a request."""
         by_id = {row["id"]: row for row in rows}
         unknown = []
         for replay in self.replays:

@@ -6,6 +6,10 @@ each reply in the committed entries, whose clocks decide which reply was the fir
 Each reply has a unique payload, `<reply N>`, by which it is found in the entries' bytes. Deadlines
 are on the *steady clock*, the cluster's clock that never jumps. The cluster is *healthy* once the
 faults are over and all nodes follow one leader.
+
+A `Requester` publishes requests and waits for their replies, which `Responder`s and the handler
+send. All of them note what they saw in the request's `RequestRecord` (a `question`). At the end,
+`check` finds each request's winning reply, and verifies that only it was accepted and returned.
 """
 
 from __future__ import annotations
@@ -140,7 +144,7 @@ class Requests(ClientsWorkload):
         super().stop()
 
     def is_done(self) -> bool:
-        """See `Workload`."""
+        """Return whether the requesters have finished, and all responders saw every request."""
         node = self.world.any_node()
         if node is None or not super().is_done() or self.late_fetches:
             return False
@@ -159,7 +163,7 @@ class Requests(ClientsWorkload):
         return reply
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Find each request's first timely reply in the log, and compare the records with it."""
         entries = without_outdated_verdicts(self.world, committed_entries(self.world))
         positions: defaultdict[bytes, list[LogPosition]] = defaultdict(list)
         for index, entry in entries.items():

@@ -6,6 +6,10 @@ a slow clock would define them. That covers cron, time zones and long outages.
 
 A *slot* is a time at which a schedule should fire. A *backfill* runs a schedule by hand for a range
 of past slots.
+
+In each round, a client sends a random command for one of its own schedules, and acts as a worker
+for their jobs. It checks only the responses, such as the stored options and the next slots.
+Operations that no client may send, such as premature firings, are proposed inside the leader.
 """
 
 from __future__ import annotations
@@ -164,11 +168,13 @@ class SchedulesClient(RoundsClient[Schedules]):
             if name not in self._firings and "every_ms" in when and "jitter_ms" not in when:
                 skipped = 0 if definition.get("missed") == "all" else self.random.randrange(2)
                 *passed, next_ms = islice(slots(when, node.machine.wall_ms), skipped + 2)
+                # This is one item of `schedule.fire`, for a slot that is still in the future.
                 self._firings[name] = [name, passed[0], passed[-1], skipped, next_ms, next_ms, None]
         with trio.move_on_after(0.5):
             await node.client.propose("schedule.fire", [list(self._firings.values())])
 
     async def _add(self, client: Client, name: str) -> None:
+        """Add or replace a schedule with random options, and check what the cluster has stored."""
         random, before_ms = self.random, self._earliest_now_ms()
         self._firings.pop(name, None)
         when = {"every_ms": random.choice((1_000, 1_000, 1_500, 4_000))}

@@ -7,6 +7,11 @@ A *veto rule* can refuse a write before it commits. Clients of the workload (vet
 change `SET_RULES`, while `FILE_RULES` are in the nodes' configuration files. A *flaw* is a word in
 the value that a particular rule rejects, and several rules reject `many`. A *line* is a sequence of
 writes that apply together, such as one branch of a transaction.
+
+Each `ModelVetoRule` pairs a real configuration with a Python function that predicts its verdict.
+`VetoInputs.after` follows the log event by event, and `objections` predicts which rules refuse a
+request at that point. The `@hook` and `@job` functions run on the nodes, as the code of rules or as
+writers that the rules must exempt.
 """
 
 from __future__ import annotations

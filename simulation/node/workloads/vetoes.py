@@ -8,6 +8,10 @@ The invariants follow docs/reference/veto-rules.md, with the model in veto_model
 
 A *veto rule* can refuse a write, and an *override* bypasses the rules. Each write has a unique id,
 and may name a *flaw* that some rule rejects. A *position* is a revision of the log.
+
+Each `VetoClient` records its writes as `WriteRequest`s, with the positions at which it sent them
+and got the response. At the end, `Vetoes.check` computes the state of the rules at every position,
+and checks each request against the states in its interval.
 """
 
 from __future__ import annotations
@@ -149,6 +153,10 @@ class Vetoes(ClientsWorkload):
                 raise Violation(f"refused effects left no dead letter: {request}")
 
     def _check_reports(self, events: Sequence[Event], connection: apsw.Connection) -> None:
+        """Check each rule's counters and events against the refusals that the clients saw.
+
+        Requests with an unknown outcome may have been counted, so a counter has two bounds.
+        """
         listed = {each.rule.name: each for each in listing(connection)}
         reports = [event for event in events if event.topic == "hooks.veto.refused"]
         repeated = Counter((event.data[0], event.log_index) for event in reports)
@@ -413,6 +421,7 @@ class VetoClient(LoopingClient[Vetoes]):
                 nursery.start_soon(self._send_single, client, write, "series")
 
     async def _rare(self, client: Client) -> None:
+        """Send one of the less common kinds of request, or trigger the handler that writes."""
         way = self.random.choice(
             ("override", "later", "schedule", "respond", "respond", "member", "odd key", "handler")
         )

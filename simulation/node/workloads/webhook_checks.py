@@ -9,6 +9,9 @@ that webhook's model (webhook_model.py).
   *hold* is such a pause after the receiver has reported overload.
 - A *tick* is 0.1 s in which the sending node was running.
 - Requests with the same fencing token come from one owner of a partition.
+
+`check_requests` covers content, ids, order and retries. The other public functions each check one
+feature, such as the breaker or the delivery history. A broken guarantee raises Violation.
 """
 
 from __future__ import annotations
@@ -56,6 +59,10 @@ def check_requests(receiver: Receiver, cluster_id: str) -> None:
 
 
 def _check_content(receiver: Receiver, request: ReceivedRequest, cluster_id: str) -> None:
+    """Check that one of the webhook's definitions explains the URL, signature and body.
+
+    The sending node may lag, so every definition within the request's `revision_range` counts.
+    """
     webhook = receiver.webhook
     states = webhook.states_between(*request.revision_range)
     versions = [webhook.versions[each.version] for each in states if each.version is not None]

@@ -145,6 +145,7 @@ class Owner(LoopingClient[SharedState]):
             self._name += "x"  # the request may still take effect
 
     async def _try_to_create(self, client: Client) -> bool:
+        """Request a webhook with random settings, and return whether it was created."""
         random, host = self.random, f"receiver-{len(self.workload.network.receivers)}.example"
         settings = {**RETRIES, **random.choice(FORMS), **self._draw_credentials()}
         settings |= random.choice(({"partitions": 2}, {"partitions": 4}, {"order_by": "handler"}))
@@ -231,6 +232,7 @@ class Owner(LoopingClient[SharedState]):
         return webhook.versions[-1] if is_known else None
 
     async def _change(self, what: str, version: Version, request: Awaitable[Any]) -> RequestResult:
+        """Add a definition to the model and request it. Remove it again if the request fails."""
         self.webhook.versions.append(version)
         response = await self.call(what, request)
         if response.outcome is Outcome.INFO:
@@ -409,6 +411,7 @@ class Owner(LoopingClient[SharedState]):
                 raise Violation(f"resend {self._name} {revision} left the dead letter in place")
 
     async def _recover(self, client: Client) -> None:
+        """Resend the dead letters since a random time, and check that exactly those are resent."""
         dead_letters, before, is_certain = self._dead_letters(), self._revision, self._is_certain
         since_ms = self.random.choice([0, *(event.wall_ms for event in dead_letters.values())])
         response = await self.call("recover", client.webhooks.recover(self._name, since_ms))
@@ -447,6 +450,7 @@ class Owner(LoopingClient[SharedState]):
             await trio.sleep(0.4)
 
     async def _find_unfinished(self, client: Client) -> str | None:
+        """Describe what has yet to be delivered or recorded, or return None if nothing has."""
         webhook = self.webhook
         if not webhook.state.is_enabled:
             await self._enable(client)
@@ -468,6 +472,10 @@ class Owner(LoopingClient[SharedState]):
             return f"its history cannot be read: {error.code}"
 
     def _find_wrong_restart(self) -> str | None:
+        """After an enable with a start, check that sending has resumed exactly there.
+
+        Raise Violation if an earlier event was sent. Describe the events that are still unsent.
+        """
         if self._restart is None:
             return None
         (start, enabled), sent = self._restart, set[int]()
@@ -480,6 +488,7 @@ class Owner(LoopingClient[SharedState]):
         return f"events {unsent[:10]} were not sent after the start {start}" if unsent else None
 
     async def _find_missing_history(self, client: Client) -> str | None:
+        """Compare the delivery history with the real requests, and describe what it still lacks."""
         before, rows = self._revision, list[dict[str, Any]]()
         while page := await client.webhooks.deliveries(
             self._name, rows[-1]["number"] if rows else None, 40
