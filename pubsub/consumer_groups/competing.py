@@ -203,8 +203,7 @@ class _Fetch:
             return
         skipped = tables.skipped_revisions(connection, group.id)
         summaries = self._apply.summaries
-        # The events left to scan, and the bytes read.
-        scanned, scanned_bytes = FETCH_SCAN_EVENTS_MAX, 0
+        left_to_scan, scanned_bytes = FETCH_SCAN_EVENTS_MAX, 0
         rows = connection.execute(BATCHES, (group.cursor + 1,))
         for first_revision, count, size_bytes, blob in rows:
             scanned_bytes += size_bytes
@@ -212,11 +211,11 @@ class _Fetch:
                 break
             batch = summaries.of_batch(connection, first_revision, size_bytes, blob)
             start = max(0, group.cursor + 1 - first_revision)
-            stop = min(count, start + scanned)
+            stop = min(count, start + left_to_scan)
             if not self._scan_batch(batch, first_revision, start, stop, skipped):
                 break
-            scanned -= stop - start
-            if not scanned:
+            left_to_scan -= stop - start
+            if not left_to_scan:
                 break
         if skipped and group.cursor >= min(skipped):
             tables.forget_skipped(connection, group.id, group.cursor)

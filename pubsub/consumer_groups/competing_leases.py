@@ -90,8 +90,10 @@ def take(apply: Apply, group: CompetingGroup, revision: int) -> PendingEvent | N
     if row is not None:
         *event, due_ms = row
         group.take_waiting([revision])
-        group.waiting -= due_ms is not None
-        group.dying -= due_ms is None
+        if due_ms is None:
+            group.dying -= 1
+        else:
+            group.waiting -= 1
         return PendingEvent(*event)
     rows: list[Any] = execute(
         "SELECT id, events FROM competing_leases WHERE group_id = ? AND first_revision <= ?",

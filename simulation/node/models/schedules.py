@@ -285,16 +285,23 @@ def _check_policy(
     if missed != "all" and next_ms is not None and next_ms + jitter_ms <= schedule.next_since_ms:
         raise Violation(f"schedule {name} with {missed=} catches up slot by slot")
     # `allowed` gets each list of slots that this firing may have fired.
+    allowed: list[list[int]] = []
     if missed == "all":
         new = [slot_ms for slot_ms in passed if slot_ms > schedule.last_ms]
-        allowed = [new[: max(len(fired), not schedule.is_used_up)] if next_ms is None else new]
+        if next_ms is None:  # this firing ended the schedule, perhaps before the last of the slots
+            fired_min = 0 if schedule.is_used_up else 1
+            new = new[: max(len(fired), fired_min)]
+        allowed.append(new)
     else:
         # if this firing ended the schedule, the tables do not show which slot was the latest
         latest = _last_slot(schedule, fired[0] + 1 if next_ms is None and fired else end_ms)
         is_fresh = latest > schedule.last_ms and not schedule.is_used_up
         is_late = missed == "none" and schedule.next_since_ms - latest - jitter_ms > LATE_MS
         may_be_late = missed == "none" and wall_ms - latest > LATE_MS
-        allowed = [[latest]] * (is_fresh and not is_late) + [[]] * (may_be_late or not is_fresh)
+        if is_fresh and not is_late:
+            allowed.append([latest])
+        if may_be_late or not is_fresh:
+            allowed.append([])
     if fired not in allowed:
         raise Violation(f"schedule {name} with {missed=} fired {fired} of the slots {passed[-5:]}")
     return passed

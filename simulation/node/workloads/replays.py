@@ -8,7 +8,7 @@ A *replay* delivers a range of past events to one group again, and a *redrive* d
 letters. A record's data starts with the group and the original revision. In the record of a
 redrive, item 4 counts how often that event has been redriven.
 
-`ReplayOperator` sends the requests. Each `ReplayedGroup` (a `taker`) checks its deliveries as they
+`ReplayOperator` sends the requests. Each `ReplayedGroup` checks its deliveries as they
 arrive. At the end, `Replays.check` compares the requests with the cluster's list of replays, and
 that list with the records in the log.
 """
@@ -163,8 +163,8 @@ class Replays(Workload):
         self.tasks += [operator.run for operator in self.operators]
 
     def stop(self) -> None:
-        for taker in self.replayed_groups:
-            taker.stop()
+        for target in self.replayed_groups:
+            target.stop()
         for operator in self.operators:
             operator.stopping = True
 
@@ -173,13 +173,13 @@ class Replays(Workload):
         return (
             all(operator.stopped for operator in self.operators)
             and all(row["state"] != replays.RUNNING for row in self._rows())
-            and all(taker.is_done() for taker in self.replayed_groups)
+            and all(target.is_done() for target in self.replayed_groups)
         )
 
     def check(self, events: Sequence[Event]) -> None:
         """Check each group, and that exactly the requested events were replayed."""
-        for taker in self.replayed_groups:
-            taker.check(events)
+        for target in self.replayed_groups:
+            target.check(events)
         rows = self._rows()
         self._check_requested(rows)
         wanted = Counter[tuple[str, int]]()
@@ -225,7 +225,7 @@ class Replays(Workload):
     @property
     def _groups(self) -> list[str]:
         """Return the groups of this workload; other workloads replay events too."""
-        return [taker.group for taker in self.replayed_groups]
+        return [target.group for target in self.replayed_groups]
 
     def _rows(self) -> list[dict[str, Any]]:
         node = self.world.any_node()
@@ -240,19 +240,19 @@ class ReplayOperator(LoopingClient[Replays]):
 
     async def operate(self, client: Client) -> None:
         await trio.sleep(self.random.random() * PAUSE_S)
-        taker = self.random.choice(self.workload.replayed_groups)
-        if not taker.is_defined:
+        target = self.random.choice(self.workload.replayed_groups)
+        if not target.is_defined:
             return
         chance = self.random.random()
         started = [replay for replay in self.workload.replays if replay.id]
         if chance < 0.4 and len(self.workload.replays) < REPLAYS_MAX:
-            await self._replay(client, taker)
+            await self._replay(client, target)
         elif chance < 0.5 and started:
             await self._cancel(client, started[-1])
         else:
-            await self._redrive(client, taker)
+            await self._redrive(client, target)
 
-    async def _replay(self, client: Client, taker: ReplayedGroup) -> None:
+    async def _replay(self, client: Client, target: ReplayedGroup) -> None:
         random, newest = self.random, len(self.world.archive.events)
         first = random.randint(max(newest - BEFORE_MAX, 1), newest)
         last = min(first + random.randint(0, RANGE_MAX), newest)
@@ -260,7 +260,7 @@ class ReplayOperator(LoopingClient[Replays]):
             "key": random.choice([None, None, random.choice(consumers.KEYS)]),
             "rate_per_s": random.choice(RATES),
         }
-        replay = RequestedReplay(taker.group, first, random.choice([None, last, last]), options)
+        replay = RequestedReplay(target.group, first, random.choice([None, last, last]), options)
         self.workload.replays.append(replay)
         args = [replay.group, replay.from_revision, replay.to_revision, options]
         request = client.request("replay.start", args, timeout_ms=self.timeout_ms())
@@ -277,12 +277,12 @@ class ReplayOperator(LoopingClient[Replays]):
                 raise Violation(f"{replay} was cancelled twice")
             replay.was_cancelled = True
 
-    async def _redrive(self, client: Client, taker: ReplayedGroup) -> None:
-        group = client.group(taker.group)
+    async def _redrive(self, client: Client, target: ReplayedGroup) -> None:
+        group = client.group(target.group)
         found = await self.call("letters", group.dead_letters(timeout_ms=self.timeout_ms()))
         letters = [letter["revision"] for letter in found.result or []]
         if letters:
             chosen = self.random.sample(letters, self.random.randint(1, len(letters)))
             request = group.redrive(chosen, timeout_ms=self.timeout_ms())
-            response = await self.call(f"redrive {taker.group} {chosen}", request)
-            taker.record_redrive(response.result or [])
+            response = await self.call(f"redrive {target.group} {chosen}", request)
+            target.record_redrive(response.result or [])

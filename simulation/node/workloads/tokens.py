@@ -52,7 +52,7 @@ class Tokens(ClientsWorkload):
         self.next_revocation = trio.Event()
         self.misuses: list[str] = []
         self.writes = 0  # made with tokens
-        self._revoked: dict[str, int] = {}  # token id -> first index seen as revoked
+        self._revoked_at: dict[str, int] = {}  # token id -> first index seen as revoked
         self._stale: dict[Caller, float] = {}  # when each was first seen with an invalid token
         first = NUMBER_FROM + OPERATORS
         holders = self.create(TokenHolder, range(first, first + HOLDERS))
@@ -87,8 +87,8 @@ class Tokens(ClientsWorkload):
         index = node.machine.applied_index
         for token_id, holder in snapshot.tokens.items():
             if holder.row.is_revoked:
-                self._revoked[token_id] = min(index, self._revoked.get(token_id, index))
-            if self._revoked.get(token_id, index + 1) <= index and holder.row.over_ms is None:
+                self._revoked_at[token_id] = min(index, self._revoked_at.get(token_id, index))
+            if self._revoked_at.get(token_id, index + 1) <= index and holder.row.over_ms is None:
                 raise Violation(f"{machine.name}: the revoked token of {holder.row.name} is valid")
         for connection in [] if node.server is None else list(node.server.connections):
             self._check_connection(connection, snapshot)
