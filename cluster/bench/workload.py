@@ -1,4 +1,11 @@
-"""The benchmark workloads and the requests that they generate."""
+"""The benchmark workloads and the requests that they generate.
+
+A `BenchPlan` describes one measurement of `cluster bench`, and a *suite* is a list of plans.
+`Requests` generates a plan's requests as `(name, arguments)`, in the form of the wire protocol:
+
+- `put [key, value, ttl_ms, expected_revision]`
+- `publish [topic, key, payload, content_type, headers]`
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,6 +6,10 @@ those events, and redaction.py checks each event that a group delivers.
 
 Each function returns *needs*, the permissions that a request requires. A need that comes from the
 state is `concealed`, so that a denial does not reveal its topic or key.
+
+For example, a member of the group `mail` with the pattern `orders.>` needs `groups.use:mail` and
+`topics.read:orders.>`. To discard a dead letter of the topic `billing.paid`, a caller must be
+allowed to read that topic too. permissions.py selects the functions for each request.
 """
 
 from __future__ import annotations

@@ -52,7 +52,11 @@ def needs_of(row: Request, args: list[Any], connection: apsw.Connection) -> list
 def needs_as_owner(
     row: Request, args: list[Any], grants: Iterable[Grant], connection: apsw.Connection
 ) -> list[Need] | None:
-    """Return the needs of a request about what the caller owns. Raises like `needs_of`."""
+    """Return the alternative needs of a request about the caller's own webhook or handler.
+
+    They are tried if the caller lacks those of `needs_of`. Return None if there is no such
+    alternative. Raises Malformed if the arguments have the wrong shape.
+    """
     try:
         for rule in filter(None, (row.for_owner, row.for_deployer)):
             needs = feature_rules().owner_rules[rule](

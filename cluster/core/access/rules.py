@@ -37,11 +37,15 @@ class Redacting(NamedTuple):
     connection: apsw.Connection
 
     def allows(self, needs: Needs) -> bool:
+        """Return whether the caller's grants cover all of these needs."""
         return first_missing(self.grants, needs) is None
 
 
 class Quote(NamedTuple):
-    """The data that events of one type quote from elsewhere."""
+    """The protected data that system events of one type contain, such as a key or an error.
+
+    A reader whose grants do not cover `rule` gets the event with the `hidden` fields blanked.
+    """
 
     layout: str  # the names of the first items of the event's data, separated by spaces
     hidden: str  # those of them that are redacted
@@ -56,18 +60,25 @@ class Quote(NamedTuple):
 
 
 class AccessRules(NamedTuple):
-    """The access rules of one feature."""
+    """The access rules of one feature. A *column* is a field of a row of the request table."""
 
-    needs: Mapping[str, NeedsFunction] = {}  # by the column `permission` or `also`
-    targets: Mapping[str, TargetRule] = {}  # the state that those read (targets.py)
+    # Compute the needs of a request. By the name in the column `permission` or `also`.
+    needs: Mapping[str, NeedsFunction] = {}
+    # By the same names: which state those functions read, so that apply can verify it (targets.py).
+    targets: Mapping[str, TargetRule] = {}
     redactions: Mapping[str, Callable[[Any, Redacting], Any]] = {}  # by the column `redact`
     quotes: Mapping[str, Quote] = {}  # by the topic of a system event
     compares: Mapping[str, Callable[[str], Need]] = {}  # by the field that a transaction compares
-    owner_rules: Mapping[str, OwnerRule] = {}  # by the column `for_owner` or `for_deployer`
-    resolvers: Mapping[str, Resolver] = {}  # by action, for needs that name a resource by its id
+    # Compute alternative needs for a request about the caller's own webhook or handler. By the name
+    # in the column `for_owner` or `for_deployer`.
+    owner_rules: Mapping[str, OwnerRule] = {}
+    # Replace a need that names an object by its id, such as a lease, with ordinary needs. By
+    # action.
+    resolvers: Mapping[str, Resolver] = {}
     # Actions that cover only the caller's own resources, each with the one that covers all.
     own_only: Mapping[str, str] = {}
-    # `(connection, grants, queue, job id)`: whether they may read what a job has from elsewhere.
+    # `(connection, grants, queue, job id)`: whether the grants cover the data from which the
+    # feature has made this job.
     job_checks: Mapping[str, Callable[[apsw.Connection, Grants, str, int], bool]] = {}
     # `(connection, job id)`: the needs for replacing that data.
     job_edits: Mapping[str, Callable[[apsw.Connection, int], Needs]] = {}
@@ -77,6 +88,7 @@ class AccessRules(NamedTuple):
 def feature_rules() -> AccessRules:
     """Return the rules of all features. Not for use at import time: they import this package."""
     rules: list[AccessRules] = [plugin.access for plugin in load_plugins("node_plugin")]
+    # Merge field by field: all `needs` into one dictionary, all `targets` into another, and so on.
     columns: Iterable[Any] = zip(AccessRules(), *rules, strict=True)
     return AccessRules._make(dict(ChainMap(*column)) for column in columns)
 

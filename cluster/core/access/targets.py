@@ -44,6 +44,7 @@ def named_target(view: str) -> TargetRule:
 
 
 def _working(args: Args, grants: Iterable[Grant]) -> list[Target]:
+    """Return the target of a member's request. The grants for a queue depend only on its name."""
     return [] if args.group.startswith(QUEUE_PREFIX) else [("group", [args.group])]
 
 
@@ -53,6 +54,7 @@ def _member(args: Args, grants: Iterable[Grant]) -> list[Target]:
 
 
 def _letters(group: str, revisions: list[Any]) -> list[Target]:
+    """Return the target of a request about some of a group's dead letters."""
     return [("letters", [group, [*filter(is_count, revisions[:READ_ROWS_MAX])]])]
 
 

@@ -2,6 +2,11 @@
 
 The hook's filter must see the same redacted event, on every node that evaluates it. Otherwise the
 owner could write a filter that tests a hidden field, and learn the result from the hook's lag.
+
+A *worker* is a user's process outside the nodes, and the *owner* is the token, certificate or JWT
+subject that deployed the hook. `redact_delivery` takes the grants as an argument. `FilterView`
+looks up the owner's grants in the replicated state. Only system events that *quote* protected data,
+such as a key or an error, can be redacted. Any other event is visible whole or not at all.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ The environment overrides single keys: `TREMULA__RAFT__HEARTBEAT=100ms`. A value
 (`true`, `5`, `["a:1", "b:1"]`), except that a string key takes it literally. Relative paths start
 at the directory of the file. `include = "hooks.toml"`, before all sections, adds the sections of
 another file.
+
+`load` reads the tables, applies the environment, parses each section, and checks the relations
+between sections. A problem names its key by a `Path`, a tuple such as `("raft", "heartbeat_ms")`.
+`_KeySources` turns that into a file and a line, or a variable. `FilePath` is a path on disk.
 """
 
 from __future__ import annotations

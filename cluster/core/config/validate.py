@@ -2,6 +2,10 @@
 
 The checks use the same code as a node at startup. Python code is imported by a separate handler
 host, which is killed afterwards or at a timeout, so user code never runs in the calling process.
+
+`validate_path` detects the kind of input. `_assembly` imports its code, and combines the functions
+with the TOML tables into an `Assembly`: the handlers, schedules and problems. `_result` adds the
+checks of templates, schedules and conditions.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -162,6 +166,7 @@ def _assembly(
     paths: Sequence[str],
     limits: HookLimits,
 ) -> tuple[Assembly, Template | None]:
+    """Import the code. Return all definitions, and what the importing process has reported."""
     sources = CodeSources(config.modules, listing.modules, config.entry_points)
     code = HostCode(sources, {**environment, **to_variables(config.declarations)}, paths, limits)
     if any(sources):

@@ -126,7 +126,8 @@ class ApplyContext(Apply):
         return self.payer is not None or self.actor in self.quotas
 
     def charge(self, actor: str | None, writes: int, size: int) -> bool:
-        """See `Apply.charge`."""
+        """Charge writes to an actor's quota. Return False, and charge nothing, if they exceed
+        it."""
         account = quota_table.find(self.connection, actor or "", self.wall_ms)
         if account is None:
             return True
@@ -157,7 +158,7 @@ class ApplyContext(Apply):
     def cache_row(self, key: str, row: StoredRow) -> None:
         """Cache the new row of `key`. Hot path."""
         rows = self.rows
-        if len(row[6]) > ROW_VALUE_BYTES_MAX:
+        if len(row[6]) > ROW_VALUE_BYTES_MAX:  # the value
             rows.pop(key, None)
             return
         if len(rows) >= ROWS_MAX:
@@ -196,7 +197,10 @@ class ApplyContext(Apply):
         self.alarms[:] = sorted(int(member_id) for (member_id,) in rows)
 
     def atomically(self, steps: Callable[[], Any]) -> Any:
-        """See `Apply.atomically`. A rollback also clears the cache and the recorded changes."""
+        """Run `steps` under a savepoint, and undo them if they return a Rejection.
+
+        A rollback also clears the cache of keys, and drops the changes that `steps` recorded.
+        """
         if self.history is not None:
             self.history.flush()
         deferred = self.deferred.by_revision

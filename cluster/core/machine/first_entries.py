@@ -4,6 +4,10 @@ Its clusters start at version 3. But a node that was killed between creating its
 that version wrote version 1 whenever it led before all members had connected. In such an entry some
 operations lack their newest arguments, and operations that are not named here are unknown. No later
 release writes version 1, but these entries may stay in a log for a long time.
+
+`version_1_operations` derives the old operations from the current ones. Each wrapper replaces an
+argument that version 1 did not accept with None, so that the current function rejects it too. The
+numbers are how many arguments or items version 1 allowed.
 """
 
 from __future__ import annotations

@@ -323,6 +323,8 @@ def _run_with_message_id(apply: ApplyContext, run: Run, name: str, args: list[An
         if not isinstance(result, Rejection):
             message_ids.remember(apply, _KEYED + kind, topic, given, result)
         return result
+    # The message id is taken. Publish without it if it came with an idempotency key, whose record
+    # would have matched a true repetition, or if another caller used it.
     if message_ids.find_duplicate(apply, _KEYED + kind, topic, given) == known:
         del options[MESSAGE_ID]
     elif (first := _publisher_and_payload(apply, kind, known)) is not None:

@@ -56,7 +56,7 @@ def emit_noted(apply: ApplyContext) -> None:
 
 
 def send(apply: ApplyContext, feed: Feed, key: str, change: KeyChange, meta: Meta | None) -> None:
-    """Emit a change, and resume its key if that is held and waits for its backoff."""
+    """Emit a change to one hook. If the key is held and no retry is under way, resume the key."""
     held = key_feeds.find_held(apply.connection, feed.group_id, key)
     if held is None or held.resumed_at != NOT_RESUMED:
         emit(apply, feed, key, change, meta)
@@ -78,7 +78,10 @@ def account_of(apply: ApplyContext, feed: Feed, writer: str | None = None) -> Ac
 
 
 def charge(apply: ApplyContext, account: Account | None, first_event: int) -> None:
-    """Charge the latest events, even beyond the quota: their change has been made."""
+    """Charge for the entry's events from position `first_event` on.
+
+    They may exceed the quota, because the change that caused them has already been made.
+    """
     if account is not None:
         size = sum(map(len, apply.packed_events[first_event:]))
         quota_table.charge(apply.connection, account, size)

@@ -11,6 +11,10 @@ Quotas and estimates of size and cost must see every write that a request contai
 - `request`, a wrapper: `[reason, name, args]`.
 
 Parts of a wrong shape are skipped here: the state machine rejects them.
+
+`_NESTINGS` has a `Nesting` for each layout. Its first function yields `(name, args)` for each inner
+operation. `applied` takes the arguments and the result, and returns the arguments without the
+operations that did not run. `is_atomic` says that a savepoint can undo the whole request.
 """
 
 from __future__ import annotations
@@ -76,6 +80,7 @@ _NESTINGS: Final = {
     "branches": Nesting(
         lambda args: _items(args[1:3]),
         is_atomic=True,
+        # The result of a transaction starts with whether its compares succeeded.
         applied=lambda args, result: [[], *(args[1:2] if result[0] else args[2:3])],
     ),
     "events": Nesting(_events, is_atomic=True),

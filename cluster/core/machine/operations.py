@@ -1,5 +1,9 @@
 """Packed operations, and the entries of the Raft log that carry them.
 
+A node encodes each write with `pack` before it proposes it. The state machine decodes a committed
+entry with `unseal`, and each of its operations with `unpack`. That also rejects an operation whose
+permission check is out of date.
+
 An operation is the msgpack array `[client_id, request_seq, name, args, actor, meta]`: client_id 0
 means no deduplication, meta is nil or `[correlation_id, causation_id, hops, traceparent]`. An
 operation of a client has a hash of the caller's rights (the *fingerprint*; see

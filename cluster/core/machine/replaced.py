@@ -32,8 +32,12 @@ def may_replace_many(name: str) -> bool:
 
 
 def replaced_bytes(connection: apsw.Connection, operations: Any, version: int = VERSION) -> int:
-    """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare,
-    in either branch. Arguments of a wrong shape count as nothing. Hot path."""
+    """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare.
+
+    Both branches of a transaction count, and each key counts once. A range that `kv.check`
+    validates counts with the size that it declares. Arguments of a wrong shape count as nothing.
+    Older entry versions count neither increments nor `kv.check`. Hot path.
+    """
     keys: list[Any] = []
     size = 0
     on_keys = _ON_KEYS if version >= SINCE else _OLDER_ON_KEYS

@@ -6,6 +6,13 @@ and the VFS would give it a valid checksum.
 
 Damage raises apsw.CorruptError, like damage that SQLite finds itself. The formats are described in
 https://sqlite.org/fileformat2.html. Frames count from 1.
+
+A *frame* is one page in the write-ahead file. There are two checks:
+
+- `verify_frames` runs before each checkpoint, and recomputes the frames' checksums. For speed, it
+  rearranges the frames into blocks that the VFS's SQL function `verify_checksum` accepts.
+- `verify_recovery` detects that SQLite dropped damaged frames after a crash. It reads a counter
+  directly from the database file, and fails if a query returns an older value.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ afterwards it follows the Raft configuration.
 A node is identified by its name and the *uid* of its data directory. An *outsider* knows its
 cluster but is not in the configuration, as before it is added. An *applicant* has lost its data,
 and may only join a cluster, never form one.
+
+The node first waits in `find_cluster`, unless it already has a cluster. From then on,
+`sync_members` dials the members whenever the configuration changes. The transport calls
+`check_peer` and `on_handshake` for each new connection, and `received` for messages, which go to
+Raft or to a registered handler. New addresses of peers are stored, dialled and passed on.
 """
 
 from __future__ import annotations
@@ -277,7 +282,7 @@ class Peering:
             else:
                 yield Finding("members", "ok", f"{member.name} is at {at}")
 
-    # --- the transport's Host protocol ---
+    # --- TransportCallbacks ---
 
     def hello(self) -> Hello:
         identity, core = self._directory.identity, self.core

@@ -481,20 +481,20 @@ class Node:
         engine.read(done)  # type: ignore[arg-type]
 
     def has_caught_up(self) -> bool:
-        """See `ServedNode`."""
+        """Check whether a linearizable read has succeeded since the node started or was cut off."""
         return self.readiness is not None and self.readiness.has_caught_up
 
     def commit_fsync_s(self) -> float:
-        """See `ServedNode`."""
+        """Return the usual fsync of the slowest disk that a write has to wait for."""
         engine = self.replica.engine
         return 0.0 if engine is None else engine.core.commit_fsync_s
 
     def was_paused(self) -> bool:
-        """See `ServedNode`."""
+        """Check whether the process has just resumed, so that requests may be old."""
         return (engine := self.replica.engine) is not None and engine.was_paused
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
-        """See `ServedNode`."""
+        """Return where a reader can continue if retention has removed events that it needs."""
         return retention.compacted(self.machine.connection, pattern, from_revision)
 
     def elapsed_ms(self) -> int:
@@ -545,27 +545,27 @@ class Node:
     def report_change(
         self, principal: str, request: str, name: str | None, override: str | None = None
     ) -> None:
-        """See `NodeReporter.report_change`."""
+        """Publish an audit event for an administrative action."""
         if self.reporting is not None:
             self.reporting.report_change(principal, request, name, override)
 
     def report_refusal(self, principal: str, grant: str | None) -> None:
-        """See `NodeReporter.report_refusal`."""
+        """Count a request that lacked a grant or valid credentials, for audit events."""
         if self.reporting is not None:
             self.reporting.report_refusal(principal, grant)
 
     def report_fault(self, request: str, error: Exception) -> None:
-        """See `ServedNode`."""
+        """Log that a request hit a bug."""
         self.log.error("a request met a fault", error, request=request)
 
     def survive_damage(self, error: BaseException) -> bool:
-        """See `ServedNode`."""
+        """Keep running after a read has found damage, if possible and if no peer is intact."""
         return not self.comparisons.has_intact_peer and self.replica.contain_damage(error)
 
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None
     ) -> object:
-        """See `Administration.request`."""
+        """Have the leader perform a request about the members. Return its result or error."""
         administration = self.peering.administration
         assert administration is not None, "only a node that belongs to a cluster is served"
         return await await_callback(

@@ -3,6 +3,10 @@
 A node discards its state by marking its directory and starting again. Before it opens the state, it
 asks the leader for a *confirmed* snapshot: one that equals the state of a quorum, or of all intact
 voters. Meanwhile it serves no clients, but keeps voting and storing entries (stateless_voter.py).
+
+`explain` decides whether the error that stopped the node means damage, and marks the directory. At
+the next start, `run` broadcasts reports of the damage until a snapshot has arrived, installs that,
+and removes the mark. The leader's side is in repair_scheduler.py.
 """
 
 from __future__ import annotations

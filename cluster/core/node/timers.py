@@ -119,7 +119,7 @@ class LeaderTimers:
         self._due_times_index = -1  # the applied index at which they were read
         self._pause = trio.CancelScope()
         self._poll_at: float | None = None  # the next poll if an idle pause is cut short
-        self._leader_work = 0  # see `Wakeups`
+        self._leader_work = 0  # the last seen count of tasks that are due at once, such as replays
         self._is_waiting = True  # false while it leaves time for other work
 
     def applied(self) -> None:
@@ -183,6 +183,8 @@ class LeaderTimers:
     def _due(
         self, steady_ms: int, elapsed_ms: int, revision: int
     ) -> list[tuple[str, list[object]]]:
+        """Return the operations to propose now, with their arguments: timers, replays,
+        retention."""
         connection = self._machine().connection
         due: list[tuple[str, list[object]]] = []
         for each, next_ms in self._read_due_times():

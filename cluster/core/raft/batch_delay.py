@@ -35,8 +35,8 @@ class BatchDelay:
         self._appended_at = -inf
         self._delay_s = MIN_DELAY_S
         self.expected = 1  # operations for the next entry
-        self._began_with = 0
-        self._skips = 0
+        self._began_with = 0  # operations that were pending when the wait began
+        self._skips = 0  # entries that will still skip the delay
         self._skips_next = 1
 
     def should_wait(self, now: float, waiting: int) -> bool:

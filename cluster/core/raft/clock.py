@@ -18,6 +18,11 @@ all nodes only wall clocks remain, and they may be wrong. Each node therefore st
 between its wall clock and the steady clock, and the median of the nodes' estimates ("claims") is
 used. Before a cluster's first election there are no claims, so the wall clocks are used directly,
 and nothing is appended until all of them are known or SETTLE_S has passed.
+
+A follower calls `follow` with its leader's clocks, and sends its `claim` with each vote. A
+candidate or leader passes the voters' clocks to `observe`. The winner of an election calls `lead`
+once, and then `stamp` for each entry. Other clocks are stored as differences from *local time*,
+this machine's monotonic clock including suspend, so that they advance without being updated.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """One node's Raft: consensus plus the work within a term. Sans-IO and synchronous.
 
-It batches proposals into entries (group commit), confirms reads (ReadIndex), and changes members
-and leadership. Each kind of event has one entry point: `receive` for a peer's message,
-`start_requests` for proposals and reads, and `tick` for timers. `driver.py` then sends, persists
-and applies what they have produced.
+`Core` inherits elections and the follower's side from consensus.py, and replication from leader.py.
+It adds proposals, which it batches into entries, linearizable reads (ReadIndex), and changes of
+members and leadership. A follower forwards its proposals and reads to the leader.
+
+In each step, driver.py calls `receive` for each message, `tick` if a timer is due, and then
+`start_requests`. It then sends, persists and applies what they have produced. `self.copy` is set
+while the data directory is a copy that no leader has confirmed yet (copies.py).
 """
 
 from __future__ import annotations

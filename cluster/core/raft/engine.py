@@ -86,20 +86,24 @@ class Engine:
             self._wake.set()
 
     def propose(self, payload: bytes, done: Done) -> None:
-        """See `Proposals.add`. Hot path."""
+        """Queue a packed operation. `done` gets its result or its error. Hot path."""
         self.core.proposals.add(payload, done)
         if not (self._is_collecting or self._due or self._waits_for_batch()):
             self.wake()
 
     def read(self, done: ReadDone) -> None:
-        """See `Core.read`. Hot path."""
+        """Call `done(None)` once the state is fresh enough for a linearizable read. Hot path."""
         self.core.read(done)
         if not self._is_collecting:
             self.wake()
 
     def begin_requests(self) -> None:
-        """Only queue proposals and reads until `start_requests`, which must follow without a
-        checkpoint. A follower first applies its batch, if its `has_waiters` is true now."""
+        """Only queue proposals and reads until `start_requests`, which must follow without an
+        await.
+
+        A follower that has postponed applying entries first runs a step, in which it applies them
+        if anything now waits for its state.
+        """
         if self._driver.apply_at < inf and self._is_running:
             self._step(())
         self._is_collecting = True
@@ -124,7 +128,7 @@ class Engine:
             self._inbox += zip(repeat(sender), messages)
 
     def received_part(self, sender: str) -> None:
-        """See `Consensus.receive_part`."""
+        """Count a part of a long message as a sign of life from its sender."""
         if self._is_running:
             self.core.receive_part(self._now(), sender)
             if self.core.after_fsync:

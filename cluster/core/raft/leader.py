@@ -190,6 +190,7 @@ class Replicator(Consensus):
                 self._notice_at = due
 
     def _is_writer(self, peer: ReplicationProgress) -> bool:
+        """Return whether a peer is not idle, and has forwarded one of the latest entries."""
         return not peer.is_idle and peer.awaited > max(0, self.commit_index - WRITER_ENTRIES)
 
     def _is_next_writer(self, peer: ReplicationProgress) -> bool:
@@ -209,6 +210,7 @@ class Replicator(Consensus):
             if is_stream:
                 self._defer_peers(now, until)
             return
+        # A deferral is running. Extend it if that is allowed and all earlier entries are committed.
         if until < self._extended_until and self.commit_index + 1 == self.log.last.index:
             self._deferred_until = until
         if (

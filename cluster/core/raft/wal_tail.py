@@ -12,6 +12,11 @@ assumes that sectors are written atomically, and that SqliteLog.open syncs and t
 so that a new process never writes after or over a killed process's unsynced data.
 
 The format: https://sqlite.org/fileformat2.html#walformat. Frames count from 1, as in SQLite.
+
+A *frame* is one page with a header. Its *salts* equal those of the file's header unless it is left
+over from an earlier use of the file. `check_tail` walks the frames that SQLite ignored, and raises
+if one with the current salts follows the end of a transaction. Most of `_Wal` serves to recognize
+that end even if the field that marks it is damaged or torn.
 """
 
 from __future__ import annotations

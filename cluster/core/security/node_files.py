@@ -2,6 +2,9 @@
 
 Files that load may still be wrong: another node's certificate, or a bundle without the node's own
 CA. A reload refuses them if they fail a self-check that the files in use passed.
+
+The self-check has two levels: whether clients would accept the files, and the stricter one of
+whether peers would too.
 """
 
 from __future__ import annotations
@@ -23,13 +26,13 @@ class NodeFiles(NamedTuple):
     """One consistent version of the three files."""
 
     server: ssl.SSLContext
-    probes: ssl.SSLContext
+    probes: ssl.SSLContext  # for the metrics port, where health probes need no client certificate
     client: ssl.SSLContext
     certificate: CertificateInfo | None  # None if only OpenSSL can parse it, which suffices
     authorities: Sequence[CertificateInfo]
     issuer: CertificateInfo | None  # the one of `authorities` that the certificate leads to
-    suits_clients: bool
-    suits_peers: bool
+    suits_clients: bool  # the files pass the self-check for a node without peers
+    suits_peers: bool  # they also pass that for a node with peers
 
 
 def watch_node_files(node: str, ca: Path, certificate: Path, key: Path) -> Reloader[NodeFiles]:

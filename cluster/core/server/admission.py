@@ -1,5 +1,11 @@
 """Authenticate clients and authorize their requests.
 
+The handshake reads a client's `Credentials`: a certificate, a token of the cluster, a JWT, or a
+*ticket* (a short-lived secret for one subscription). `Admission.rights` looks them up in the
+replicated state, and returns the client's name (its *principal*) and its grants. For each request,
+`Admission.check` computes the required permissions (*needs*), and refuses it unless the grants
+cover them all.
+
 Until the first token is created, every client may do everything. After that, a client needs a token
 or a certificate. A certificate without an entry of its own gets the cluster's default role for
 certificates.
@@ -244,6 +250,7 @@ class Admission:
     def _missing(
         self, rights: Rights, name: str, args: list[Any], *, is_current: bool
     ) -> Need | None:
+        """Return the first need of a request that the rights do not cover, or None."""
         row = REQUESTS.get(name)
         if row is None or rights.grants is None:
             return None  # an unknown request is refused when it is started
@@ -252,7 +259,7 @@ class Admission:
         connection, grants = self._node.machine.connection, rights.grants
         needs = needs_of(row, args, connection)
         for need in needs:
-            if need.resource:
+            if need.resource:  # it names an object, such as a lease, whose state decides the needs
                 resolve = feature_rules().resolvers[need.action]
                 resolved = resolve(needs, rights.principal, grants, connection, is_current)
                 return first_missing(grants, resolved)
@@ -263,6 +270,7 @@ class Admission:
 
     def clients_with_changed_rights(self, connections: Iterable[C]) -> list[C]:
         """Return the authenticated clients whose rights have changed since the last call."""
+        # The machine replaces its `fingerprints` object whenever access rights may have changed.
         reviewed, self._reviewed = self._reviewed, self._node.machine.fingerprints
         if reviewed is self._reviewed:
             return []

@@ -84,7 +84,7 @@ class Authorizer:
         return rights
 
     def refusal(self, name: str, args: list[Any]) -> TremulaError | None:
-        """Return what `check` raises."""
+        """Return the error that `check` would raise, or None if the request is allowed."""
         try:
             self.check(name, args)
         except Exception as error:
@@ -104,7 +104,11 @@ class Authorizer:
         return Forbidden(self.admitted.principal, str(need))
 
     def redacted(self, row: Request, args: list[Any], result: object) -> object:
-        """Return a result without the data that the caller may not read."""
+        """Return a result without the data that the caller may not read.
+
+        If the caller's rights have changed and the result already depends on the old ones, return
+        `Stopping`, which makes the client repeat the request.
+        """
         has_changed = self.current_rights() is not self.admitted
         if has_changed and row.kind is Kind.SEARCH and row.gets_caller:
             return Stopping()  # it searched with the old grants, so the client has to try again

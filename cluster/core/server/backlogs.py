@@ -5,6 +5,9 @@ to the group's *floor* are finished, and the index counts the later ones that ma
 some of those may be finished too, or excluded by a handler's filter. So they are examined one by
 one while a budget lasts, and the rest is estimated. A group that has replaced another one also
 *inherits* what that one had finished.
+
+Metrics, `cluster doctor` and descriptions of groups get a counting function from `backlog_counter`,
+which calls `_count` once for each group.
 """
 
 from __future__ import annotations
@@ -121,6 +124,12 @@ class _BudgetedReader:
 def _count(
     state: apsw.Connection, sources: Sequence[IndexPart], group: Group, reader: _BudgetedReader
 ) -> Backlog:
+    """Return the size of a group's backlog and its oldest revision.
+
+    A competing group stores how many of the events before its cursor are unfinished, and the index
+    counts the rest. A partitioned group may finish events out of order. Its events from `floor` to
+    `last` are therefore examined, and only the later ones are counted by the index.
+    """
     settings = group_settings.load(state, group.id)
     if settings.is_queue:
         return EMPTY_BACKLOG

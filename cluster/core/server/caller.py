@@ -85,7 +85,7 @@ class Caller:
         self.principal = ""
         self.splits_outcomes = False  # its greeting says that it handles `too_costly`
         self.is_older_submitter = False  # its greeting names a release without job definitions
-        self.reads_traceparents = True  # as a worker: see `Runner.reads_traceparents`
+        self.reads_traceparents = True  # false for a Python client before release 0.7
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}
@@ -362,7 +362,11 @@ class Callers:
             self._idle.set()
 
     def charge_refusals(self, now: float, spent_s: float) -> float:
-        """Record time that was spent on refused writes. Return how long their client must pause."""
+        """Record time that was spent on refused writes. Return how long their client must pause.
+
+        This is a leaky bucket. Each second of refusing moves `_refusals_paid_at` ahead by 1 /
+        REFUSAL_SHARE seconds, and a client pauses for as long as that time is in the future.
+        """
         paid_at = max(self._refusals_paid_at, now - REFUSAL_PERIOD_S) + spent_s / REFUSAL_SHARE
         self._refusals_paid_at = min(paid_at, now + REFUSAL_PAUSE_S_MAX)
         return max(0.0, self._refusals_paid_at - now)

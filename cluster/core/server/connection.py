@@ -167,6 +167,7 @@ class Connection:
         submit = self._proposer.submit_for(authorizer.admitted)
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
+        # the meta that is logged with a write that has no trace
         untraced = authorizer.meta_of(None)
         is_behind = untraced is None and self._is_behind()
         has_backlog = self._proposer.has_backlog
@@ -208,6 +209,8 @@ class Connection:
                 if is_nested or caller.is_older_submitter:
                     self._prepare_arguments(name, args)
                 if (
+                    # Defer if a name is unknown here, the permission check needs a current state,
+                    # this node is still catching up, or the idempotency key is not new.
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
                     or (is_behind and name in _WRITES)
@@ -233,6 +236,7 @@ class Connection:
         return []
 
     def _must_refuse(self, name: str, now: float) -> bool:
+        """Return whether this is a write for which the queue is full, and count it if so."""
         is_full = name in PROPOSED and self._proposer.is_full(self._caller, name, now)
         self._refused += is_full
         return is_full
@@ -243,11 +247,13 @@ class Connection:
         self._mark_submissions(name, args)  # last: the client has sized the request without marks
 
     def _mark_submissions(self, name: str, args: list[Any]) -> None:
+        """Mark the jobs of a Python client before 0.6, which knows no registered defaults."""
         is_supported = self._node.machine.entry_version >= NO_DEFAULTS_SINCE
         if is_supported and self._caller.is_older_submitter:
             mark_submissions(name, args)
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
+        """Let a feature rewrite the names in `args`. Return False if one is unknown here."""
         grants = self._caller.authorizer.admitted.grants
         return self._resolvers[name](self._node.machine.connection, name, args, grants)
 
@@ -338,6 +344,7 @@ class Connection:
         self._deferred.append((request_id, name, args, meta, key))
 
     def _request_barrier(self) -> None:
+        """Request one read barrier for all the requests that were collected since the last one."""
         reads, gets, deferred = self._reads, self._gets, self._deferred
         if reads or gets or deferred:
             self._reads, self._gets, self._deferred = [], [], []

@@ -1,13 +1,18 @@
 """Requests about consumer groups: a member's stream of events, and descriptions of groups.
 
-`group.consume` is to a partitioned group what `subscribe` is to the log. It starts after a read
-barrier, so this node's state is at least as new as anything that the member has received from any
-node. A partition that the stream does not mention is therefore no longer the member's.
+A partitioned group divides its events among its members. With `group.consume`, a member opens a
+stream that reports which partitions it owns, and delivers their events:
 
-pubsub/consumption.py decides what a member gets.
+- `consume` waits until this node has applied all that was committed (a *read barrier*). Its state
+  is then at least as new as anything that the member has received from any node, so a partition
+  that the stream does not mention is no longer the member's.
+- streams.py calls `pump` whenever there may be something to send. pubsub/consumption.py selects the
+  events, and `pump` checks the caller's rights and sends them.
+- A stream with nothing to send becomes *idle*: it is not pumped until the client grants credits, or
+  idle_groups.py sees an event for the group or a change of the group.
 
-The client grants *credits*, one for each event that it can take. A *bookmark* tells it how far the
-log has been read. streams.py calls `pump` whenever there may be something to send.
+The client grants one *credit* for each event that it can take. A *bookmark* tells it how far the
+log has been read.
 """
 
 from __future__ import annotations
@@ -57,6 +62,10 @@ class GroupStream(Stream):
         self.packed = packed  # whether the member accepts events in their stored form
 
     def can_idle(self, scanned_to: int) -> bool:
+        """Register with `IdleGroups` for a wake-up, after `pump` has nothing more to send.
+
+        Return False if the cluster's entry version does not support idle readers.
+        """
         idle, consumption = self._streams.idle_groups, self.consumption
         consumption.idles = idle.is_available
         if consumption.idles and not self.is_finished:
@@ -64,11 +73,15 @@ class GroupStream(Stream):
         return consumption.idles
 
     def resume(self, scanned_to: int) -> None:
+        """Unregister from `IdleGroups`, and skip the events that it found irrelevant meanwhile.
+
+        `scanned_to` is ignored, because `IdleGroups` keeps its own position in the log.
+        """
         consumption = self.consumption
         consumption.skip_to(self._streams.idle_groups.remove(consumption.group, self.wake))
 
     def end(self) -> None:
-        self.resume(0)
+        self.resume(0)  # only to unregister from `IdleGroups`
         super().end()
 
     def grant(self, credits: int) -> None:
@@ -76,7 +89,7 @@ class GroupStream(Stream):
         self.wake()
 
     def send_bookmark(self) -> None:
-        """See `Stream`. If the member owns no partition, this is only a sign of life."""
+        """Report how far the log was read. For a member without partitions, it is a keepalive."""
         revision = self.consumption.bookmark() or 0
         self.caller.send(self.request_id, BOOKMARK, revision)
 
@@ -88,7 +101,9 @@ class GroupStream(Stream):
             self.send_bookmark()
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
+        """Send the changes of partitions and the next events. Return True if more may be ready."""
         consumption, machine = self.consumption, node.machine
+        # A member that is far behind gets events in their stored (packed) form, if it accepts that.
         lags = machine.revision - consumption.next_revision >= SHARED_FROM_EVENTS
         batches = self._streams.split_batches if self.packed and lags else None
         sent = consumption.pump(node, machine.connection, events_max, batches=batches)
@@ -98,6 +113,7 @@ class GroupStream(Stream):
         authorizer = self.caller.authorizer
         if (sent.changes or items) and (
             refusal := authorizer.refusal(self.REQUEST, [consumption.group])
+            # Only such an event has a fourth item, which is the original event.
             or authorizer.refusal_of_events(each[3] for each in sent.events if len(each) > 3)
         ):
             self.finish(refusal)

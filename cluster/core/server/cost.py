@@ -46,7 +46,7 @@ def check_counts(name: str, args: list[Any], items_max: int) -> None:
         return
     calls: list[OperationCall] = [(name, args)]
     steps = 0
-    if row.effect:
+    if row.effect:  # a batch or a transaction, whose arguments are lists of items
         for arg in args:
             if isinstance(arg, list) and len(arg) > items_max:
                 raise LimitExceeded("batch_operations_max", len(arg), items_max)
@@ -100,6 +100,7 @@ def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]
     name, args = unwrapped(name, args)
     if not may_replace_many(name):
         return
+    # Skip the lookups if even the largest values, or the whole state, would stay within the limit.
     if sum(len(arg) for arg in args if type(arg) is list) * VALUE_BYTES_MAX <= REPLACED_BYTES_MAX:
         return
     if state.sizes(connection)[0] + overhead_bytes(connection) <= REPLACED_BYTES_MAX:

@@ -1,21 +1,21 @@
-"""Serve the fetches of competing groups. A waiting fetch is parked, so it costs no log entry.
+"""Serve the fetches of competing groups, without a log entry for a fetch that only waits.
 
-In a *competing* group, such as a job queue, any member may take the next events. It *fetches* them,
-which leases them to it through the Raft log. To *park* a fetch is to keep it in memory until there
-may be an event for it.
+In a *competing* group, such as a job queue, any member may take the next events. It *fetches* them
+with the operation `group.fetch`, which leases them to it through the Raft log.
+pubsub/consumer_groups/competing.py decides what a member gets. This module decides when to propose
+that operation:
 
-A fetch is the operation `group.fetch` under the client's own (client_id, seq). It is proposed only
-when this node's applied state says that an event may be available. The response has the events
-themselves and the time that the fetch was parked, because the lease starts at the entry, that long
-after the request was sent.
+- `start` *parks* a fetch, which means that it keeps it in memory.
+- After new entries (`applied`) and on a timer (`run`), `_propose_parked` estimates from this node's
+  state how many events are available. It proposes just enough fetches for them, oldest first.
+- `_on_fetched` responds with the leased events. It adds the time that the fetch was parked, because
+  the lease started that long after the request was sent.
 
-The fetches of a group are woken in order of arrival, and no more of them than there seem to be
-events. If members on another node were faster, the response is empty. The client then fetches again
-under the next number, because the cluster remembers the empty result.
+If members on another node were faster, the response is empty. The client then fetches again under a
+new request number, because the cluster remembers the result of the old one.
 
-A group in which nothing is pending is not polled: `idle_groups` waits for it.
-
-This module keeps no events. pubsub/consumer_groups/competing.py decides what a member gets.
+A group with no unfinished events becomes *idle*. Nothing is estimated for it until idle_groups.py
+wakes it.
 """
 
 from __future__ import annotations
@@ -97,8 +97,8 @@ class _Fetch:
     operation: bytes
     events_max: int
     deadline: float
-    reports_lease: bool | None
-    packed: bool | None
+    reports_lease: bool | None  # the response ends with the remaining time of the lease
+    packed: bool | None  # the member accepts events in their stored form
     parked_at: float = field(default_factory=trio.current_time)
     is_early: bool = False  # proposed before its job, which may turn out to be a duplicate
 
@@ -111,9 +111,9 @@ class _Group:
     on_woken: Callable[[_Group], None]
     expires_at: float = 0.0  # when to poll it; 0 unless it is idle
     parked: dict[_Fetch, None] = field(default_factory=dict)
-    has_jobs: bool = False
+    has_jobs: bool = False  # the group is a job queue
     events_in_flight: int = 0  # how many events the proposed fetches may take
-    matched_to: int = 0
+    matched_to: int = 0  # the group's cursor when the search for a matching event began
     scanned_to: int = 0  # no event between `matched_to` and this revision matches
     pattern: Pattern | None = None
     retry_at: float = 0.0  # after an empty result, wait for a change or until this time
@@ -236,6 +236,8 @@ class Fetches:
             self._flush()
 
     def _poll(self, group: _Group, now: float) -> None:
+        """End a group's overdue fetches. Then propose others, or forget the group if it has
+        none."""
         had_fetches = bool(group.parked)
         self._expire_parked(group, now)
         if had_fetches and group not in self._awake:  # it stays idle until they come back
@@ -445,6 +447,7 @@ class Fetches:
         found: dict[int, Event] = {}
         response: list[list[object]] = []
         revisions = sorted([revision for revision, _ in leased])
+        # Read nearby revisions together. `bounds` has the first and the last one of each run.
         gaps = [pair for pair in pairwise(revisions) if pair[1] - pair[0] > READ_GAP_MAX]
         bounds = [*revisions[:1], *chain(*gaps), *revisions[-1:]]
         for first, last in zip(bounds[::2], bounds[1::2], strict=True):

@@ -1,4 +1,9 @@
-"""Open and refuse client connections: exchange greetings, and authenticate the client."""
+"""Open and refuse client connections: exchange greetings, and authenticate the client.
+
+The client speaks first. `greet` reads its protocol versions, capabilities and credentials, looks up
+its rights, and responds with this node's limits and capabilities. Each refusal is counted as
+`stranger_REASON`.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +55,8 @@ class Handshake:
         credentials = Credentials.of(session.peer.subject, details)
         caller.is_older_submitter = _is_python_before(details.get("client"), 6)
         caller.reads_traceparents = not _is_python_before(details.get("client"), 7)
-        # A proxy passes on the requests of clients that may not split them.
         caller.reads_leases = bool(details.get("reads_leases"))
+        # A proxy passes on the requests of clients that may not split them.
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others
         credentials = await self.admission.verify(credentials)
         rights = self.admission.rights(credentials) or await self._authenticate_again(credentials)

@@ -156,6 +156,8 @@ class Proposer:
             done = partial(self._gate.redact, name, args, grants, done)
         if span is not None:
             done = partial(_end_span, span, done)
+        # If apply rejects it as too costly, propose it in halves, unless the client does that
+        # itself.
         if row.halve and not (row.nests and caller.splits_outcomes):
             propose_part = partial(self._propose_part, caller, request_id, name, meta)
             done = SplitRequest(row, args, propose_part, done).on_result
@@ -172,6 +174,7 @@ class Proposer:
     def _submit_fetch(
         self, caller: FetchCaller, request_id: int, operation: bytes, done: Done
     ) -> None:
+        """Submit a fetch that fetching.py has decided to propose. It counts as an urgent write."""
         if isinstance(caller, Caller):
             self._small.submit(
                 caller, request_id, operation, done, self._node.submit, is_urgent=True

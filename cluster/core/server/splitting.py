@@ -92,6 +92,7 @@ def halve_checkpoint(
         return []
     if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated
         return []
+    # Group the revisions that must stay together, and assign the later groups to the second half.
     batches = {unit[1]: [unit[1], *(unit[3] if len(unit) > 3 else ())] for unit in effects}
     partition_of = {revision: unit[0] for unit in effects for revision in batches[unit[1]]}
     for row in rows:
@@ -105,6 +106,7 @@ def halve_checkpoint(
     second_rows: Args = []
     first: Args = [group, member, first_rows, [unit for unit in effects if unit[1] not in later]]
     second: Args = [group, member, second_rows, [unit for unit in effects if unit[1] in later]]
+    # A partition with events in the second half needs a row in both requests.
     by_partition: dict[int, list[int]] = {}
     for revision, partition in partition_of.items():
         by_partition.setdefault(partition, []).append(revision)

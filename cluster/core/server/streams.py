@@ -8,6 +8,10 @@ task.
 A client grants *credits*, one for each event that it can take. One that has no credits left, or
 does not read its responses, is skipped and loses nothing: it later continues from its revision,
 from disk if necessary. No event is ever skipped, or kept in memory for a slow reader.
+
+`Streams` is the scheduler, and drives each `Stream` through one cycle. While a stream is *awake*,
+its `pump` is called to send events. When it has no more, `can_idle` decides whether it becomes
+idle. A matching event or new credits lead to `resume`, which skips the events that did not match.
 """
 
 from __future__ import annotations
@@ -152,7 +156,7 @@ class SubscriptionStream(Stream):
         super().__init__(streams, caller, request_id)
         self.subscription = subscription
         self.is_watch = is_watch
-        self.is_following = False  # It is idle at the end of the log.
+        self.is_following = False  # true while it is idle at the end of the log
         self.matched_to = streams.scanned_to  # `Streams` has found no match after this revision
 
     def begin(self, node: ServedNode) -> None:
@@ -167,6 +171,7 @@ class SubscriptionStream(Stream):
         super().end()
 
     def can_idle(self, scanned_to: int) -> bool:
+        """Return True if the stream has read the whole log, or has no credits left."""
         wanted = self.subscription
         self.is_following = wanted.credits > 0 and wanted.next_revision > scanned_to
         return self.is_following or not wanted.credits
@@ -356,6 +361,7 @@ class Streams:
         """Pump the next stream. While the log grows quickly, go on with it and then with others."""
         step = self._limits.events_per_turn
         extra_events = self._pace.extra_events(self.node.machine.revision)
+        # A turn ends after this many pumps, after `step` delivered events, or after TURN_S_MAX.
         pumps = 1 + extra_events * len(ready) // step
         delivered_max = self.events_delivered + step
         ends_at = trio.current_time() + TURN_S_MAX

@@ -9,6 +9,9 @@ waits on the node that received it, before it is proposed, so no client sees an 
 of its connection to the same keys, topics or queues wait behind it, and all others pass.
 
 While no key is reserved in this way, nothing calls this module (`is_on`).
+
+For a client's write, the proposer asks `must_wait` and then calls `delay`, which proposes the write
+when the reservation ends or its own time is running out. The node's own operations call `wait`.
 """
 
 from __future__ import annotations
@@ -130,6 +133,7 @@ class WriteDelays:
             await self._changed.wait()
 
     def _left_s(self, write: _Write) -> float:
+        """Return for how many more seconds any of the written keys is reserved."""
         connection, now_ms = self._node.machine.connection, self._node.elapsed_ms()
         if self._has_old_format:
             ends = [released_reservations.delay_ms(connection, key) for key in write.keys]
@@ -139,6 +143,7 @@ class WriteDelays:
         return max(0, max(ends, default=0) - now_ms) / 1000
 
     def _describe(self, name: str, args: list[Any]) -> _Write:
+        """Collect what a request writes, and how long the leases of its group let it wait."""
         write, connection = _Write(), self._node.machine.connection
         if REQUESTS[name].nests == "effects" and args:
             if (group := load_group(connection, args[0])) is None:

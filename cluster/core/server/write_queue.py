@@ -6,6 +6,10 @@ writes, such as the renewals of leases, and one for the others. Principals get e
 bytes, which their flows divide. A write that is refused or abandoned here never started.
 
 This module does not know what an operation means.
+
+`submit` is the entry point. While there are flows, one task (`_run`) starts their writes in fair
+order as results free the window, and refuses those that are overdue. A small *reserve* beside the
+window lets small writes pass if they are urgent, or if their client has few requests pending.
 """
 
 from __future__ import annotations
@@ -102,6 +106,7 @@ class _Flow:
         self._started_at = now
 
     def is_full(self, now: float) -> bool:
+        """Return whether the waiting writes would take over WAIT_S at the flow's recent rate."""
         age_s = now - self._began_at
         if age_s < BURST_S:
             return False

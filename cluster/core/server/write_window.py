@@ -2,6 +2,10 @@
 
 What is in the log can no longer be refused or overtaken. So the window holds just enough to keep
 the cluster busy, and the rest waits in write_queue.py.
+
+The queue reports the latency of one write per round trip. `AdaptiveWindow` compares it with a
+target, as TCP's delay-based congestion control does. The window shrinks if the write was slower
+than the target, and grows if it was faster while other writes were waiting.
 """
 
 from __future__ import annotations

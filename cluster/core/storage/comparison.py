@@ -209,6 +209,7 @@ class Comparisons:
     def _order(
         self, start: Position, bytes_max: int | None, requests: dict[str, int], is_paced: bool
     ) -> None:
+        """Start a round. `requests` has the request id of each node that asked for it."""
         members = list(dict.fromkeys([*self.witnesses(), *requests]))
         order = {
             "type": "compare", "id": self._random.getrandbits(62), "release": VERSION,
@@ -227,7 +228,12 @@ class Comparisons:
     # --- every member takes part ---
 
     async def compare(self, work: Work, is_paced: bool) -> ComparisonVerdict:
-        """See `Storage.compare`. With `is_paced`, the peers slow down under load."""
+        """Request a round over the whole state, and return how this node's hash compares.
+
+        `work` runs in a thread. It gets a reader at the round's index, and a function that hashes
+        that reader or a copy of it. If no round starts, `work` runs without a comparison. With
+        `is_paced`, the peers slow down under load.
+        """
         request_id, leader = self._random.getrandbits(62), self._core.leader
         started: list[_Round] = []
         has_started = trio.Event()
@@ -284,6 +290,7 @@ class Comparisons:
         round_.is_opened.set()
 
     def _end(self, round_: _Round) -> None:
+        """Release a round, and abstain if this node has sent no hash."""
         round_.is_opened.set()
         if self._core.name not in round_.results:
             self._send_result(round_, digest=None)
@@ -316,7 +323,11 @@ class Comparisons:
             self._end(round_)
 
     async def _take_part(self, round_: _Round, work: Work) -> ComparisonVerdict | None:
-        """Return None, without calling `work`, if this node has no reader at the round's index."""
+        """Hash this node's rows, exchange the hashes, and return the verdict.
+
+        Return None, without calling `work`, if this node has no reader at the round's index. Raises
+        Diverged if the node is outvoted.
+        """
         order, began = round_.order, trio.current_time()
         with trio.move_on_after(APPLY_TIMEOUT_S):
             await round_.is_opened.wait()
@@ -416,6 +427,11 @@ class Comparisons:
             self._finish_pass(covered)
 
     def _finish_pass(self, covered: _Pass) -> None:
+        """Record a complete pass if a quorum agreed throughout.
+
+        A state from an unconfirmed snapshot may share its sender's damage. It counts as confirmed
+        once all voters have agreed in a pass that began after the snapshot.
+        """
         members, log = self._core.members, self._core.log
         if not members.is_quorum(covered.agreeing):
             return

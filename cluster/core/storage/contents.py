@@ -1,5 +1,9 @@
 """Hash what `state.db` stores: the rows of its tables and indexes, in the order of their keys.
 
+Nodes compare these hashes to find damage (comparison.py). The state may be large, so one call of
+`hash_slice` covers only a *slice* of it, and returns the position at which the next slice starts.
+`trees` lists the tables and indexes by name, and `_steps` reads each of them in short runs of rows.
+
 Two nodes that have applied the same entries get the same hash, whatever the layout of their files.
 So it covers no page numbers and no implicit rowids. SQLite joins the values of many rows, so that a
 thread seldom takes the GIL from the event loop.
@@ -98,7 +102,11 @@ def hash_slice(
 def _steps(
     connection: apsw.Connection, tree: Tree, after: Sequence[Any]
 ) -> Iterator[tuple[list[bytes], int, Sequence[Any]]]:
-    """Yield the joined values of each column, the size and the last key of each run of rows."""
+    """Yield the joined values of each column, the size and the last key of each run of rows.
+
+    A run takes three queries: one measures the next `limit` rows, one finds the key of the last of
+    them, and one joins their values. `limit` adapts so that a run has about STEP_BYTES.
+    """
     joined = [f"CAST(group_concat(ifnull({name}, x'ff'), x'00') AS BLOB)" for name in tree.columns]
     sizes = " + ".join(f"ifnull(octet_length({name}), 0)" for name in tree.wide_columns) or "0"
     limit = STEP_ROWS_FIRST
@@ -125,7 +133,7 @@ def _steps(
             after = last
             limit = max(1, min(4 * limit, limit * STEP_BYTES // size, STEP_ROWS_MAX))
         elif len(after) > 1:
-            after = after[:-1]
+            after = after[:-1]  # no more rows have this prefix of the key, so shorten it
         else:
             return
 
@@ -163,7 +171,11 @@ def trees(connection: apsw.Connection, first: str = "") -> Iterator[Tree]:
 def _identity(
     connection: apsw.Connection, table: str, info: list[Any]
 ) -> tuple[str | None, list[str]]:
-    """Return the index and the columns that identify a row. An explicit rowid has no index."""
+    """Return the index and the columns that identify a row. An explicit rowid has no index.
+
+    `info` has the rows of `PRAGMA table_info`. The origin of an index is "pk" for a primary key,
+    and "u" for a UNIQUE constraint.
+    """
     indexes: list[Any] = connection.execute(f"PRAGMA index_list({table})").fetchall()
     by_origin = {origin: name for _, name, _, origin, _ in indexes}
     primary_key = [f'"{name}"' for _, name, *_, position in info if position]

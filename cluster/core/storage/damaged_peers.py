@@ -1,4 +1,9 @@
-"""Track the peers that have reported damage to their own states."""
+"""Track the peers that have reported damage to their own states.
+
+A damaged node broadcasts a `DamageReport` until it is repaired, and a report expires unless it is
+repeated. The leader uses the reports to schedule repairs. A damaged leader uses them to choose its
+successor.
+"""
 
 from __future__ import annotations
 

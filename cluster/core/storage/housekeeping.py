@@ -3,6 +3,10 @@
 The log is never cut beyond an index that a completed checkpoint has made durable. A short tail is
 always kept for lagging peers, and for a while also the entries that a connected peer still needs.
 Entries are deleted in slices, between Raft steps.
+
+`run` checks every second whether a checkpoint is due, and `_compact` then chooses where to cut.
+Cutting only moves the start of the log; a *sweep* deletes the rows before it. To *scrub* the log is
+to rewrite its file as well, so that erased values do not remain in free space.
 """
 
 from __future__ import annotations

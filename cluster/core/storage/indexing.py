@@ -15,6 +15,9 @@ corrupt, or belongs to another cluster, format or log. After a disk error the ta
 Commits are not synced: each transaction also stores the position of the index.
 
 The index must never delay a Raft step, and no result may depend on it.
+
+`run` opens the file and calls `_follow`, which decides when to work. Each `_step` then indexes some
+new events or merges some parts. A query in another thread takes its own view with `open_view`.
 """
 
 from __future__ import annotations
@@ -329,6 +332,7 @@ class EventIndex:
     # --- indexing ---
 
     async def _follow(self) -> None:
+        """Wait for new entries, and then work in slices until the index has caught up."""
         await self._changed.wait()
         self._changed = trio.Event()
         self._is_notified = False
@@ -397,6 +401,7 @@ class EventIndex:
             self._merges_next = True
 
     def _index_next(self) -> None:
+        """Add the next events to the index in memory, or flush that if it cannot take them."""
         recent = self._recent
         following = recent.last_revision + 1
         events = None
@@ -439,6 +444,7 @@ class EventIndex:
         return True
 
     def _begin(self, first_revision: int) -> RecentIndex:
+        """Start an empty index in memory, and show it to readers."""
         self._recent = RecentIndex(first_revision)
         self._view = self._recent
         return self._recent
@@ -456,6 +462,7 @@ class EventIndex:
         if known.revision:
             found = self._log.columns(known.revision, 1, 1)
             exists = found is not None and found.revisions[0] == known.revision
+            # Both tuples end with the log index and the time, which identify the event.
             if found is not None and exists and found[-2:] != known[2:]:
                 self._problem = f"event {known.revision} is another one"
                 self._disconnect()

@@ -1,5 +1,17 @@
 """The node's durable state for Raft: the state machine, checkpoints and snapshots.
 
+`Storage` owns the open `Machine` and its file, `state.db`. It has these users:
+
+- The Raft driver calls `apply` for each committed entry.
+- Housekeeping calls `checkpoint` to make the state durable before it compacts the log.
+- Long reads and comparisons with peers get their own connections from `open_reader` and
+  `pin_reader`.
+- A lagging peer or a backup gets a verified copy from `take_snapshot`. `receive_snapshot` and
+  `replace_with` replace the file, and with it the `Machine`.
+
+An entry that overwrites many large values leaves some of the old ones to be copied into the key
+history later. These *deferred* values are written in slices, before the next commit.
+
 Long blocking work (checkpoints, snapshots) runs in a thread with its own connection. A lock keeps
 it from running while an installed snapshot replaces the file.
 
@@ -190,6 +202,7 @@ class Storage:
         self._nursery.start_soon(task, *arguments)
 
     def stamps(self) -> tuple[int, int, int, int]:
+        """Return the steady and elapsed clocks, the wall clock's offset, and the entry version."""
         machine = self.machine
         clocks = machine.steady_ms, machine.elapsed_ms, machine.offset_ms
         return *clocks, machine.entry_version
@@ -243,7 +256,7 @@ class Storage:
             self.machine.commit()
 
     def continue_entry(self) -> bool:
-        """See `RaftDriver`."""
+        """Write a slice of the deferred values. Return False if there were none."""
         return bool(self.machine.deferred.by_revision) and _write_deferred(self.machine)
 
     def is_checkpoint_due(self) -> bool:
@@ -497,8 +510,11 @@ class Snapshot:
         weakref.finalize(self, self._file.close)  # a node can fail during the transfer
 
     def read(self, offset: int, size: int) -> bytes:
-        """Raises OSError, also if the copy is damaged: a backup's or transfer's digest of it would
-        be valid."""
+        """Return some bytes of the copy, after verifying the whole pages that contain them.
+
+        Raises OSError, also for a damaged page. A backup or a transfer would not notice that
+        damage, because it computes its digest from these bytes.
+        """
         skipped = offset % self._page_bytes
         end = min(offset + size + -(offset + size) % self._page_bytes, self.size)
         length = max(0, end - offset + skipped)

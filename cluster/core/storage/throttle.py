@@ -1,5 +1,9 @@
 """Slow a backup's threads down while the node applies writes, and stop them on request.
 
+The thread works in short *steps*, and calls `rest` after each. If the applied index has recently
+advanced quickly, `rest` sleeps for a multiple of the step's duration. Comparisons of the state are
+paced in the same way.
+
 The thread sleeps instead of running at a low priority: it could lose the CPU while it holds the
 GIL, and the event loop would wait for it.
 """

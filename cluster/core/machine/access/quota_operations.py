@@ -55,7 +55,10 @@ def change(apply: ApplyContext, name: Any, *rest: Any) -> bool | Rejection:
 def _problem(
     apply: ApplyContext, name: Any, identity: Any, quota: tuple[Any, ...]
 ) -> Rejection | None:
-    """Validate the optional last argument, which older releases reject as malformed."""
+    """Validate the optional last argument, which older releases reject as malformed.
+
+    `quota` is empty if that argument was omitted, and otherwise `(quota_bytes,)`.
+    """
     if quota and apply.version < QUOTAS_SINCE:
         return malformed("quotas are not available until all members of the cluster are upgraded")
     if not quota or quota[0] is None:

@@ -13,6 +13,9 @@ that replaced it, or still in `kv`. There is no index by key: it would cost each
 The history is recorded while a member of the cluster has the etcd port. It is complete from its
 *floor* (the compaction revision) to its *head* (the newest change), and the leader deletes older
 rows in slices.
+
+For example, an etcd transaction that puts `a` and `b` may get the native revisions 7 and 8. It adds
+two rows with the shared revision 7, which hold the previous values of `a` and `b`.
 """
 
 from __future__ import annotations

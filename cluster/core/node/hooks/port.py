@@ -199,7 +199,7 @@ class HookPort:
         return 0 if self.runtime.service is None else self.runtime.service.in_flight
 
     def note_erasure(self, revision: int) -> None:
-        """See `HookService.note_erasure`."""
+        """Notify the running hook service, if there is one, of an erasure."""
         if self.runtime.service is not None:
             self.runtime.service.note_erasure(revision)
 
@@ -267,6 +267,7 @@ class HookPort:
         return True
 
     def filter_view(self, handler: str, delivery: Delivery) -> Delivery | None:
+        """Return an event as the handler's owner may see it, or None if it is hidden."""
         return FilterView(self.connection, handler)(delivery)
 
     @property
@@ -303,6 +304,7 @@ class HookPort:
         return await self._client.submit(name, arguments, actor=actor)
 
     def failing_for_ms(self, group: str, revision: int) -> int | None:
+        """Return the time since an event's first recorded failure, or None if it has none."""
         machine = self._replica.machine
         if machine.entry_version < first_failures.SINCE:
             return 0
@@ -321,9 +323,10 @@ class HookPort:
     async def read_keys(
         self, selectors: Sequence[tuple[str, bool]], keys_max: int, bytes_max: int
     ) -> list[list[tuple[str, bytes]]] | None:
-        """See ClusterPort.read_keys.
+        """Return the keys and values for each `(key, is_prefix)`, or None if they exceed a limit.
 
-        If the state changes between pages, start over without yielding. The limits bound that.
+        All come from one revision. The first pass lets other tasks run between pages. If the state
+        changes meanwhile, a second pass reads everything without yielding.
         """
         for may_yield in (True, False):
             revision, keys, size = self.revision, 0, 0
@@ -374,6 +377,11 @@ class HookPort:
     def watch_applied(
         self, callback: Callable[[], None], needs_events: Callable[[], bool] | None = None
     ) -> Callable[[], None]:
+        """Call `callback` when the leader or metadata changes. Return a function that stops this.
+
+        With `needs_events`, also call it after any applied entries while that returns True, or
+        while an event could wake a sleeping consumer group.
+        """
         replica = self._replica
 
         def is_waiting() -> bool:

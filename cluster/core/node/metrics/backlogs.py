@@ -1,6 +1,8 @@
 """The metrics whose cost grows with the state: groups, lag, and those that features collect.
 
-They are computed in a thread before each scrape.
+Before each scrape, `refresh` computes them all in a thread, from one snapshot of the state. The
+registry then reads the stored values. A handler's *lag* is the unfinished events of its consumer
+group, plus the unfinished jobs that it has submitted.
 """
 
 from __future__ import annotations
@@ -54,7 +56,11 @@ def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookR
 
 
 def _handler_groups(node_name: str, hooks: HookRuntime) -> dict[str, list[str]]:
-    """Return this node's groups of handlers, by label."""
+    """Return the consumer groups whose lag each label of a handler shows.
+
+    Handlers without a label of their own share `(others)`. It gets the groups with the lowest
+    positions in the log (*floors*), and shows the largest lag among them.
+    """
     if (service := hooks.service) is None:
         return {}
     own = {handler.name: handler.group_of(node_name) for handler in service.handlers}

@@ -48,7 +48,12 @@ Values = dict[tuple[str, ...], float]
 def collect(
     connection: apsw.Connection, node_name: str, count_backlog: CountBacklog, now_ms: int
 ) -> dict[str, Values]:
-    """Return every metric of every group."""
+    """Return the values of each metric, by label.
+
+    First measure the shown groups, the resident ones, and the webhooks that lag most, one by one.
+    Then add the remaining webhooks with two queries. Finally, give the worst handlers their own
+    series, and combine the rest into `(others)`.
+    """
     found: dict[str, Values] = {metric: {} for metric in NAMES}
     owned = _count_owned(connection, node_name)
     resident = [*groups.patterns(connection)]
