@@ -125,7 +125,7 @@ class Replicator(Consensus):
                 known[name].active_at = self._now
             self._progress[name] = known[name]
         self._voters = [self._progress[name] for name in self.members.voters if name != self.name]
-        self._count_copies()
+        self._update_replicated_index()
         self._on_peers_changed()
 
     def _on_peers_changed(self) -> None:
@@ -334,10 +334,10 @@ class Replicator(Consensus):
         if match is not None:
             progress.acknowledged(match)
             if match > self._replicated_index:
-                self._count_copies()
+                self._update_replicated_index()
                 self._advance_commit()
 
-    def _count_copies(self) -> None:
+    def _update_replicated_index(self) -> None:
         """Find the highest index that enough other voters have for a majority with this node."""
         needed = self.members.quorum - 1
         matches = sorted(map(_match_of, self._voters))

@@ -47,9 +47,11 @@ def _load(node: str, files: tuple[Path, Path, Path], previous: NodeFiles | None)
     peer_problem = _problem(node, files, has_peers=True)
     client_problem = peer_problem and _problem(node, files, has_peers=False)
     if previous is not None:
-        problem = (
-            peer_problem if previous.suits_peers else previous.suits_clients and client_problem
-        )
+        problem = None
+        if previous.suits_peers:
+            problem = peer_problem
+        elif previous.suits_clients:
+            problem = client_problem
         if problem:
             raise CertificateError(certificate, problem.removeprefix(f"{certificate}: "))
     try:

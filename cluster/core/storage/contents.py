@@ -131,7 +131,9 @@ def _steps(
             yield columns, size, last
         if count == limit:
             after = last
-            limit = max(1, min(4 * limit, limit * STEP_BYTES // size, STEP_ROWS_MAX))
+            fitting_rows = limit * STEP_BYTES // size
+            rows_max = min(4 * limit, STEP_ROWS_MAX)  # grow gradually: later rows may be larger
+            limit = max(1, min(fitting_rows, rows_max))
         elif len(after) > 1:
             after = after[:-1]  # no more rows have this prefix of the key, so shorten it
         else:

@@ -155,7 +155,7 @@ class _Holders(Mapping[str, TokenView]):
         self._connection = connection
         self._roles = roles
         self._column = column
-        self._kind = f"identity IS {'NOT ' * (column == 'identity')}NULL"
+        self._kind = "identity IS NOT NULL" if column == "identity" else "identity IS NULL"
         self._known: dict[str, TokenView] = {}
 
     def __getitem__(self, key: str) -> TokenView:
