@@ -167,7 +167,7 @@ class Connection:
         submit = self._proposer.submit_for(authorizer.admitted)
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
-        # the meta that is logged with a write that has no trace
+        # This meta is logged with each write that has no trace.
         untraced = authorizer.meta_of(None)
         is_behind = untraced is None and self._is_behind()
         has_backlog = self._proposer.has_backlog

@@ -113,7 +113,7 @@ class GroupStream(Stream):
         authorizer = self.caller.authorizer
         if (sent.changes or items) and (
             refusal := authorizer.refusal(self.REQUEST, [consumption.group])
-            # Only such an event has a fourth item, which is the original event.
+            # Only a replayed or redriven event has a fourth item: the original event.
             or authorizer.refusal_of_events(each[3] for each in sent.events if len(each) > 3)
         ):
             self.finish(refusal)

@@ -1,8 +1,8 @@
 """Open and refuse client connections: exchange greetings, and authenticate the client.
 
 The client speaks first. `greet` reads its protocol versions, capabilities and credentials, looks up
-its rights, and responds with this node's limits and capabilities. Each refusal is counted as
-`stranger_REASON`.
+its rights, and responds with this node's limits and capabilities. A bad greeting or credential is
+counted as `stranger_REASON`.
 """
 
 from __future__ import annotations
