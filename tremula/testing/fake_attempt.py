@@ -86,7 +86,7 @@ class FakeAttempt(ABC, Generic[R]):
             return Failed("cancelled by its own cancel scope")
         token = ON_ASYNCIO.set(True)
         try:
-            return await rest
+            return await _in_own_task(rest)
         finally:
             ON_ASYNCIO.reset(token)
 
@@ -136,6 +136,25 @@ class FakeAttempt(ABC, Generic[R]):
         view = copy(self._client())  # with the test's patches
         view._find = lambda each: each._caused_by(origin.cause)
         return view
+
+
+async def _in_own_task(rest: Awaitable[Outcome]) -> Outcome:
+    """Keep a function that cancels its current task from cancelling the caller."""
+
+    async def capture() -> Outcome | BaseException:
+        try:
+            return await rest
+        except BaseException as error:  # a task that raises SystemExit would stop the loop
+            return error
+
+    try:
+        result = await asyncio.create_task(capture())
+    finally:
+        if asyncio.iscoroutine(rest):  # the task may have been cancelled before it started
+            rest.close()
+    if isinstance(result, BaseException):
+        raise result
+    return result
 
 
 def _is_caller_cancelled(error: BaseException) -> bool:

@@ -182,6 +182,8 @@ class FakeCluster:
     def dead_letters(self, handler: str) -> dict[int, str]:
         """Return the errors of a handler's dead letters, by revision."""
         if handler not in self._hooks.handlers:
+            if handler in self._hooks.renamed:
+                return dict(self._hooks.renamed[handler])
             raise ValueError(f"run_hooks has not run a handler named {handler!r}")
         return dict(self._hooks.handlers[handler].dead_letters)
 

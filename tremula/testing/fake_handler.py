@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from tremula.events import calls
 from tremula.events.addressing import TIMER_FIRED, recipient
@@ -51,6 +51,13 @@ class FakeItem:
     waited_ms: int = 0  # the sum of its backoffs, even of those that a test has skipped
 
 
+class FakeWorker(NamedTuple):
+    """An open `hook_worker` block, or the latest `run_hooks`, which lasts until the test ends."""
+
+    policy: HookPolicy
+    program_loop: Any  # the asyncio loop of the block, or None
+
+
 class FakeHandler:
     """It begins at the start of the log. Hold the state's lock to use it."""
 
@@ -58,15 +65,15 @@ class FakeHandler:
         self.policy = policy
         self.items: dict[int, FakeItem] = {}  # by revision
         self.dead_letters: dict[int, str] = {}
-        self.missing_topics: set[str] = set()  # of the events that a node would have emitted
-        self.has_worker = True  # false after the block of its `hook_worker`
-        self.program_loop: Any = None  # the asyncio loop of that block
+        self._workers: dict[object, FakeWorker] = {}  # by id, the newest last
+        self._addresses = {group_name(policy.name)}  # also those of its former names
         self._state = state
         self._log = state.log
         self._position = 0  # in the log's events
         self._taken: set[int] = set()  # the revisions of those that were for this handler
         self._throttled_ms: dict[str, int] = {}  # until when, by key
         self._reset_transactions = 0
+        self._is_pass_pending = False  # no worker has begun to take the keys of the pass
         self.feed = FakeFeed(self._log, group_name(policy.name))  # used only with `keys`
         if policy.keys is not None:
             self._position = len(self._log.events)
@@ -74,23 +81,51 @@ class FakeHandler:
 
     @property
     def is_active(self) -> bool:
-        return self.has_worker and self.policy.options.get("enabled", True)
+        return bool(self._workers) and self.policy.options.get("enabled", True)
 
-    def deploy(self, policy: HookPolicy) -> None:
+    @property
+    def program_loop(self) -> Any:
+        loops = (each.program_loop for each in reversed(self._workers.values()))
+        return next(filter(None, loops), None)
+
+    def add_worker(self, worker_id: object, worker: FakeWorker) -> None:
+        self._deploy(worker.policy)
+        self._workers.pop(worker_id, None)
+        self._workers[worker_id] = worker
+
+    def remove_worker(self, worker_id: object) -> None:
+        """Continue with the functions of the newest remaining worker, if there is one."""
+        if self._workers.pop(worker_id, None) and self._workers:
+            self._deploy(next(reversed(self._workers.values())).policy)
+
+    def rename(self, name: str) -> None:
+        """Keep the position and the timers, and stop the workers of the former name."""
+        self._state.topics.move_timers(self.policy.name, name)
+        self.feed.group = group_name(name)
+        self._addresses.add(self.feed.group)
+        self._workers.clear()
+
+    def _deploy(self, policy: HookPolicy) -> None:
         """Continue with what may be another version of the hook."""
         previous = self.policy
         if (previous.keys is None) != (policy.keys is None):
             raise unsupported(f"adding or removing the keys of {policy.name}")
         self.policy = policy
-        self.has_worker = True
         if policy.keys is None:
             self._position = 0  # its patterns may now match earlier events
         elif previous.keys != policy.keys:
             self.resync()
             if self._needs_on_reset():
                 self.feed.report("its `keys` have changed, and it reads `old` but has no on_reset")
+        elif policy.on_reset and not previous.on_reset and self._is_in_pass():
+            self.resync()
         elif previous.options.get("filter") != policy.options.get("filter"):
             self.feed.report("its filter has changed")
+        if policy.on_reset is None and (reset := self._pending_reset()):
+            if reset.is_running:
+                raise unsupported("removing an on_reset while it runs")
+            self._remove(reset)
+            self.feed.report("its on_reset was removed before it had ended")
 
     def resync(self) -> None:
         """Begin a pass. It replaces all unfinished changes but the removals."""
@@ -103,6 +138,7 @@ class FakeHandler:
         for delivery in removals + self.feed.start_pass(str(self.policy.keys)):
             self._accept(delivery, is_timer=False)
         self._reset_transactions = 0
+        self._is_pass_pending = True
         if self.policy.on_reset is not None:
             self._add_reset()
 
@@ -113,7 +149,7 @@ class FakeHandler:
             for item in self.items.values()
             if item.failures
         ]
-        is_resetting = any(item.delivery.is_reset for item in self.items.values())
+        is_resetting = self._pending_reset() is not None
         remaining = self.feed.listed if is_resetting else 0
         progress = {
             "group": self.feed.group,
@@ -154,6 +190,8 @@ class FakeHandler:
         self, others: Sequence[FakeHandler], tried: Container[FakeItem], *, is_timed: bool
     ) -> list[FakeItem]:
         """Start the next event or batch, if any. Debounce and throttle wait only if `is_timed`."""
+        if self._is_pass_pending and not self._pending_reset():
+            self._is_pass_pending = False
         earlier = [each for each in others if each.policy.name in self.policy.after]
         now_ms = self._log.elapsed_ms
         held_keys: set[str] = set()
@@ -207,6 +245,16 @@ class FakeHandler:
         item = FakeItem(self.feed.reset(), "", self._log.elapsed_ms, is_alone=True)
         self.items = {item.delivery.revision: item, **self.items}
 
+    def _is_in_pass(self) -> bool:
+        """A key that waits for a retry does not keep a pass from finishing."""
+        untried = (item.delivery for item in self.items.values() if not item.retry_ms)
+        return self._is_pass_pending or any(
+            change_in(each).reason == "existing" for each in untried
+        )
+
+    def _pending_reset(self) -> FakeItem | None:
+        return next((item for item in self.items.values() if item.delivery.is_reset), None)
+
     def _needs_on_reset(self) -> bool:
         return self.feed.reads_old and self.policy.on_reset is None
 
@@ -253,7 +301,6 @@ class FakeHandler:
 
     def _give_up(self, item: FakeItem, error: str, state: State) -> State:
         revision = item.delivery.revision
-        self.missing_topics.add("hooks.hook.failed")
         if item.delivery.is_call:
             self._state.calls.finish(revision, calls.FAILED, error.encode(errors="replace"))
             return "skipped"
@@ -266,7 +313,7 @@ class FakeHandler:
     def _delivery_of(self, event: Event) -> Delivery | None:
         if self.policy.keys is not None:
             return self.feed.change_of(event)
-        if recipient(event) == group_name(self.policy.name):
+        if recipient(event) in self._addresses:
             return to_redelivery(event, lambda revision: None)
         is_wanted = recipient(event) is None and self.policy.function_for(event.topic) is not None
         return to_delivery(event) if is_wanted else None

@@ -8,6 +8,7 @@ hooks that trigger each other, and their limit bounds the rounds.
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ from tremula.errors import Rejected
 from tremula.events import calls, sources
 from tremula.events.addressing import KEY_CHANGES
 from tremula.events.decoded import Event
+from tremula.events.event import SYSTEM_TOPICS
 from tremula.events.topics import is_reserved, validate_topic
 from tremula.jobs.options import JSON
 from tremula.limits.events import EFFECT_HOPS_MAX
@@ -34,14 +36,15 @@ from tremula.runtime.calls.logs import WorkerLog
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.testing.fake_attempt import FakeAttempt
 from tremula.testing.fake_calls import HookCallArguments
-from tremula.testing.fake_handler import FakeHandler, FakeItem, State
+from tremula.testing.fake_handler import FakeHandler, FakeItem, FakeWorker, State
 from tremula.testing.fake_log import WriteCause, unsupported
 from tremula.testing.fake_loops import LoopCheck
-from tremula.testing.fake_policy import policies_of
+from tremula.testing.fake_policy import HookPolicy, policies_of
 from tremula.testing.fake_state import FakeState, validate
 from tremula.values.read_sets import CHECK
 
 _CLOCK_STEPS_MAX: Final = 100_000  # in one advance, which would otherwise seem to hang
+_MISSING_TOPICS: Final = sorted(set(SYSTEM_TOPICS.values()) - set(KEY_CHANGES))
 
 
 class DefaultLimits(NamedTuple):
@@ -134,8 +137,6 @@ class HookAttempt(FakeAttempt[HookRun]):
 
     def record(self, outcome: Outcome) -> HookRun:
         log_failure(self._context, outcome)
-        if isinstance(outcome, Succeeded) and self._handler.policy.options.get("report_executions"):
-            self._handler.missing_topics.add("hooks.hook.executed")
         return HookRun(
             handler=self._context.handler,
             events=self._context.events,
@@ -157,6 +158,7 @@ class FakeHooks:
 
     def __init__(self, state: FakeState, client: BlockingClient) -> None:
         self.handlers: dict[str, FakeHandler] = {}
+        self.renamed: dict[str, dict[int, str]] = {}  # former names, with their dead letters
         self._state = state
         self._client = client
         state.requests |= {
@@ -170,7 +172,7 @@ class FakeHooks:
 
     def attempts(self, functions: Sequence[Any], scheduled: bool) -> Iterator[HookAttempt]:
         """Register hooks, and yield each of their attempts that can start now."""
-        handlers = self._register(functions)
+        handlers = self._register(functions, "run_hooks", program_loop=None)
         with self._state.lock:
             for handler in handlers if scheduled else ():
                 for item in handler.items.values():
@@ -180,28 +182,45 @@ class FakeHooks:
     @contextmanager
     def worker(self, functions: Sequence[Any], program_loop: object) -> Iterator[None]:
         """Take the place of `client.hook_worker`."""
-        handlers = self._register(functions)
-        for handler in handlers:
-            handler.program_loop = program_loop
+        worker_id = object()
+        handlers = self._register(functions, worker_id, program_loop)
         try:
             yield
         finally:
-            for handler in handlers:
-                handler.program_loop = None
-                handler.has_worker = False
+            with self._state.lock:
+                for handler in handlers:
+                    handler.remove_worker(worker_id)
 
-    def _register(self, functions: Sequence[Any]) -> list[FakeHandler]:
+    def _register(
+        self, functions: Sequence[Any], worker_id: object, program_loop: object
+    ) -> list[FakeHandler]:
         handlers = []
         for policy in policies_of(functions):
+            _warn_of_missing_events(policy)
             with self._state.lock:
+                self._follow_rename(policy)
                 handler = self.handlers.get(policy.name) or FakeHandler(self._state, policy)
-                handler.deploy(policy)
+                handler.add_worker(worker_id, FakeWorker(policy, program_loop))
                 self.handlers[policy.name] = handler
                 if policy.max_hops > EFFECT_HOPS_MAX:
                     source = sources.of_hook(policy.name)
                     self._state.log.raised_hop_limits[source] = policy.max_hops
             handlers.append(handler)
         return handlers
+
+    def _follow_rename(self, policy: HookPolicy) -> None:
+        """Give a new name the handler of its `renamed_from`, if the test has run that one."""
+        name = policy.name
+        formers = [each for each in policy.former_names if each in self.handlers]
+        is_merge = len(formers) > (0 if name in self.handlers else 1)
+        is_split = name not in self.handlers and self.renamed.keys() & policy.former_names
+        if is_merge or is_split or name in self.renamed:
+            _warn(f"a merge, split or rollback with renamed_from, so {name} may repeat events")
+        elif formers:
+            handler = self.handlers[name] = self.handlers.pop(formers[0])
+            self.renamed[formers[0]] = handler.dead_letters
+            handler.dead_letters = {}
+            handler.rename(name)
 
     def attempts_during(
         self, duration_ms: int, awaited: int = 0, is_done: Callable[[], bool] = lambda: False
@@ -265,22 +284,7 @@ class FakeHooks:
     def _read(self, handlers: Sequence[FakeHandler]) -> None:
         with self._state.lock:
             for handler in handlers:
-                self._refuse_missing_events(handler)
                 handler.read()
-
-    def _refuse_missing_events(self, handler: FakeHandler) -> None:
-        """Raise if a hook on system events would have got one that the fake does not emit."""
-        for pattern in handler.policy.functions:
-            if not is_reserved(pattern.text):
-                continue
-            missing = self._state.jobs.event_topics()
-            missing.update(*(each.missing_topics for each in self.handlers.values()))
-            for topic in filter(pattern.matches, sorted(missing)):
-                error = unsupported(f'the event "{topic}", which {handler.policy.name} handles')
-                if not any(map(pattern.matches, KEY_CHANGES)):
-                    raise error
-                # Tests from 0.6 run such a hook for its key events, and must keep passing.
-                warnings.warn(str(error), stacklevel=1)
 
     def _find(self, name: str) -> FakeHandler:
         if name not in self.handlers:
@@ -325,6 +329,21 @@ class FakeHooks:
 
     def _list_timers(self, handler: str, *args: Any) -> object:
         return self._state.topics.list_timers(self._find(handler).policy.name, *args)
+
+
+def _warn_of_missing_events(policy: HookPolicy) -> None:
+    for pattern in policy.functions if policy.keys is None else ():
+        if topic := next(filter(pattern.matches, _MISSING_TOPICS), None):
+            what = f'system events such as "{topic}", which {policy.name} handles'
+            if is_reserved(pattern.text):
+                _warn(what)
+            else:  # ordinary tests use ">", and may treat warnings as errors
+                logging.getLogger("tremula.testing").warning(unsupported(what).detail)
+
+
+def _warn(what: str) -> None:
+    """Report a limit without raising it, because tests that passed with 0.6 must keep passing."""
+    warnings.warn(unsupported(what).detail, stacklevel=1)
 
 
 def _refuse(error: str, context: HookContext) -> NoReturn:

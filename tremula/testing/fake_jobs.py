@@ -124,11 +124,6 @@ class FakeJobs:
                 if limit_ms is not None and start_ms + limit_ms <= elapsed_ms:
                     raise unsupported(f'passing the time limit "{name}" of the job {job.name}')
 
-    def event_topics(self) -> set[str]:
-        """Return the topics of the events that a node would have emitted for these jobs."""
-        ended = {f"hooks.job.{job.state}" for job in self.by_id.values() if job.ended_ms}
-        return {"hooks.job.submitted", *ended} if self.by_id else set()
-
     def start_order(self, job: SubmittedJob) -> tuple[int, int]:
         """Sort by the end of the initial delay, if it is still running, and then by priority."""
         is_delayed = job.state == "scheduled" and job.started_ms is None

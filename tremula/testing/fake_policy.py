@@ -55,6 +55,8 @@ class HookPolicy:
         after = options.get("after", ())
         names = [after] if isinstance(after, str) else after
         self.after = [name.removeprefix(IN_WORKER) for name in names]
+        former = options.get("renamed_from") or ()
+        self.former_names: list[str] = [former] if isinstance(former, str) else list(former)
         self.debounce_ms = _duration_ms(options, "debounce") or 0
         longest = in_ms("debounce_max", options.get("debounce_max"), options.get("debounce_ms_max"))
         self.debounce_ms_max = longest or DEBOUNCE_FACTOR * self.debounce_ms

@@ -115,6 +115,10 @@ class FakeTopics:
             if (timer.key, timer.name) == (key, name):
                 self.cancel_delayed(timer.id)
 
+    def move_timers(self, old_handler: str, new_handler: str) -> None:
+        for timer in self._timers_of(old_handler):
+            self._timers[timer.id] = (new_handler, timer)
+
     def fired_timer(self, revision: int) -> int | None:
         """Return the id of the timer that an event delivers, unless it is no longer current."""
         found = (each.id for _, each in self._timers.values() if each.revision == revision)

@@ -105,6 +105,40 @@ def test_a_total_stays_exact(fake_cluster: FakeCluster) -> None:
     assert [KEY_BACKOFF.planned_ms(n) for n in (1, 99)] == [KEY_RETRY_FIRST_MS, KEY_RETRY_MS_MAX]
 
 
+def deploy_total(cluster: FakeCluster, **options: Any) -> int | None:
+    @hook(keys="a/", **options)
+    def total(context: HookContext, change: Change[int]) -> None:
+        context.store.increment("total", (change.new or 0) - (change.old or 0))
+
+    cluster.run_hooks(total)
+    return cluster.client.get("total", int)
+
+
+def test_a_rename_starts_no_pass(fake_cluster: FakeCluster) -> None:
+    """The new name also knows the previous values."""
+    fake_cluster.client.put("a/1", 5)
+    deploy_total(fake_cluster)
+    fake_cluster.client.put("a/1", 7)
+    assert deploy_total(fake_cluster, name="sum", renamed_from="total") == 7
+
+
+def test_a_deploy_changes_on_reset_during_a_pass(fake_cluster: FakeCluster) -> None:
+    """Adding it restarts only an unfinished pass, and removing it is reported."""
+    hooks = fake_cluster.client.hooks
+
+    def clear(context: HookContext) -> None:
+        context.store.put("total", 0)
+
+    fake_cluster.client.put("a/1", 5)
+    deploy_total(fake_cluster)
+    hooks.resync("total")
+    assert deploy_total(fake_cluster, on_reset=clear) == 5
+    hooks.resync("total")
+    assert deploy_total(fake_cluster) == 10
+    assert "on_reset was removed" in hooks.info("total")["key_progress"][0]["needs_resync"]
+    assert deploy_total(fake_cluster, on_reset=clear) == 10
+
+
 def test_a_filtered_change_replaces_a_failing_one(fake_cluster: FakeCluster) -> None:
     """It is the `old` of the next."""
     seen = []

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -162,24 +163,77 @@ def test_a_raised_hop_limit_covers_other_hooks(fake_cluster: FakeCluster) -> Non
     assert fake_cluster.client.get("hops", int) == 40
 
 
-def test_a_missing_system_event_is_refused(fake_cluster: FakeCluster) -> None:
-    """The hook is accepted until a node would have run it."""
-    alert = hook("hooks.job.cancelled", name="alert")(lambda context: None)
-    handle = fake_cluster.client.submit("q", "work")
-    fake_cluster.run_hooks(alert)
-    handle.cancel()
-    with pytest.raises(Rejected, match="which alert handles"):
-        fake_cluster.run_hooks(alert)
+@pytest.mark.parametrize(
+    "pattern", ["job.cancelled", "hook.executed", "hook.failed", "hook.registered", "group.*", ">"]
+)
+def test_a_missing_system_event_is_never_silent(fake_cluster: FakeCluster, pattern: str) -> None:
+    """The pattern alone decides, whether or not a node would have emitted one."""
+    with pytest.warns(UserWarning, match="which alert handles"):
+        fake_cluster.run_hooks(hook(f"hooks.{pattern}", name="alert")(lambda context: None))
 
 
-def test_a_missing_report_is_never_silent(fake_cluster: FakeCluster) -> None:
-    """A pattern that also matches key events gets a warning instead of the refusal."""
+def test_a_hook_on_all_topics_gets_the_warning_in_the_log(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its test passes even if warnings are errors."""
+    fake_cluster.run_hooks(hook(">", name="audit")(lambda context: None))
+    assert "which audit handles" in caplog.text
+
+
+def test_a_hook_runs_while_any_worker_has_it(fake_cluster: FakeCluster) -> None:
+    """The function of a block that has ended no longer runs."""
+    client = fake_cluster.client
+
+    def returning(result: str) -> Any:
+        @hook("t")
+        def answer(context: HookContext) -> str:
+            return result
+
+        return answer
+
+    fake_cluster.run_hooks(returning("test"))
+    with client.hook_worker(returning("outer")):
+        with client.hook_worker(returning("inner")):
+            assert client.call("answer") == "inner"
+        assert client.call("answer") == "outer"
+    assert client.call("answer") == "test"
+
+
+def test_a_hook_that_cancels_its_task_only_fails(fake_cluster: FakeCluster) -> None:
+    """Neither a call nor an async test is cancelled with it."""
+
+    @hook("t", max_attempts=1)
+    async def cancel(context: HookContext) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        await asyncio.sleep(0)
+
     fake_cluster.client.publish("t", "")
-    fake_cluster.run_hooks(hook("t", name="work", report_executions=True)(lambda context: None))
-    with pytest.warns(UserWarning, match="which audit handles"):
-        fake_cluster.run_hooks(hook("hooks.>", name="audit")(lambda context: None))
-    with pytest.raises(Rejected, match="which count handles"):
-        fake_cluster.run_hooks(hook("hooks.hook.executed", name="count")(lambda context: None))
+    (run,) = asyncio.run(fake_cluster.run_hooks_async(cancel, raise_errors=False))
+    assert run.state == "dead"
+    with pytest.raises(Rejected, match="CancelledError"):
+        fake_cluster.client.call(cancel)
+
+
+def test_a_renamed_hook_keeps_its_position_and_timers(fake_cluster: FakeCluster) -> None:
+    """A rollback, a split and a merge get a warning."""
+
+    def run(name: str, **options: Any) -> int:
+        @hook("t", name=name, **options)
+        def remind(context: HookContext) -> Effect:
+            return publish_later("t", "", delay="1m", name="again")
+
+        return len(fake_cluster.run_hooks(remind))
+
+    fake_cluster.client.publish("t", "")
+    assert [run("old"), run("new", renamed_from="old"), run("new", renamed_from="old")] == [1, 0, 0]
+    assert len(fake_cluster.client.timers("new").timers) == 1
+    assert fake_cluster.dead_letters("old") == {}
+    assert [each.handler for each in fake_cluster.advance("1m")] == ["new"]
+    for name, former in ("split", "old"), ("new", "split"), ("old", "new"):
+        with pytest.warns(UserWarning, match=f"{name} may repeat events"):
+            run(name, renamed_from=former)
 
 
 def test_an_absolute_time_keeps_the_order(fake_cluster: FakeCluster) -> None:
