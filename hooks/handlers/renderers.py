@@ -182,7 +182,7 @@ def _targets(
             raise _InvalidEntry(
                 f"label {name}: expected a string of at most {_LABEL_BYTES_MAX} bytes"
             )
-        _encoded(value)
+        _check_unicode(value)
     merged = {**labels, **dict(settings.labels)}
     return [_target(settings, target) for target in targets], tuple(sorted(merged.items()))
 
@@ -244,7 +244,7 @@ def _json(entry: NamedValue, keys: tuple[str, ...]) -> dict[str, Any] | None:
     return found
 
 
-def _encoded(text: str) -> None:
+def _check_unicode(text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -44,6 +44,10 @@ PLANNED_MS_MAX: Final = 50 * 365 * 86_400_000
 """One plan takes no further schedule once it has computed this many slots, or searched this much
 calendar time: each costs about 20 ms. The other schedules stay due for the next plan."""
 
+# Positions in a firing.
+_STORED_SLOT: Final = 1
+_NEXT_SLOT: Final = 4
+
 
 def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
     """Return the argument of `schedule.fire` for the due schedules; empty if there are none."""
@@ -61,13 +65,13 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
             break
         # Equal shares keep one schedule's backlog from delaying the others.
         share = min(FIRINGS_MAX, bytes_left // size) // len(schedules)
-        own = _firings(schedule, timing, wall_ms, max(1, share))
-        bytes_left -= size * len(own)
-        found += own
-        slots += sum(1 + skipped for _, _, _, skipped, *_ in own)
+        planned = _firings(schedule, timing, wall_ms, max(1, share))
+        bytes_left -= size * len(planned)
+        found += planned
+        slots += sum(1 + skipped for _, _, _, skipped, *_ in planned)
         if timing.cron is not None:
-            first_slot_ms = own[0][1]
-            next_slot_ms = own[-1][4]
+            first_slot_ms = planned[0][_STORED_SLOT]
+            next_slot_ms = planned[-1][_NEXT_SLOT]
             searched_ms += (next_slot_ms or wall_ms + PLANNED_MS_MAX) - first_slot_ms
         if len(found) >= FIRINGS_MAX or slots >= PLANNED_SLOTS_MAX or searched_ms >= PLANNED_MS_MAX:
             break

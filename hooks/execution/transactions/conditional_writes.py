@@ -43,7 +43,8 @@ def with_conditions(effects: tuple[Effect, ...], took_ms: int) -> tuple[Effect, 
     if len(conditions) + len(reads or ()) > reads_max:
         return effects
     arguments = [*(reads or ()), *conditions], read_sets.reservation_ms(took_ms)
-    return (Effect(read_sets.CHECK, arguments), *effects[reads is not None :])
+    writes = effects if reads is None else effects[1:]
+    return (Effect(read_sets.CHECK, arguments), *writes)
 
 
 def without_conditions(effects: tuple[Effect, ...]) -> tuple[Effect, ...]:
