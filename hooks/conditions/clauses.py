@@ -7,6 +7,10 @@ cannot be built, and regular expressions must stay small. Pure code, no I/O.
 
 A *clause* is one operand of the outermost `&&`. A *macro* is one of CEL's loops, as in
 `json.items.all(x, x > 0)`. A *scan* is an operation whose time grows with the size of its operand.
+
+`clauses_of` runs when a condition is compiled. It walks the tokens of each clause, rejects
+unsupported syntax, and counts reads, scans and macros. For each event, `Clause.cost` combines those
+counts with the actual sizes of the values.
 """
 
 from collections.abc import Callable

@@ -3,6 +3,9 @@
 Cheap evaluations run in the loop, in time slices. Costly ones run in a worker process, because the
 CEL and JSON Schema libraries hold the GIL. The worker starts with the first costly evaluation and
 stops when idle.
+
+A caller first tries `Evaluation.run(inline=True)`. If that raises `TooCostly`, the caller passes
+the evaluation to `Evaluator.evaluate`. A real node uses the subclass `WorkerEvaluator`.
 """
 
 import signal
@@ -85,13 +88,13 @@ class WorkerEvaluator(Evaluator):
         self._send, self._receive = trio.open_memory_channel[tuple[Evaluation, trio.Event]](0)
 
     async def evaluate(self, evaluation: Evaluation) -> None:
-        """See `Evaluator`. Exceeding the worker's limits results in ConditionFailed."""
+        """Wait for the worker to set the result, which is ConditionFailed beyond its limits."""
         done = trio.Event()
         await self._send.send((evaluation, done))
         await done.wait()
 
     async def run(self) -> None:
-        """See `Evaluator`."""
+        """Pass evaluations to the worker until cancelled, and stop the worker when it is idle."""
         try:
             while True:
                 idle_s = WORKER_IDLE_S if self._process else float("inf")

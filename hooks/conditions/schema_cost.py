@@ -5,6 +5,9 @@ the event loop or in the worker process, so it is generous. The constants are th
 were measured with jsonschema-rs 0.60. Pure code, no I/O.
 
 The size is counted in *parts*: subschemas, each as often as it is referred to.
+
+`cost_of` walks a schema once, and adds up a time for each JSON value and a time for each byte.
+`Cost.validation_ns` multiplies these by the counts of a payload, without parsing the payload.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,4 +1,11 @@
-"""The definition of a handler, and the configuration keys that all handler types share."""
+"""The definition of a handler, and the configuration keys that all handler types share.
+
+Each field of `HandlerDefinition` that is made by `setting` or `required` declares a configuration
+key, with its parser and its text for the reference. The keys of one handler type are in `settings`.
+
+The *policy* is the part of a definition that the cluster stores, so that all nodes agree on it.
+`policy` converts it to plain values, and `from_policy` combines those with a node's own code.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

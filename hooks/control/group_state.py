@@ -84,7 +84,7 @@ def deliveries(
 def _changes_for(
     service: HookService, own_groups: Sequence[str], write: Event
 ) -> list[tuple[Delivery, list[str]]]:
-    """Return the events that tell a hook on keys about a change. They follow it in its entry."""
+    """Return the KEY_CHANGED events for a write, which follow the write in the same log entry."""
     connection = service.port.connection
     batch = next(log.batches(connection, write.revision))
     found = []
@@ -99,10 +99,11 @@ def _changes_for(
 def find_replacement(
     connection: apsw.Connection, group: str, delivery: Delivery
 ) -> tuple[int, int]:
-    """Return the revision whose completion settles an event, and the failures of its key.
+    """Return the revision that must be completed for an event, and how often its key has failed.
 
-    For a hook on keys, a retry or a pass may take the event's place. The revision is NOT_RESUMED
-    while that has none, and 0 once a retry has committed.
+    That is normally the event's own revision. For a hook on keys, a retry or a pass may have
+    replaced the event. The result is then the revision of the replacement, NOT_RESUMED if the
+    replacement has no revision yet, or 0 if a retry has already committed.
     """
     feed = key_feeds.find(connection, group) if delivery.is_change else None
     if feed is None:

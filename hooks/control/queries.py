@@ -4,6 +4,10 @@ Any node can respond. Cluster-wide data (registrations, members, floors, complet
 letters) comes from the replicated state. Data that only this node has (its code and its attempts)
 is marked as local. Results are plain values.
 
+Each query looks up a `KnownHandler`, which combines the handler's registration, this node's own
+definition and the handler's consumer groups. `_row` turns that into a line of `cluster hook list`.
+`handler_info` extends the line, and `handler_metrics` selects its counters.
+
 A *lane* is a handler as it runs on this node. An *on-demand* webhook has one only while it has
 events, and all other handlers are *resident*. A group member is named `NODE/BOOT_ID`.
 """

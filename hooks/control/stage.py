@@ -1,9 +1,13 @@
 """Determine the stage that an event has reached in a handler.
 
-Routing is a pure function of the registered policy and the event (`hooks.routing`). The final
-outcome of a matching event is in the replicated state of the handler's group. While the event is in
-flight, only the node that owns its partition knows more. Each node reports what it knows, and
-`merge` picks the best response.
+`cluster hook explain` shows one row for each handler, with a `Stage` and the reason for it. A row
+is built in three steps:
+
+1. `routing_row` says whether the event matches the handler's pattern and filter.
+2. `explain` adds the stage of a matching event. Every node can read the outcome of a finished
+   (*settled*) event from the replicated state of the handler's consumer group. Only the node that
+   owns the event's partition knows the details of an unfinished one.
+3. `merge` combines the rows of all nodes, and prefers the node that knows most.
 
 This module is pure code.
 """

@@ -3,6 +3,14 @@
 A synthetic event is one that the caller of `cluster hook explain` describes, and is not in the log.
 A filter may read something that the caller left out, such as the payload, the key or the publisher.
 It is then unknown whether the handler would run, and the response says what that depends on.
+
+`synthetic_delivery` builds the event. `synthetic_row` then makes these checks for one handler:
+
+1. The topic must match the handler's pattern. A system topic must also be in `publish_topics`, the
+   cluster's list of the system topics that handlers get.
+2. No *clause* of the filter (an operand of its `&&`) may be false.
+3. If a clause reads a field that the caller left out, the result is `depends`.
+4. A handler that renders a file from a template runs only if the template reads the changed data.
 """
 
 from collections.abc import Collection, Mapping
@@ -36,7 +44,11 @@ UNREAD_BY_TEMPLATE: Final = {
 
 
 def synthetic_delivery(service: HookService, options: Mapping[str, Any]) -> Delivery | Rejection:
-    """Build a synthetic event. For a system topic, it carries its payload as a trigger does."""
+    """Build a synthetic event from the options `topic`, `key` and `payload`.
+
+    An event of a system topic gets the form that `cluster hook trigger` uses: its own topic is
+    TRIGGER_TOPIC, and a header names the topic that it imitates.
+    """
     topic, key, payload = options.get("topic"), options.get("key"), options.get("payload")
     if problem := validate_topic(topic):
         return Rejection("malformed", problem)
@@ -82,7 +94,7 @@ async def synthetic_row(
         delivery.topic, topics
     )
     # The event was built like a manual trigger, which bypasses `publish_topics`. A real event would
-    # not, so check that here.
+    # not, so check that here. Handlers that keep a copy of the state are exempt from the setting.
     if is_unpublished and not handler.definition.copies_state:
         decision = Decision(RoutingVerdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
@@ -93,7 +105,7 @@ async def synthetic_row(
     ):
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _unspecified_fields(handler.definition.filter, delivery, given)
-    # A clause is an operand of the filter's `&&`. One that reads a missing field has no result.
+    # A clause that reads a missing field has no result.
     row["clauses"] = [
         [text, None if names else result]
         for (text, result), names in zip(row["clauses"], missing, strict=False)

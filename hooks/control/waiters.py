@@ -1,7 +1,9 @@
 """Wake tasks that are waiting for a group to finish an event.
 
-Waiters are queued by partition. After entries are applied, one check per queue finds those to wake.
-The other waiters cost nothing, however many there are.
+A request calls `Waiters.wait` with a consumer group, a partition and a revision, and sleeps in that
+partition's queue. After the node has applied log entries, `Waiters.run` reads the progress of each
+such partition once, and wakes only the tasks whose events are finished. When handlers or partition
+owners change, it wakes all tasks, which then check again what they are waiting for.
 
 An event is finished if it is at or below its partition's *floor*, or is listed as completed above
 it.

@@ -1,8 +1,8 @@
 """Wait on any node until a handler has finished an event, using the replicated state.
 
-A handler has finished an event when its group has, which the cluster learns from the next
-checkpoint. The wait makes the event's owner send that immediately. A lagging node waits longer but
-never reports too early.
+A handler has finished an event when a *checkpoint*, the write that commits its progress, has
+recorded that in the handler's consumer group. A wait asks the node that handles the event to send
+that checkpoint immediately. A lagging node waits longer but never reports too early.
 
 `wait` serves clients that want the outcome. It checks the state, sleeps in `Waiters`, and starts
 again whenever handlers or partition owners change. `flush` only waits for the commit. If the event
@@ -133,6 +133,11 @@ def stall_reason(handler: KnownHandler) -> str | None:
 async def _wait(
     service: HookService, waiters: Waiters, name: str, revision: int, published: Published
 ) -> dict[str, Any] | Rejection:
+    """Wait without a timeout until every group that gets the event has finished it.
+
+    The outer loop routes the event, and the inner loop waits for the groups. A change of handlers
+    or partition owners changes `waiters.version()`, and the event is then routed again.
+    """
     while True:
         version = waiters.version()
         handler = find_handler(service, name)
@@ -163,7 +168,7 @@ async def _wait(
                 return _verdict(name, revision, found)
             if pending:
                 await _wait_for_checkpoint(waiters, handler, pending)
-            else:  # only a change to the groups can matter
+            else:  # no group exists yet, so wait for the version to change
                 await waiters.wait("", 0, revision)
 
 
@@ -175,7 +180,7 @@ async def _wait_for_checkpoint(
         if each.owner_node is not None and each.revision < key_feeds.NOT_RESUMED:
             waiters.expedite(each.owner_node, handler.name, each.revision)
     first = pending[0]
-    # A retry may take the place of the change of a key.
+    # A hook on a key prefix may retry the key under another revision, which wakes no waiter.
     with trio.move_on_after(inf if handler.definition.keys is None else _RECHECK_S):
         await waiters.wait(first.group, first.partition, first.revision)
 

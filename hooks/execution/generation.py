@@ -5,6 +5,13 @@ A node runs one generation at a time, except that the old and the new one overla
 
 A *runner* executes the attempts of one type of handler. The *handler host* is the runner for Python
 functions and webhooks, which it runs in child processes.
+
+A generation goes through these steps:
+
+1. `run` starts the handler host if one is needed, and loads the handlers. A bad configuration fails
+   here, while the previous generation is still working.
+2. `serve` lets `run` continue. It builds the `HookService`, which reads events and runs handlers.
+3. `stop` ends the service, and runs the shut-down callbacks of the handlers.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -205,7 +212,7 @@ class Generation:
         return handlers
 
     def _check_start_up(self) -> None:
-        """Keep the old handlers if a callback fails, unless it fails for them too."""
+        """Refuse a reload in which a start-up callback fails, unless it was failing before."""
         if self._predecessor is None or self.host is None:
             return
         old = self._predecessor.host

@@ -3,6 +3,10 @@
 The file is rendered at startup and for each of the handler's events. An event only signals a
 change: the content always comes from the latest state. A failure is reported as a problem of the
 handler, and retried until the file is up to date, even if no further event arrives.
+
+`FileRunner` decides when to update a file, and `FileUpdater` renders and writes it. Each handler
+reads through a `_NodeStore`, which remembers (*follows*) the keys and prefixes that were read. The
+hook service asks `ignores`, so that a template is not rendered for changes of other keys.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -215,7 +219,7 @@ class FileRunner(Runner):
         problem, _, detail = (text := str(error)).partition(": ")
         if isinstance(error, WriteError):
             problem = text
-        elif detail:  # It may quote values, and callers without those grants see problems.
+        elif detail:  # The detail may quote values that the readers of problems must not see.
             problem = f"{problem}: see the node's log"
         if self._errors.get(name) != text:
             self._port.log.error("file not updated", handler=name, reason=text)

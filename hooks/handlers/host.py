@@ -92,12 +92,14 @@ class _HostCall(SupervisedCall):
             self._attempt.job_output(text, percent)
 
     def on_advance(self, successes: Sequence[Any]) -> None:
+        """Record the attempts of the series that the child has completed so far."""
         assert self._attempt.series is not None, "its request came from one"
         first, *others = successes
         outcomes = outcome_from_wire(first, self.output), *map(outcome_from_wire, others)
         self._attempt.series.advance(outcomes)
 
     def on_cut(self) -> None:
+        """Return the events of the series that the child will not start to the hook service."""
         if self._caller is not None and self._attempt.series is not None:
             self._attempt.series.cut()
 
@@ -215,6 +217,7 @@ class PythonRunner(Runner, Observer):
         self._pools = [self.hooks, self._jobs]
 
     async def _keep_loaded(self, starting: trio.TaskStatus[None] | None) -> None:
+        """Start the template, and restart it when it exits. Report the first start."""
         while True:
             delay_ms = self._limits.host_restart_ms_first
             try:
@@ -261,6 +264,7 @@ class PythonRunner(Runner, Observer):
         return self.code.plan_of(function_id)
 
     def problem_of(self, handler: HandlerDefinition) -> str | None:
+        """Return why a handler's attempts wait: its process or a start-up callback has failed."""
         code = handler.settings
         plan = self.plan_of(code.handler_id) if isinstance(code, PythonSettings) else None
         if plan is None:
@@ -275,9 +279,11 @@ class PythonRunner(Runner, Observer):
         return f"it waits for @on_startup {failed[0]}; see the node's log" if failed else None
 
     def prepare(self) -> None:
+        """Start a host that would otherwise wait for its first attempt."""
         self._is_wanted.set()
 
     async def wait_ready(self) -> None:
+        """Wait for a limited time while the process of the hooks is being replaced."""
         until = trio.current_time() + HOOK_WAIT_S_MAX
         while self.hooks.is_replacing and trio.current_time() < until:  # noqa: ASYNC110 - rare
             await trio.sleep(POLL_S)
@@ -302,7 +308,7 @@ class PythonRunner(Runner, Observer):
         return self._start(attempt, on_end).abandon
 
     def _start(self, attempt: Attempt, on_end: OnEnd) -> _HostCall:
-        """Hot path."""
+        """Pass an attempt to the pool for hooks, or to that for jobs. Hot path."""
         self._is_wanted.set()
         is_job = attempt.is_job and attempt.delivery.is_job  # not an event that has become one
         request = request_of(attempt)

@@ -72,6 +72,7 @@ class _NodeSite(Site):
         self.callback_retry_s = limits.host_restart_ms_max / 1000
 
     def load(self) -> Sequence[Handler]:
+        """Import the user's code, and return its functions with the built-in handlers."""
         handlers = self._import()
         for (queue, name), factory in self._settings["built_in"]:
             handlers.append(Handler(queue, name, _built_in(_Lazy(*factory)), Policy()))
@@ -82,6 +83,7 @@ class _NodeSite(Site):
         return clients
 
     def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
+        """Apply the node's limits to the outcome of a call."""
         return within_limits(outcome, self._limits, is_job=isinstance(context, JobContext))
 
     def needs_trio_in_main_thread(self) -> bool:
@@ -117,6 +119,7 @@ class _NodeSite(Site):
 
 def _on_node(job: object, isolation: Decision, processes_max: int) -> Decision:
     """Apply the node's limit on processes to a job's isolation."""
+    # Without a process for jobs, they run with the hooks. With only one, they all share it.
     limited = {0: "none", 1: "shared"}.get(processes_max)
     if limited == "none" or (limited and isolation.value != "none"):
         reason = f"job_processes_max is {processes_max}"

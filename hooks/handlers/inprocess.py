@@ -2,6 +2,10 @@
 
 This is for the simulator, and for programs that embed a node and opt in. A regular node makes the
 same calls in another process, because a sync handler blocks the loop that calls it.
+
+For each attempt, `_execute_one` looks up the function and builds its context, and `_call` runs the
+function under its timeout. An attempt may carry a *series* of further events, which run one after
+another. Their effects are not committed yet, so each call gets the earlier ones in `earlier`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Work on each queue that this node has handlers for."""
+"""Work on each queue that this node has handlers for.
+
+The hook service calls `set_handlers` whenever its handlers change. Each queue gets a
+`NodeExecutor`, which claims and runs its jobs. If the handlers of a queue change, the old executor
+*retires*: it finishes its jobs and takes no more, while a new one starts. Both share one limiter
+for each handler, so that together they stay within the handler's `concurrency`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 A command runs in its own session. Its result is known when its first process exits, even if a
 background process still holds the pipes. The rest of its process tree then gets SIGTERM, and
 SIGKILL after a grace period. If this process dies first, a watchdog kills them (docs/adr/0054).
+
+The caller calls `start`, and waits for `process` inside `async with communicate(...)`, which moves
+the data and cleans up. A process that leaves the session is still found by an id in its
+environment.
 """
 
 import os

@@ -9,6 +9,12 @@ name or scope means new groups. Each new group, the *heir*, is linked to the old
 *sources*. A link is *pending* until the heir has taken over the position. A rollback is a rename in
 the opposite direction.
 
+`registering` calls this module when the deployed handlers change:
+
+- `begin_transition` links the groups, and records jobs that must finish before new events run.
+- `rename` also stops the old handler, and passes on its timers and whether it is enabled.
+- `review_renames` and `release_hooks` undo a rename when the old code is deployed again.
+
 "Group" has a second meaning where it is a `Policy`: a `HookGroup`, which is one handler with
 several functions. It can replace several hooks, and can be split into hooks again.
 """
@@ -130,7 +136,7 @@ def warn_without_transition(apply: Apply, old: Policy, new: Policy) -> None:
 
 
 def rename(apply: Apply, old: str, new: str) -> bool:
-    """Stop the handler `old` and give its position to `new`. Return False if that was done."""
+    """Stop the handler `old` and give its position to `new`. Return False for a repetition."""
     execute = apply.connection.execute
     if execute("SELECT 1 FROM hook_renames WHERE old = ? AND new = ?", (old, new)).get:
         return False
@@ -232,9 +238,10 @@ def _replaced_by(connection: apsw.Connection, name: str) -> list[str]:
 
 
 def _siblings(apply: Apply, group: Policy, heir: Policy) -> list[str]:
-    """Return the other hooks that a group has replaced, when one takes its position back.
+    """Return the hooks that the `HookGroup` has replaced, and that `heir` must not continue.
 
-    Each of them returns by itself, so that one must not continue them.
+    Suppose that a group has replaced the hooks A and B, and is rolled back. A and B each take back
+    their own position, so A must not become the successor of B.
     """
     if not hook_groups.is_group(group) or group["name"] == heir["name"]:
         return []

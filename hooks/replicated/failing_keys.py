@@ -14,6 +14,9 @@ are obsolete. These are the states of a row, with those that can follow:
 A retry therefore adds no event to the log; only a write does. A write cannot resume an offered key,
 whose retry may be running and may still commit. A row that is resumed or recovered is deleted once
 the group has passed it.
+
+The state machine makes these transitions with `hold`, `offer`, `hold_again` and `recover`. A node
+finds the retries that it should run with `list_offers` and `find_offer`.
 """
 
 from collections.abc import Collection

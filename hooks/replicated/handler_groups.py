@@ -4,6 +4,10 @@ A handler has one group, or one per node with node scope. Disabling a handler *h
 which is separate from pausing them. A group becomes unused when no node has the handler, its own
 node does not have it, or the scope or name has changed. An unused group keeps its position and its
 dead letters, but retention does not wait for it.
+
+An operation that changes handlers first records `usage_by_handler`. Afterwards it calls `settle`,
+which tells retention about the groups that have become used or unused. `define` and `resume` wrap
+the operations of `pubsub`, so that these cannot start the group of a disabled handler.
 """
 
 from collections.abc import Iterable, Mapping
@@ -141,7 +145,7 @@ def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -
 
 
 def resume(apply: Apply, group: Any) -> bool | Rejection:
-    """`group.resume`: resume a group. One that a disabled handler holds resumes with it."""
+    """`group.resume`: end a pause. A disabled handler's group stays held until it is enabled."""
     handler = handler_of(group) if isinstance(group, str) else None
     if handler is not None and is_disabled(apply.connection, handler):
         described = groups.describe(apply.connection, group)

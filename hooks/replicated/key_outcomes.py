@@ -9,6 +9,10 @@ When an event fails, its key is *held*, and the key's later events become *obsol
 are discarded. The key is later *offered* to a node for a retry (`failing_keys`). The *feed* is the
 hook's replicated state (`key_feeds`).
 
+A *checkpoint* is the write that commits finished events and their effects. While one is applied,
+`KeyCheckpoint.admit` is asked before the effects of each event. `finish` then holds the keys that
+have failed, and releases those whose retry has succeeded.
+
 A checkpoint has *notes* of the form `[revision, retry, flags]`. `retry` is the number of the
 attempt if it ran an offer, and otherwise 0. The flags say whether the hook has read `old`, whether
 that value was unknown, and whether its `on_reset` function has to run again.
@@ -61,7 +65,7 @@ class KeyCheckpoint:
         self._retries: dict[int, Offer] = {}  # those that have not failed so far
         for revision, retry, _ in notes:
             offer = retry and failing_keys.find_offer(apply.connection, feed.group_id, revision)
-            if offer and retry == offer.held.failures + 1:  # or the checkpoint is a repetition
+            if offer and retry == offer.held.failures + 1:  # otherwise it is a repetition
                 self._retries[revision] = offer
         self.retried = {
             revision: msgpack.unpackb(offer.held.meta) for revision, offer in self._retries.items()
@@ -83,7 +87,8 @@ class KeyCheckpoint:
     def _is_obsolete(self, revision: int) -> bool:
         apply, feed = self._apply, self._feed
         if (offer := self._retries.get(revision)) is not None:
-            # Only its next event has the value that it has handled.
+            # The key was written during the retry. Only that write's event still has the value
+            # that the retry has handled, so the retry cannot count if that event is gone.
             return offer.next_event is not None and apply.event_at(offer.next_event) is None
         if feed.fence_token is not None and revision <= feed.clean_revision:
             return True
@@ -133,6 +138,7 @@ class KeyCheckpoint:
         return failed
 
     def _complete_retry(self, feed: Feed, offer: Offer) -> Feed:
+        """Apply the successful retry of a key or run of `on_reset`, and return the new feed."""
         apply = self._apply
         if offer.held.key == RESET_KEY:
             if not self._flags[offer.event] & CONTINUES:

@@ -6,6 +6,11 @@ A *policy* is a handler's definition without its code: its pattern, filter, scop
 on. A newly declared policy becomes active unless the active one has a higher version. A policy that
 no node declares any more gives way to one that is declared, which is how a rollback takes effect.
 
+`register` replaces the node's rows in `hook_nodes`, and then decides for each handler which policy
+is active in `hooks`. The *verdict* is REGISTERED if this node's policy has become active, SAME if
+it already was, and KEPT if another one stays active. Finally it marks removed handlers, and updates
+which consumer groups retention waits for.
+
 A handler that no node reports any more is *removed*. Retention no longer waits for its groups, but
 their positions and dead letters remain until the handler returns or is forgotten
 (`switches.forget`).
@@ -185,7 +190,11 @@ def register_handler(
 def _register_reported(
     apply: Apply, node: str, item: ReportedHandler, own_groups: list[str], *, is_new: bool
 ) -> list[Any]:
-    """Register one item of a node's list. Unless it `is_new`, it displaces no declared policy."""
+    """Register one item of a node's list, and return its row of the result.
+
+    `is_new` says that the node did not run this policy before. Only a new policy can displace one
+    that another node declares, so the restart of a node with old code does not undo a deploy.
+    """
     if apply.version < deploys.SINCE:
         return register_handler(apply, node, item, own_groups)
     is_elected = _fall_back(apply, node, item.name) == node

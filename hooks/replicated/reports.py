@@ -64,8 +64,9 @@ def report(
 ) -> int | Rejection:
     """`system.report [code, node, start, number, data]` -> the event's revision, 0 for a repeat.
 
-    `data` has the items that follow the node's name in the table at
-    `tremula.events.event.SYSTEM_TOPICS`, or all items if the event does not name the node.
+    `code` identifies the system topic. `start` is a random id of the node's current run, and
+    `number` counts the reports of that run. `data` has the event's items without the node's name,
+    and `_SHAPES` has a check for each item.
     """
     shape = _SHAPES.get(code) if code.__class__ is int else None
     if shape is None or apply.version < _SINCE.get(code, 0):

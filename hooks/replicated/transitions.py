@@ -93,7 +93,7 @@ def _changes_functions(connection: apsw.Connection, group: Group) -> bool:
 
 
 def _inherit(apply: Apply, group: Group, partitions: int) -> None:
-    """Let a group continue after all that it or one of its sources has completed."""
+    """Rebuild a group's position, so that it skips what it or any source has completed."""
     connection = apply.connection
     positions = []
     for each in (group, *_counted_sources(connection, group)):
@@ -102,7 +102,7 @@ def _inherit(apply: Apply, group: Group, partitions: int) -> None:
 
 
 def _merge(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
-    """Let a group continue each pattern after what it or one of its sources has completed of it."""
+    """Rebuild a `HookGroup`'s position, so that each pattern continues where it had stopped."""
     connection = apply.connection
     sources = _counted_sources(connection, group)
     # A group that has never issued a fencing token has read nothing, so its own position does not
@@ -148,6 +148,7 @@ def _heirs(connection: apsw.Connection, group: Group) -> list[Group]:
 
 
 def _counted_sources(connection: apsw.Connection, heir: Group) -> list[Group]:
+    """Return the groups whose positions `heir` has yet to take over, without `_latecomers`."""
     ignored = _latecomers(connection, heir)
     pending = inheritance.sources(connection, heir, pending_only=True)
     return [each for each in pending if each not in ignored]

@@ -7,6 +7,8 @@ of them, or none. A long backlog takes several proposals, between which the sche
 The *times* of a slot are `[slot_ms, due_ms, local_ms]`: the slot, the slot plus its jitter, and its
 local time. A *firing* is `[name, stored slot, slot to fire or None, number of skipped slots, *times
 of the next slot]`. It applies only if the stored slot is still the schedule's next one.
+
+The stored row calls the local time `shown_ms`. A *plan* is the result of one call of `firings`.
 """
 
 from __future__ import annotations
@@ -134,7 +136,7 @@ def _firings(schedule: ScheduleRow, timing: Timing, wall_ms: int, limit: int) ->
     is_late = missed == NONE and wall_ms - (last_due_ms or 0) > LATE_MS
     is_skipped = is_late or _is_due(following, wall_ms)
     fires_ms = None if is_skipped else slots[-1]
-    skipped += len(slots) - (not is_skipped)
+    skipped += len(slots) - (not is_skipped)  # all due slots, except one that fires
     return [[name, first_ms, fires_ms, skipped, *following]]
 
 

@@ -1,5 +1,8 @@
 """Report failing webhook receivers to the cluster (`hooks.webhooks.failure_state`).
 
+The cluster disables a webhook that has failed for `disable_after_ms`. The hook service passes every
+outcome to `record`, which decides whether a report is due, and `run` sends the reports.
+
 A node reports consecutive failures periodically, and the first success after them. Occasional
 failures cause no log entries.
 """

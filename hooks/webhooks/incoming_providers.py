@@ -1,5 +1,8 @@
 """The protocol of each sender of incoming webhooks: ids, event names, responses and timeouts.
 
+`PROVIDERS`, at the end of this file, has a `Provider` for each service, such as GitHub or Slack.
+The gateway uses it to verify a request, to answer pings, and to publish the request as an event.
+
 Duplicates are detected by signed content where that identifies a delivery, because an attacker
 could change an unsigned id header while replaying a captured body. Pure code, no I/O.
 """

@@ -83,7 +83,7 @@ class WorkerRunner(Runner):
         self._is_draining = False
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        """See `Runner`. Hot path."""
+        """Redact an attempt's events and queue it. Return a function that stops it. Hot path."""
         following = []
         if attempt.series is not None:
             following = [delivery for delivery, *_ in attempt.series.following]
@@ -103,7 +103,7 @@ class WorkerRunner(Runner):
         return partial(self._stop, call_id)
 
     def _send_calls(self) -> None:
-        """Hot path."""
+        """Send the queued attempts in order, but none beside a suspect. Hot path."""
         while self._unsent:
             call_id, call = next(iter(self._unsent.items()))
             if self._calls and (self.is_isolating or call.attempt.is_suspect):

@@ -67,7 +67,7 @@ class WorkerService(HookService):
             limits=replace(parent.limits, buffered_bytes_max=buffered_bytes),
             history=parent.history,
         )
-        # `_workers` runs job queues on the node, which this service must not do.
+        # `_jobs` runs job queues on the node, which this service must not do.
         self._jobs.retire()
         self._checkpoints.on_given_up = runner.report_given_up
 

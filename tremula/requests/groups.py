@@ -6,7 +6,21 @@ members fetch events under a lease, and settle each with an ack or another verdi
 
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
-it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.
+it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED).
+
+row.py explains all keywords. The main ones here are:
+
+- `since`: the version of the log format that introduced the operation.
+- `revocable`: the operation can be rejected after it began to write, and is then rolled back.
+- `nests`: where the arguments contain other operations.
+- `vetoed`: the kinds of veto rules that may refuse the request.
+- `guard`: what the node checks before it proposes the operation.
+- `halve`: the function that splits a request which is too costly.
+- `wakes_fetches`: the operation may give waiting consumers something to fetch.
+- `also`: a rule for further grants, such as reading the events that the request affects.
+- `for_deployer`: a rule that admits a caller with only `handlers.manage`, for its own hooks.
+- `for_owner`: a rule that admits a tenant, for its own webhooks.
+- `redact`: a rule that hides what the caller may not read; `[name]` applies to each row.
 """
 
 # mypy: disable-error-code="empty-body, untyped-decorator"

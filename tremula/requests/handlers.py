@@ -4,9 +4,21 @@ A handler processes the events that match its pattern, on the nodes or in a work
 the part of its configuration that the cluster stores, and its effects are the writes that are
 committed with an event's completion. A hook on keys gets the existing keys and then their changes.
 
+Names that start with `hook.` are operations of the Raft log. Those with `hooks.` are served by the
+node that receives them.
+
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
-it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.
+it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED).
+
+row.py explains all keywords. The main ones here are:
+
+- `since`: the version of the log format that introduced the operation.
+- `revocable`: the operation can be rejected after it began to write, and is then rolled back.
+- `vetoed`: the kinds of veto rules that may refuse the request.
+- `also`: a rule for further grants, such as reading the events that the request affects.
+- `for_deployer`: a rule that admits a caller with only `handlers.manage`, for its own hooks.
+- `redact`: a rule that hides what the caller may not read; `[name]` applies to each row.
 """
 
 # mypy: disable-error-code="empty-body, untyped-decorator"

@@ -2,7 +2,15 @@
 
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
-it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.
+it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED).
+
+row.py explains all keywords. The main ones here are:
+
+- `since`: the version of the log format that introduced the operation.
+- `revocable`: the operation can be rejected after it began to write, and is then rolled back.
+- `also`: a rule for further grants, such as reading the events that the request affects.
+- `for_owner`: a rule that admits a tenant, for its own webhooks.
+- `redact`: a rule that hides what the caller may not read; `[name]` applies to each row.
 """
 
 # mypy: disable-error-code="empty-body, untyped-decorator"

@@ -1,5 +1,9 @@
 """Requests for workflows. A run is started, awaited, cancelled and retried as a job.
 
+A run's *journal* has an entry for each step, wait or set of child runs. The worker that has leased
+the run's job writes the journal with the `@_from_worker` requests. Each of them names the queue's
+consumer `group`, the `run`, and the fencing `token` of that lease.
+
 Each empty function declares one request's arguments and result. `@Request` gives its name, how a
 node serves it, its implementation, the grant that it needs (`"name()"` is a function that computes
 it), and whether nearly full disks refuse it (GROWS) or not (BOUNDED). row.py explains the keywords.

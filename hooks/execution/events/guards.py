@@ -1,10 +1,14 @@
-"""The service's part of calls and timers (docs/adr/0098-calls-and-timers.md).
+"""Keep expired calls and cancelled timers from taking effect (docs/adr/0098-calls-and-timers.md).
 
 A *call* (`client.call`) and a fired *timer* are events that are addressed to one handler. A call
 can expire, and a timer can be cancelled or replaced, while its event waits or runs.
 
 So each has a *guard*: a row in the cluster, without which nothing of its outcome commits. The state
 machine enforces that. The service only avoids running a function whose outcome would be discarded.
+
+The reader of the log attaches a `Guard` to each such event. Before an attempt, `is_current` checks
+that the row still exists. After a success, `protect` adds an operation to the handler's *effects*
+(the writes that it returns). If the row is gone, that operation makes the cluster discard them.
 """
 
 from collections.abc import Sequence

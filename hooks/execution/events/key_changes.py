@@ -3,8 +3,10 @@
 Suppose that the event for `k = 1` becomes a dead letter, and the handler then handles `k = 2`. To
 *redrive* (deliver again) the first event would undo the second, so it counts as *superseded*.
 
-The cluster knows the changes that were checkpointed (`pubsub/group_state/failed_changes.py`). This
-module reports them to it, and checks those that are still in flight on this node.
+`record` remembers each change that the handler has handled. `to_report` adds the relevant ones to
+the next *checkpoint*, the write that commits the handler's progress, and the cluster then marks
+older dead letters of those keys (`pubsub/group_state/failed_changes.py`). When a redrive arrives,
+`check_redrive` looks for that mark, and for newer changes that this node has not committed yet.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -63,7 +65,10 @@ class KeyChanges:
     def to_report(
         self, items: Sequence[Item], tracked_keys: Callable[[Iterable[str]], set[str]]
     ) -> dict[int, list[HandledChange]]:
-        """Return the changes of a checkpoint that may supersede a dead letter, by partition."""
+        """Return the changes of a checkpoint that may supersede a dead letter, by partition.
+
+        `tracked_keys` returns those of the given keys for which the cluster tracks a failed change.
+        """
         if not self._handled:
             return {}
         succeeded = (item for item in items if item.error is None)  # a repeated one may have failed

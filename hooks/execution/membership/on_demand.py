@@ -3,6 +3,10 @@
 A cluster may store thousands of webhooks. The consumer group of an idle one *sleeps*: it has no
 members, and no node keeps a *lane* (a handler's state in memory) for it. A matching event wakes it.
 
+The hook service passes changed groups to `note_changes`, and calls `update` in each round of its
+loop. `update` queues the groups that this node should join, and opens their lanes a few at a time.
+`close_if_idle` drops a lane whose group has had no activity between two checks.
+
 A woken group is joined only by its *home* node, which a hash of its name chooses among the
 connected nodes that are not slow. The other nodes check the awake groups in a periodic *sweep*.
 They join a group if it is busy, or if its home node does not join. A slow node leaves a group once

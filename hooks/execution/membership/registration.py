@@ -6,6 +6,11 @@ being replaced stops registering, because its successor now represents the node.
 
 The list has `[policy, enabled, problem]` for each handler, where the *policy* is the part of its
 definition that the cluster stores. An item without a usable policy has its name there instead.
+
+`Registrar.run` is a loop: it builds the list, submits `hook.register` if needed, and sleeps until
+something changes. The response names the handlers for which the cluster has kept another policy.
+Those are the `conflicts`. A handler is *withheld*, and listed only as a problem, while it uses a
+feature that some node's release lacks.
 """
 
 from collections.abc import Callable, Mapping, Sequence

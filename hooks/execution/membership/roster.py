@@ -1,8 +1,12 @@
 """Decide from the cluster state which handlers a node runs.
 
-Code runs only under the policy that it declared. The members of a group must agree on its events
-and their order, so a handler whose policy conflicts with the active one is on *standby*. This
-module only reads local state.
+The hook service calls `placement_of` for each handler that the node has code for. The result says
+whether the node joins the handler's consumer group, and which of the handler's jobs it runs.
+
+A *policy* is a handler's settings without its code. During a deploy, nodes may declare different
+policies, of which one is *active*. The members of a group must agree on its events and their order,
+so a node whose policy conflicts with the active one keeps the handler on *standby*. Otherwise the
+handler's scope decides:
 
     scope      members of the group           group
     cluster    every node                     hook.NAME

@@ -1,5 +1,9 @@
 """Join the handlers' consumer groups, renew the membership, and detect its loss.
 
+A node's hook service is one *member*, which joins a consumer group for each of its handlers. All of
+these memberships share one session in the cluster. `run` renews the session with keepalives, and
+each renewal extends the *lease*, the time during which this member may run handlers.
+
 The node measures its lease on its own clock, from when it sent a keepalive. The cluster measures
 from when it applied that keepalive, so the lease expires on the node first. A member that cannot
 renew therefore stops its attempts before a successor starts. A paused process cannot notice in
@@ -71,7 +75,11 @@ class MemberSession:
     async def join(
         self, definition: HandlerDefinition, *, defines: bool = True
     ) -> Rejection | None:
-        """Define a handler's group and join it. Retry until the cluster accepts or refuses."""
+        """Join a handler's group. Retry until the cluster accepts or refuses.
+
+        With `defines`, first create or update the group if necessary. The refusal `deploy_waiting`
+        means that a deploy has changed the handler, and its group cannot be converted yet.
+        """
         async with self._joins if defines else nullcontext():
             return await self._join(definition, defines)
 
@@ -156,13 +164,13 @@ class MemberSession:
         return has_pattern and self._group_in_transition(definition) is None
 
     def _group_in_transition(self, definition: HandlerDefinition) -> Group | None:
-        """Return the handler's group if a deploy must still convert it, as to new partitions."""
+        """Return the handler's group if it must still be adapted to a deploy, or else None."""
         connection = self._port.connection
         row = load_group(connection, definition.group_of(self._port.node))
         return row if row and transitions.is_due(connection, row, definition.partitions) else None
 
     def _find_obstacle(self, definition: HandlerDefinition) -> Rejection | None:
-        """Return what such a conversion waits for. This reads locally, to spare the log a write."""
+        """Return why the group cannot be adapted to a deploy yet. A local read spares a write."""
         row = self._group_in_transition(definition) if self._port.has_deploys else None
         return None if row is None else transitions.find_obstacle(self._port.connection, row)
 

@@ -95,7 +95,7 @@ class Router:
     async def decide(
         self, definition: HandlerDefinition, delivery: Delivery, publish_topics: Sequence[str]
     ) -> Decision:
-        """See `hooks.routing.decide`."""
+        """Decide whether a handler gets an event: first by its topic, and then by the filter."""
         decision = routing.decide_topic(definition, delivery, publish_topics)
         if definition.filter is None or not decision.matches:
             return decision

@@ -122,7 +122,7 @@ class EventReader:
         return len(found) == count
 
     def idle_readers(self, member: str) -> tuple[int, list[Idle]]:
-        """Return how far the followers have read, and what each has found."""
+        """Return how far the followers have read, and up to where events have matched each."""
         node, readers = self._port.node, []
         for work in self._shared.followers:
             group, pattern = work.definition.group_of(node), work.definition.pattern.text
@@ -270,7 +270,11 @@ class EventReader:
         return len(others) + 1
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
-        """Return False if a `HookGroup` was split, and the topic belongs to another part."""
+        """Return whether a handler gets an event that is addressed to `group`.
+
+        A `HookGroup` is one handler with several functions, and a deploy may split it into several
+        handlers. Each of them then leaves out the topics that belong to the others.
+        """
         name, own, connection = handler_of(group) or "", work.definition, self._port.connection
         if own.matches(topic):
             return True

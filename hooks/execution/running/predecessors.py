@@ -1,5 +1,8 @@
 """Implement `after = [...]`: check whether the preceding handlers have finished an event.
 
+With `after = ["a"]`, a handler starts an event only when the handler `a` has finished it. The hook
+service calls `is_blocked` before each such start, and `update` when the handlers change.
+
 An event is finished when it is completed, skipped or dead-lettered, and its effects are applied. If
 the preceding handler runs on this node and returned no effects, its in-flight state shows this
 immediately. Otherwise the replicated floor and completions show it after the next checkpoint, which
@@ -75,6 +78,7 @@ class Predecessors:
         )
 
     def _is_done(self, connection: apsw.Connection, name: str, delivery: Delivery) -> bool:
+        """Return whether the handler `name` has finished an event, or will never get it."""
         definition = self._definitions.get(name)
         if definition is None:
             return True
@@ -83,7 +87,7 @@ class Predecessors:
         if definition.filter is not None:
             decision = self._decide_filter(definition, delivery)
             if decision is None or decision.kind is RoutingVerdict.FILTER:
-                return decision is not None
+                return decision is not None  # wait while the filter has no result
         work = self._works.get(definition.name)
         known = None if work is None else is_done(work, delivery)
         if known is not None:

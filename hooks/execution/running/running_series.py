@@ -4,6 +4,10 @@ A *series* is a list of attempts that a runner gets at once and runs one by one
 (`scheduling/series.py`). The runner calls `advance` as attempts succeed, and `cut` if the series
 takes too long. `end` gets the outcome of the last attempt that has started. Events that have not
 started return to their queues.
+
+The runner does not wait for the node between attempts. So the node may refuse an outcome when later
+events of the same key have already run. Those *overtakers* do not count: `end` puts them back, so
+that they run again in order.
 """
 
 from collections import deque
@@ -41,12 +45,14 @@ class RunningSeries:
         # The node may refuse the effects of an attempt after the runner has continued. That event
         # is retried after the series, and the later attempts of its key do not count.
         self._refused: dict[str, tuple[Item, Outcome | None]] = {}
-        self._overtakers: list[Item] = []  # those later attempts
+        self._overtakers: list[Item] = []  # the events of those later attempts
 
     @property
     def following(self) -> list[Follower]:
         """The events after the current one, in the form that the runner needs (see `Follower`)."""
         following = []
+        # The runner reports its progress before a key repeats. `unreported` has the keys since its
+        # last report, and `previous` has the latest revision of each key.
         unreported = {self._current.key}
         previous = {self._current.key: self._current.revision}
         uncommitted = self._work.transactions.uncommitted

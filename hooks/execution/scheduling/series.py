@@ -4,6 +4,9 @@ For a quick handler, the round trip to its process costs more than the call. A s
 round trip and one slot, but each event has its own attempt, timeout and outcome. The runner ends a
 series at its first failure, and *cuts* one that takes too long. The events that have not started
 then return to their queues. This module does no I/O.
+
+`Pace` estimates from recent durations how many attempts fit into a series. `gather` then picks that
+many events from the queues of the keys that are ready to run.
 """
 
 from collections import deque
@@ -41,8 +44,9 @@ class Pace:
 def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool) -> list[Item]:
     """Return the events that follow `head` in its series, marked as running. Hot path.
 
-    A key's later events come before further keys, which could run in other slots. `with_traces` is
-    `Runner.reads_traceparents`.
+    `ready` has the first event of each key that may start. All suitable events of one key are taken
+    before the next key, because other keys could also run in parallel. `with_traces` says whether
+    the runner can take the trace context from the events.
     """
     fits_series = partial(_fits_series, with_traces)
     by_key: list[list[Item]] = []

@@ -6,6 +6,10 @@ first, the event should run again instead of becoming a dead letter.
 Transactions already work like that. Their first effect is a *read set*: a list of `[key, expected]`
 that the cluster checks at the commit. This module adds `["k", 7]` to it. Such a *condition* differs
 from a real read in that its `expected` is an integer.
+
+An expected revision that is simply wrong would make the event run forever. So after a conflict,
+`can_never_hold` checks whether another writer really came first. If none did, `without_conditions`
+removes the conditions, and the write is rejected like any other invalid effect.
 """
 
 from collections.abc import Sequence

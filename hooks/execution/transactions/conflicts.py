@@ -1,9 +1,19 @@
 """Run an event again, in order, if its reads no longer hold (docs/adr/0081).
 
-An attempt *conflicts* if a value that it read differs from an uncommitted write on this node, or
-from the cluster's when it is committed. The later events of its key then do not count either: those
-that have finished return to the queue behind it, and the outcomes of running ones are *stale*. No
-attempt is used up. `reruns` decides when they start. This module does no I/O.
+A hook that reads keys is an optimistic transaction. Its *effects* (the writes that it returns)
+begin with a *read set*, the list of what it has read. They are committed later, in a *checkpoint*.
+`Transactions` takes part at these points:
+
+1. After a success, `prepare` validates the read set, and `repeats_success` compares it with the
+   handler's uncommitted writes on this node.
+2. `add_finished` appends the event to the *chain* of its key, the events that await their commit.
+   An event of a chain is *tentative* if a conflict may still undo it.
+3. If the cluster finds a changed value at the commit, `on_rejected` undoes the event.
+
+In both kinds of *conflict*, `_repeat` queues the event again as a *loser*, which uses up no
+attempt. The later events of its key do not count either: finished ones return to the queue behind
+the loser, and the outcomes of running ones are *stale*. `reruns.py` decides when losers start. This
+module does no I/O.
 """
 
 from collections import deque

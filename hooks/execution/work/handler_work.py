@@ -1,8 +1,9 @@
 """Decide what one handler on one node reads, starts and checkpoints.
 
-This module does no I/O. It receives events, outcomes, assignments and the time, and `service` acts
-on its decisions. It maintains per-key order, limits (reading stops, nothing is dropped), retries,
-and each partition's read position. `start_queue` decides which event starts next.
+`offer` queues an event behind the earlier ones of its key, `take` returns the events for the next
+attempt, and `end` retries or finishes them. They then wait in `finished` for a *checkpoint*, the
+write that commits them. At a limit, reading stops and nothing is dropped. The hook service calls
+these methods and does all I/O. A partition's *floor* is the revision up to which all is committed.
 
 One pass over the log serves all partitions of all handlers. `position` is how far this handler has
 read: every partition that is reading has been offered all events up to it. A partition stops
@@ -395,6 +396,7 @@ class HandlerWork:
                 self._succeed(items, effects, now_ms, took_ms)
                 return
             outcome = effects
+        # The attempt has failed. A probe of the circuit breaker does not use up an attempt.
         is_probe = is_probe and not retry.blames_event(outcome)
         retries = retry.policy_of(self.definition, self._limits)
         is_exhausted = not is_probe and retry.gives_up(
@@ -457,7 +459,7 @@ class HandlerWork:
                 item.state = ItemState.QUEUED
 
     def snooze_key(self, item: Item) -> None:
-        """See `StartQueue.snooze`."""
+        """Count the events of a waiting key toward a separate limit, so that reading goes on."""
         self._starts.snooze(item)
 
     def forget_settled(self) -> None:

@@ -11,6 +11,10 @@ A failed event is not retried from memory:
 2. After a backoff, the cluster *offers* a retry. `KeyFeed.poll` builds an event from the row, with
    the revision of the failed event. The group's position may have passed that long ago.
 3. If the key is written during the backoff, the cluster *resumes* it with a new event instead.
+
+`KeyFeed` passes both events and retries to the hook's *work*, its queue of events on this node. The
+reader of the log calls `offer` for each event, and the hook service calls `poll` for the retries. A
+change whose value is no longer stored is *handed back*: it fails without running the hook.
 """
 
 from collections import deque
@@ -89,6 +93,8 @@ class KeyFeed:
         connection, change = self._port.connection, KeyChange.of(event.data)
         resumed_at = key_feeds.resumed_at(connection, feed.group_id, key) if self._has_held else 0
         failed = partition.failed_keys.get(key)
+        # Skip the event if an earlier one of its key has failed, because the retry replaces it. The
+        # cluster does not know of such a failure until the next checkpoint.
         is_unreported = failed is not None and failed.revision >= resumed_at
         is_own = resumed_at <= revision <= self.addressees.get(change.group, 0)
         if is_unreported or not is_own or feed.drops(revision, change):

@@ -4,6 +4,9 @@ A *checkpoint* is the write that commits finished events together with their eff
 pending at a time, and its events stay in flight until the result arrives. A rejection puts them all
 back, and a checkpoint without a response is resent unchanged. This module does no I/O.
 
+The sender calls `build`, submits the result, and then calls `on_confirmed` or `on_refused`. If some
+events have lost a transaction conflict, it first removes those with `on_conflicts`.
+
 A checkpoint has one *row* for each partition that advanced. Every event up to the *floor* is done:
 
     [partition, fencing token, floor, revisions done above the floor, whether it is released,
@@ -50,7 +53,7 @@ class Checkpoint:
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
-    folds: dict[PartitionWork, Fold]  # see `folding.py`
+    folds: dict[PartitionWork, Fold]  # summaries of the completions above postponed events
 
 
 class HandlerProgress:
@@ -61,8 +64,8 @@ class HandlerProgress:
         self.work = work
         self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
         self.awaited_to = 0  # the newest event that a client has waited for
-        # If set, floors need no checkpoint past the last matching event: `idle_floors.py` moves
-        # them.
+        # Whether a separate task (`idle_floors.py`) moves the floors past events that do not match
+        # the handler. Such events then need no checkpoint.
         self.idles = False
         self._limits = limits
         self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
@@ -298,6 +301,11 @@ class HandlerProgress:
         is_all: bool,
         floors_due: bool,
     ) -> list[object] | None:
+        """Return a partition's row, or None if it has nothing to report.
+
+        `is_all` says that the checkpoint leaves nothing of the partition in flight. With
+        `floors_due`, an advanced floor alone is worth a row.
+        """
         failed = [item for item in included if item.error is not None]
         bytes_max = self._limits.error_bytes_max
         dead_letters = [item.dead_letter(bytes_max, now_ms) for item in failed if not item.skipped]
