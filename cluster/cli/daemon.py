@@ -147,5 +147,6 @@ async def _handle_signals(
         async for number in signals:
             if number != signal.SIGHUP:
                 stop.set()
-            for reload in on_hangup if number == signal.SIGHUP else ():
+                continue
+            for reload in on_hangup:
                 reload()

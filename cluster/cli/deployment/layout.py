@@ -81,7 +81,8 @@ class NodeAddress(NamedTuple):
 
     @property
     def ports(self) -> range:
-        return range(self.client.port, self.client.port + PORTS + self.has_gateway)
+        count = PORTS + 1 if self.has_gateway else PORTS
+        return range(self.client.port, self.client.port + count)
 
     def overlaps(self, other: NodeAddress) -> bool:
         """Return whether the other node needs one of this node's ports."""

@@ -63,7 +63,8 @@ class ServiceManager:
         with self._socket:
             while not stop.is_set():
                 found = problem()
-                polls += has_started()
+                if has_started():
+                    polls += 1
                 status = f"STATUS={escape_line(found or 'ready')[:STATUS_CHARACTERS_MAX]}"
                 if status != reported and self._send(status):
                     reported = status

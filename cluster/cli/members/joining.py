@@ -86,18 +86,18 @@ class Joining:
         name, members = self.name, {each["name"]: each for each in health["members"]}
         # `waiting` names the nodes that have contacted the leader, to be added or to replace a
         # member.
-        member, is_replaced = members.get(name), name in health["waiting"]
-        if member is None and self.replaces and not is_replaced:
+        member, has_new_node = members.get(name), name in health["waiting"]
+        if member is None and self.replaces and not has_new_node:
             return _Wait("it is not a member, and no node of this name has contacted the leader")
         if member is None:
             arguments: list[object] = [self.address or "", self.break_glass]
             return await self._change("member.add", arguments, f"{name} is a learner")
         if member["state"] != "unreachable":
-            return await self._promote(member, is_replaced)
-        if self.replaces and is_replaced:
+            return await self._promote(member, has_new_node)
+        if self.replaces and has_new_node:
             self.address = self.address or member["address"]
             return await self._change("member.remove", [[*members]], f"the old {name} is removed")
-        if not self.replaces and (is_replaced or member["role"] == "voter"):
+        if not self.replaces and (has_new_node or member["role"] == "voter"):
             raise Failure(
                 f"{name} is already a member, and does not respond",
                 hint=f"If it lost its data, run: cluster member replace {name}",
@@ -107,10 +107,10 @@ class Joining:
             return _Wait("waiting for it to start with an empty data directory, and make contact")
         return _Wait("waiting for the learner to respond")
 
-    async def _promote(self, member: dict[str, Any], is_replaced: bool) -> _Wait | None:
+    async def _promote(self, member: dict[str, Any], has_new_node: bool) -> _Wait | None:
         """Take the step for a member that responds."""
         if member["role"] == "voter":
-            if self.steps or (not is_replaced and await self._has_joined(member)):
+            if self.steps or (not has_new_node and await self._has_joined(member)):
                 return None
             raise Failure(
                 f"{self.name} is a voter and responds at {member['address']}; nothing was changed",

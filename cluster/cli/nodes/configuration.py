@@ -46,7 +46,7 @@ def _check(
         out.note(warning, style="yellow")
     result = {"file": str(file), "problems": problems, "warnings": warnings}
     if config and not problems:
-        out.print_result(f"{file}: ok (node {config.node.name}, {_start(config)})", result)
+        out.print_result(f"{file}: ok (node {config.node.name}, {_describe_start(config)})", result)
         return
     out.show(result, lambda: out.line("\n".join(problems)))
     out.note(count_of(len(problems), "problem"), style="red")
@@ -76,7 +76,7 @@ def missing_files(config: NodeConfig) -> Iterator[str]:
                 yield f"webhooks at {incoming.path}: there is no file {file}"
 
 
-def _start(config: NodeConfig) -> str:
+def _describe_start(config: NodeConfig) -> str:
     if config.cluster.join:
         return f"joins through {', '.join(map(str, config.cluster.join))}"
     count = max(1, len(config.cluster.peers))

@@ -244,7 +244,9 @@ def _order_query(
     if is_past:
         replaced = select(_OLD_COLUMNS, "0, old_mod", f"key_history h WHERE {in_range}")
         rows += f" AND {_IS_UNCHANGED} UNION ALL {replaced} AND {_WAS_REPLACED}"
-    order = "sorted" + " DESC" * descending + ", key" * (sort != "key")
+    order = "sorted DESC" if descending else "sorted"
+    if sort != "key":
+        order += ", key"
     # Pack all rows into one blob, in the format of _POSITION.
     packed = "unhex(group_concat(printf('%016x%016x', id, mod_revision), ''))"
     limit = "" if is_whole else "LIMIT :limit"  # without one, SQLite uses its faster merge sort

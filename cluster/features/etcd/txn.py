@@ -160,7 +160,8 @@ class _Transaction:
         if not is_alone:
             if lease and leases.find_usable(apply, lease) is None:
                 raise _Rejected(leases.unknown(lease))
-            self._spend(0, ranges.value_bytes(apply.connection, key, b"") * (2 - bool(value)))
+            copies = 1 if value else 2  # a put without a value may write the stored one again
+            self._spend(0, ranges.value_bytes(apply.connection, key, b"") * copies)
 
     def _check_entry(self) -> None:
         """Bound the events of small requests in one entry, which SQLite stores as one row."""

@@ -186,7 +186,7 @@ def _steps(connection: apsw.Connection, feed: Feed) -> Iterator[tuple[int, _Step
     if feed.next_key is not None and not feed.is_resetting:
         round_ms = 0
     if round_ms is not None and key_feeds.is_round_finished(connection, feed):
-        paced_ms = feed.round_ms + _yield_ms(connection, feed)
+        paced_ms = feed.round_ms + _least_round_ms(connection, feed)
         yield max(round_ms, feed.next_round_ms, paced_ms), _run_round
 
 
@@ -258,7 +258,7 @@ def _feeds_of(connection: apsw.Connection, handler: Any) -> list[Feed] | Rejecti
     return feeds
 
 
-def _yield_ms(connection: apsw.Connection, feed: Feed) -> int:
+def _least_round_ms(connection: apsw.Connection, feed: Feed) -> int:
     """Return the least duration of a round. It is 0 unless much was written meanwhile."""
     is_busy = log.last_revision(connection) - feed.round_end > feed.round_size // 4
     return 1000 * feed.round_size // KEY_PASS_BUSY_RATE if is_busy else 0

@@ -72,7 +72,7 @@ def release(apply: ApplyContext, key: Any, revoke: Any = None) -> list[bool] | R
     # The caller's grants cover only the key, so it must not learn of another owner's lease.
     if lease is None or (token is None and lease.owner != apply.actor):
         return [False, True]
-    other_keys = lease.key_count - (token is not None)
+    other_keys = lease.key_count if token is None else lease.key_count - 1
     if token is not None:
         kv.remove(apply, key, reason=queue.RELEASED)
     is_revoked = bool(revoke) and lease.owner == apply.actor and not other_keys

@@ -133,7 +133,7 @@ class Defragmenter:
         storage = self._storage
         while True:
             await self._sync(path)
-            is_ready = follower.is_close and await storage.checkpoint() is not None
+            is_ready = follower.is_caught_up and await storage.checkpoint() is not None
             if is_ready and storage.replace_with(path, partial(follower.finish, keep_old)):
                 return
             await trio.sleep(POLL_INTERVAL_S)
@@ -227,7 +227,7 @@ class _Follower:
         self._entries = entries
         self._copy: Machine  # set by `open`
         self._is_finished = False
-        self.is_close = False  # it had applied everything at its last turn
+        self.is_caught_up = False  # it had applied everything at its last turn
 
     def open(self, connection: apsw.Connection) -> None:
         """Start with the finished copy."""
@@ -251,7 +251,7 @@ class _Follower:
             while self._entries and (len(self._entries) >= left or trio.current_time() < deadline):
                 self._apply_next()
             left = len(self._entries)
-            self.is_close = not left
+            self.is_caught_up = not left
             await trio.sleep(0 if left else SLICE_S)
 
     def finish(self, then: Callable[[], None]) -> None:

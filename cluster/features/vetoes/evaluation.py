@@ -151,7 +151,7 @@ class Rules:
             if each.reads_value:
                 self._value_readers.append((each.rule, each.scope))
             yield None
-        if self._value_readers and _has_increments(verdicts):
+        if self._value_readers and _any_keeps_ttl(verdicts):
             yield from self._resolve_increments(verdicts)
         if self._code:
             for verdict in verdicts:
@@ -257,5 +257,5 @@ def _reads_value(read: Read) -> bool:
     return read.variable == "json" or (read.variable == "data" and read.field not in _WITHOUT_VALUE)
 
 
-def _has_increments(verdicts: list[VetoVerdict]) -> bool:
+def _any_keeps_ttl(verdicts: list[VetoVerdict]) -> bool:
     return any(item.keeps_ttl for verdict in verdicts for item in verdict.items)

@@ -79,7 +79,7 @@ class NodeVetoRules(OwnRules):
                 self._log,
                 lambda topic: RequestReplyRunner(self._client, replies, topic, self._version()),
             )
-            self.has_undeclared = self._is_missing()
+            self.has_undeclared = self._cluster_lacks_rule()
             nursery.start_soon(self._warn_about_new_rules)
             while True:
                 pause_s = await self._declare()
@@ -90,7 +90,7 @@ class NodeVetoRules(OwnRules):
 
     def recheck(self) -> None:
         """Check the configuration again, because it may have changed."""
-        self.has_undeclared = self._is_missing()
+        self.has_undeclared = self._cluster_lacks_rule()
         self._gate.refresh()
         self._requested.set()
 
@@ -181,7 +181,7 @@ class NodeVetoRules(OwnRules):
         wanted = self._configured()
         return any(rule not in known for rule in wanted), len(known) != len(wanted)
 
-    def _is_missing(self) -> bool:
+    def _cluster_lacks_rule(self) -> bool:
         return self._compare_with_cluster()[0]
 
     async def _declare(self) -> float:
@@ -196,7 +196,7 @@ class NodeVetoRules(OwnRules):
         except Unavailable:
             return BACKOFF_S
         if not isinstance(verdict, Rejection):
-            self.has_undeclared, self._problem = self._is_missing(), ""
+            self.has_undeclared, self._problem = self._cluster_lacks_rule(), ""
             for name in verdict:
                 self._log.warning("another veto rule of this name is active", rule=name)
             return BACKOFF_S if self.has_undeclared else float("inf")

@@ -135,7 +135,8 @@ class _Session:
             self._next_id += 1
         watch_id = request.watch_id or self._next_id
         options = [name for number, name in _FILTERS.items() if number in request.filters]
-        options += ["prev_kv"] * request.prev_kv
+        if request.prev_kv:
+            options.append("prev_kv")
         key, end = request.key or b"\0", request.range_end
         self._watches[watch_id] = Watch(
             self._stream, watch_id, key, end, request.start_revision, options
@@ -147,7 +148,8 @@ class _Session:
         self._refusal = asyncio.get_running_loop().create_future()
         self._stream.add(self._watches[watch_id])
         reason = await asyncio.shield(self._refusal)
-        self._next_id += reason is None and not request.watch_id
+        if reason is None and not request.watch_id:
+            self._next_id += 1
         return reason
 
     async def _cancel(self, watch_id: int) -> None:

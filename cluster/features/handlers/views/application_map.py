@@ -195,7 +195,8 @@ class _Builder:
             if flow := self._flow_of(event, source):
                 tally = flows[flow]
                 tally.total += 1
-                tally.recent += event.wall_ms >= recent_from_ms
+                if event.wall_ms >= recent_from_ms:
+                    tally.recent += 1
         for flow, tally in flows.items():
             for target in flow.targets:
                 self._add(flow, target, tally)

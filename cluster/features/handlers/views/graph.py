@@ -80,7 +80,8 @@ class Graph:
         every = {*ranked, *(vertex for edge in edges for vertex in edge[:2])}
         outputs: Counter[Vertex] = Counter()
         for source, target, _ in edges:
-            outputs[source] += target not in self.declared
+            if target not in self.declared:
+                outputs[source] += 1
             if target in self.declared or outputs[source] <= MAP_OUTPUTS_MAX:
                 ranked |= {source: None, target: None}
         shown = set([*ranked][:MAP_NODES_MAX])

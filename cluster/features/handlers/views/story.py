@@ -151,7 +151,7 @@ class _Reader:
                 return False
         return self._viewer.may_read(self._delivery(event).event)
 
-    def _is_trace(self, event: Event) -> bool:
+    def _is_shown_or_failure(self, event: Event) -> bool:
         """Accept visible writes, and failures: the grant for an event covers its errors."""
         return event.topic == FAILED or self._is_shown(event)
 
@@ -174,7 +174,7 @@ class _Reader:
         handled: list[Row] = []
         more_writes = False
         for delivered in (event, *self._changes_of(event)):
-            wanted = Filter(causation_id=delivered.revision, accepts=self._is_trace)
+            wanted = Filter(causation_id=delivered.revision, accepts=self._is_shown_or_failure)
             caused = self._following(delivered, wanted)
             more_writes |= caused.next_revision is not None
             handled += self._handlings(delivered, caused)
