@@ -1,4 +1,10 @@
-"""Run a node as a program, with the real network, clock, disk and signals."""
+"""Run a node as a program, with the real network, clock, disk and signals.
+
+`cluster node start` calls `run`. A `Node` reaches the outside only through its *ports*, which the
+simulator replaces and `RealPorts` implements. `_run` sets up the process: the log, signals, the
+cleanup of processes that handlers leave behind (*strays*), systemd and tracing. It then runs the
+node. A node that must repair its state starts again in the same process, with `execve`.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +56,7 @@ class RealPorts:
         return time.time_ns() // 1_000_000
 
     def asleep_ms(self) -> float:
+        """Return how long the machine has been suspended since it booted."""
         if sys.platform != "linux":
             return 0.0
         # Read in this order, so that the time between the two calls does not count as sleep.
@@ -80,7 +87,7 @@ def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: bool = Fa
 
 
 async def _run(config: NodeConfig, streams: NonBlockingStreams, until_eof: bool) -> bool:
-    """Return whether the node has to start again, to repair its state."""
+    """Run the node until it stops. Return whether it must start again to repair its state."""
     starts_again = False
     files_max = descriptors.limit()
     refused = process.settle(config.node.scheduling)

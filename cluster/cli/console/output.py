@@ -97,6 +97,7 @@ class Output:
             for row in texts:
                 _write_line(sys.stdout, "\t".join(text.replace("\t", " ") for text in row))
             return
+        # Sort the columns by their position in `first`. The others keep their order at the end.
         order = sorted(range(len(columns)), key=lambda n: [*first, columns[n]].index(columns[n]))
         texts = [[escape_line(row[number]) for number in order] for row in texts]
         briefs = {

@@ -47,6 +47,7 @@ class LazyCommand(TyperCommand):
         return command
 
     def _build(self, table: Mapping[str, Any], word: str) -> Any:
+        """Return the command at `path`, or else a group of the table's commands below `path`."""
         if callable(own := table.get(self.path, self.help)):
             return _command(self.path, own)
         paths = [path for path in table if path.startswith(f"{self.path} ")]
@@ -59,6 +60,7 @@ class LazyCommand(TyperCommand):
 
 
 def _command(path: str, entry: Any) -> Any:
+    """Convert a value of `COMMANDS` to a command, using a temporary Typer application."""
     # Imported late, because `cluster --help` does not need the client.
     from cluster.cli.framework.session import add_command
 

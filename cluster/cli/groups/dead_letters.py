@@ -329,9 +329,11 @@ async def _select_revisions(
 
 
 async def _resolve_group(client: Client, name: str) -> str:
-    """Resolve a name to a group that the caller may read.
+    """Return the consumer group that a name stands for, among those that the caller may read.
 
-    A group name takes precedence over a queue or handler name, and those over a webhook's.
+    Queues, handlers and webhooks have groups with a prefix. This tries the name as a group, then as
+    a queue or a handler, and then as a webhook. It checks the caller's grants before each attempt,
+    so that a wrong guess is not audited as a denial.
     """
 
     async def refusal(group: str) -> Forbidden | Rejected | None:

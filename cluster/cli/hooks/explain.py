@@ -1,4 +1,9 @@
-"""`cluster hook explain`: show how each handler treats an event."""
+"""`cluster hook explain`: show how each handler treats an event.
+
+Only the node that runs an attempt knows its progress. So the command sends `hooks.explain` to every
+node, and merges the responses into rows. A row has the *stage* that the event has reached in a
+handler, the reason, and the result of each clause of the handler's filter.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""`cluster hook test | history | replay`: run handlers on past events and list attempts."""
+"""`cluster hook test | history | replay`: run handlers on past events and list attempts.
+
+- `test` has a node match a range of the log against a handler, page by page, and adds up the
+  results. It stores nothing.
+- `history` merges the recent attempts that each node keeps in memory.
+- `replay` delivers a range of the log again to each consumer group of the handler.
+"""
 
 from __future__ import annotations
 

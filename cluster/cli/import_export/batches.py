@@ -1,4 +1,8 @@
-"""Split a file's records into batches, starting where a previous import stopped."""
+"""Split a file's records into batches, starting where a previous import stopped.
+
+A running digest covers all records from the start of the file. The importer saves it with its
+progress, so that the next run can verify that the records which it skips are unchanged.
+"""
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b

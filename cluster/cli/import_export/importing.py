@@ -129,6 +129,7 @@ class Import:
         stream: BinaryIO,
         initial: state.ImportProgress,
     ) -> Result:
+        """Run the importer from `initial`, with callbacks that show and save its progress."""
         seen, reached, is_saved = 0, initial, self._is_resumable
 
         def notify(records: int) -> None:

@@ -1,4 +1,9 @@
-"""`cluster kv import | export`: copy keys from and to files."""
+"""`cluster kv import | export`: copy keys from and to files.
+
+An import has three parts. `Import` opens the file, and keeps the progress from which an interrupted
+run resumes. A parser turns the text into records: `_reader` chooses it, unless the file is an
+export of Consul or etcd. `Importer` then writes the records in batches, through `ClientTarget`.
+"""
 
 import json
 import time

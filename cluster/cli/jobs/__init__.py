@@ -1,4 +1,9 @@
-"""`cluster job ...`: submit, inspect and change jobs."""
+"""`cluster job ...`: submit, inspect and change jobs.
+
+Typer builds a command's flags from its function's signature. Two wrappers in `COMMANDS` add shared
+flags: `with_job_options` passes them to the function as `options`, and `_with_filters` as `chosen`.
+A command that changes jobs first resolves the filters to ids, and then changes those in batches.
+"""
 
 from __future__ import annotations
 

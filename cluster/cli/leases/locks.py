@@ -138,6 +138,7 @@ async def _locks(
 
 
 async def _hold(cli: Cli, make: Callable[[Client], Lock], command: list[str] | None) -> NoReturn:
+    """Hold a lock, and then end this process as its command ended, or with the received signal."""
     if command:
         find_program(command[0])
     with dying_from_signals():
@@ -162,6 +163,7 @@ async def _acquire_and_hold(
         cli.out.print_result(f"acquired {held.key} with token {held.token}", fields)
         await held.wait_lost()
 
+    # `number` is the signal that interrupted the wait, if any. `acquired` may then be empty.
     number = await until_signal(acquire)
     ending = typer.Exit() if number is None else Signalled(number)
     for held in acquired:

@@ -1,4 +1,9 @@
-"""`cluster lease run`: keep a key registered while a command runs and its health check passes."""
+"""`cluster lease run`: keep a key registered while a command runs and its health check passes.
+
+This is service registration. The key is attached to a lease, so it disappears if this process dies.
+Whenever the check starts to pass, `_Registration` grants a lease, writes the key and keeps
+renewing. When the check fails or the command exits, it revokes the lease.
+"""
 
 from dataclasses import dataclass
 from functools import partial
@@ -136,6 +141,7 @@ class _Registration:
         """
         client = self._client
         while True:
+            # Check three times per TTL.
             await trio.sleep(ttl_of(None, self._ttl_ms) / 3_000)
             if (lease_id := self._lease_id) is None or not self._has_registered:
                 continue

@@ -1,4 +1,9 @@
-"""`cluster bench`: measure a cluster through the ordinary client."""
+"""`cluster bench`: measure a cluster through the ordinary client.
+
+The options become a list of plans: a whole suite, or one workload. For each plan, `_measure` opens
+the clients and calls the workload's function in cluster/bench/. `_show` prints the rates and
+latencies as one table.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack

@@ -1,5 +1,10 @@
 """`cluster node start | verify | recover`: run a node, check its data, or recover a cluster from
-it."""
+it.
+
+Most of this module explains why a node has stopped. An error that the operator can fix becomes a
+message, with its place in the configuration file if it has one. Any other error keeps its
+traceback.
+"""
 
 import errno
 import os

@@ -2,6 +2,10 @@
 
 The command runs in this process's group, so the terminal and job control treat it as usual. It gets
 the signals that are sent to this process alone, and this process ends in the same way as it.
+
+A helper process (kept_command.py) starts the command, and kills it if this process dies. Callers
+wrap their work in `dying_from_signals`, run the command with `running`, and raise what `exit`
+returns.
 """
 
 import os
@@ -32,9 +36,10 @@ class Signalled(typer.Exit):
 
 @contextmanager
 def dying_from_signals() -> Iterator[None]:
-    """Die from the signal after the block has cleaned up for Ctrl-C or `Signalled`.
+    """If the block raises KeyboardInterrupt or `Signalled`, kill this process with that signal.
 
-    To a shell, even the exit status 130 means that Ctrl-C was handled, and it runs its next step.
+    An exit status is not enough: a shell takes even 130 to mean that Ctrl-C was handled, and
+    continues its script.
     """
     try:
         yield

@@ -106,7 +106,10 @@ class KeptCommand(Command):
         return bool(self._reports.get("ended"))
 
     def renew(self, deadline: float, margin_s: float) -> None:
-        """Have all processes end in the margin before `deadline`, even if this one is paused."""
+        """Tell the keeper the lease's new deadline, which is on trio's clock.
+
+        Without another renewal, the keeper stops the command in the last `margin_s` before it.
+        """
         if deadline > self._deadline:
             self._deadline = deadline
             # With the clocks read in this order, a pause between them cannot extend the lease.
@@ -132,18 +135,22 @@ class KeptCommand(Command):
         return self._reports["exited"]
 
     async def finish(self) -> None:
+        """Wait until the command and all of its descendants have ended."""
         await self._wait_for("ended")
 
     async def stop(self, grace_s: float) -> None:
+        """Have the keeper send SIGTERM now and SIGKILL after `grace_s`, and wait for the end."""
         self._send("stop", time.monotonic() + grace_s)
         await self.finish()
 
     async def kill(self) -> None:
+        """Kill all processes and wait for the keeper, even if the caller is cancelled."""
         with trio.CancelScope(shield=True), self._control:
             await self.stop(0)
             await self.process.wait()
 
     async def _open(self, **streams: Any) -> trio.Process:
+        """Start the keeper, which starts the command."""
         with self._keepers_end as end:
             settings = (end.fileno(), self._group, " ".join(self._ignored), self._program)
             return await trio.lowlevel.open_process(

@@ -1,4 +1,10 @@
-"""`cluster template render | watch`: render templates on any machine that can reach the cluster."""
+"""`cluster template render | watch`: render templates on any machine that can reach the cluster.
+
+Both commands reuse the nodes' *file handlers*, which keep a file up to date with keys. They build
+such a handler from their options, and give it a `ClusterStore`, which reads the keys through a
+client. `FileUpdater` renders, checks, writes and reloads. `_Watcher` repeats that whenever
+`store.changed` is set: by a change of the data, an edit of the template, or SIGHUP.
+"""
 
 import os
 import signal
@@ -142,6 +148,11 @@ class _Watcher:
         self._updater = FileUpdater(os.environ, DEFAULT_LIMITS)
 
     async def run(self, debounce_s: float, once: bool) -> None:
+        """Update the file after each change, and retry a failed update with backoff.
+
+        An error ends the command only with `once`, or if the first update cannot write the file or
+        lacks access. Otherwise it is reported, unless it repeats the previous error.
+        """
         problem: str | None = None
         retry_s, is_first = inf, True
         async with aclosing(self._updater):

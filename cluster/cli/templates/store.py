@@ -50,7 +50,11 @@ class ClusterStore(Store):
             nursery.start_soon(self._poll)
 
     async def read(self, queries: Collection[Query]) -> View:
-        """See `Store`. Members are read separately. Raises TremulaError if the cluster is down."""
+        """Return the result of each query, and start following the new queries.
+
+        All keys are read at one revision, and members separately. Raises TremulaError if the
+        cluster is down.
+        """
         of_keys = [query for query in queries if query.function != MEMBERS]
         try:
             view, revision = await self._read_keys(of_keys) if of_keys else ({}, 0)
@@ -71,7 +75,7 @@ class ClusterStore(Store):
         return view
 
     def follow_only(self, queries: Collection[Query]) -> None:
-        """See `Store`."""
+        """Stop watching or polling all other queries."""
         for query in self._watches.keys() - queries:
             self._watches.pop(query).cancel()
         for query in self._polled.keys() - queries:
@@ -83,6 +87,7 @@ class ClusterStore(Store):
         Requests that are sent together are usually served at one revision. If they are not, a
         transaction repeats them, which costs an entry in the Raft log.
         """
+        # The arguments of `range`: [start, end, limit, after, keys_only, level].
         ranges = [[*_bounds(query), None, None, False, LINEARIZABLE] for query in queries]
         pages = await self._client._request_all("range", ranges)
         revisions = {revision for _, _, revision in pages}

@@ -240,6 +240,7 @@ def _checked_body(stream: BinaryIO, header: bytes) -> Iterator[bytes]:
 
 
 def _decrypted(body: Iterator[bytes], header: bytes, passphrase: bytes | None) -> Iterator[bytes]:
+    """Yield the decrypted body, using the first form of the passphrase that the cipher accepts."""
     from cryptography.cobblestone import Cobblestone256Decryptor  # slow to import
     from cryptography.exceptions import InvalidTag
 

@@ -2,6 +2,10 @@
 
 Only the copy reads `state.db`, so a slow destination does not hold back checkpoints. The copy is
 the snapshot that a new member would receive, and has no name in the data directory once it exists.
+
+A client's download or the node's schedule calls `Capture.run` with a *sink*, which receives the
+chunks. The `Throttle` pauses between steps to spare a busy node. A second task stops the backup if
+it is no longer wanted, or if disk space runs short.
 """
 
 from __future__ import annotations

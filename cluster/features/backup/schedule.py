@@ -117,7 +117,10 @@ class BackupSchedule:
         return passphrase, AtomicFile(path)
 
     def _delete_old(self, new: Path) -> None:
-        """Files with later times, from before the clock was set back, displace no others."""
+        """Delete all but the newest `keep` backups, counting back from `new`.
+
+        Files with later times, from before the clock was set back, are neither counted nor deleted.
+        """
         older = sorted((path for path in self._own_files() if path < new), reverse=True)
         for path in older[self.settings.keep - 1 :]:
             path.unlink(missing_ok=True)

@@ -45,6 +45,7 @@ def has_erased_origin(
 
 def is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
     """Check whether this erasure covers all data of a job, which may have been deleted."""
+    # Without a topic and a key, this tests whether the erasure names the job's own id.
     if tracer.is_target(job_id, "", None):
         return True
     if not tracer.is_marked(job_id):
@@ -55,6 +56,7 @@ def is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
 
 
 def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: int) -> int:
+    """Erase an entry's event if it is a copy. In an erased run, erase its outcome too."""
     query = "SELECT event NOT NULL FROM workflow_entries WHERE run = ? AND number = ?"
     is_run_erased = is_erased(connection, tracer, run)
     if not (is_run_erased or connection.execute(query, (run, number)).get):
@@ -67,6 +69,7 @@ def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: i
         if is_run_erased or (not is_signal and tracer.reaches(event)):
             entry.event = msgpack.packb(event._replace(data=erased_data(event.topic, event.data)))
     if is_run_erased:
+        # A failure is (attempt, time, error).
         failures = [(*each[:2], ERASED_TEXT) for each in table.unpack_list(entry.failures)]
         entry.result, entry.failures = None, msgpack.packb(failures) if failures else None
     if before == (entry.result, entry.failures, entry.event):
@@ -78,6 +81,7 @@ def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: i
 def erase_signal(
     connection: apsw.Connection, tracer: Tracer, run: int, name: str, number: int
 ) -> int:
+    """Delete a buffered signal of an erased run."""
     if not is_erased(connection, tracer, run):
         return 0
     statement = "DELETE FROM workflow_signals WHERE run = ? AND name = ? AND number = ?"
@@ -85,6 +89,7 @@ def erase_signal(
 
 
 def erase_child(connection: apsw.Connection, tracer: Tracer, job_id: int) -> int:
+    """Erase a child's outcome in its parent's journal, if either job is erased."""
     run, size = connection.execute(
         "SELECT run, coalesce(octet_length(result), length(nullif(error, ?)), 0)"
         " FROM workflow_children WHERE id = ?",

@@ -70,6 +70,7 @@ def start(
 
 
 def _target_key(apply: ApplyContext, erasure: Erasure, key: Any) -> Rejection | None:
+    """Make the erasure cover all values of a key except its current one."""
     if not (key and is_text(key, KEY_BYTES_MAX)):
         return malformed(f"erasure.start: the key must be a string of 1 to {KEY_BYTES_MAX} bytes")
     current = _current_revision(apply, key)
@@ -79,6 +80,10 @@ def _target_key(apply: ApplyContext, erasure: Erasure, key: Any) -> Rejection | 
 
 
 def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejection | None:
+    """Make the erasure cover one event, or its original if the event is a redelivery.
+
+    This also sets `subject`: the key or topic by which other records may refer to the event.
+    """
     if not is_count(revision, 1):
         return malformed("erasure.start: the revision must be a positive integer")
     if revision > log.last_revision(apply.connection):
@@ -118,6 +123,7 @@ def _target_event(apply: ApplyContext, erasure: Erasure, revision: Any) -> Rejec
 
 
 def _target_delayed(apply: ApplyContext, erasure: Erasure, delayed_id: Any) -> Rejection | None:
+    """Cancel a pending delayed event. It was never published, so no earlier event has a copy."""
     # A timer that has fired can still be cancelled, but its payload is in the log.
     is_gone = is_count(delayed_id) and delayed.size_of(apply.connection, delayed_id) is None
     cancelled = False if is_gone else delayed.cancel(apply, delayed_id)

@@ -51,7 +51,7 @@ class Purger:
         self._stepped = trio.Event()
 
     def applied(self) -> None:
-        """Note that entries were applied. Hot path."""
+        """Wake `run` if the count of applied erasure steps has changed. Hot path."""
         machine = self.replica.machine
         if (steps := machine.operations["erasure.step"][0]) != self._steps:
             self._steps = steps
@@ -75,6 +75,7 @@ class Purger:
                 await self._catch_up(last.id, last.done_index)
 
     async def _catch_up(self, erasure_id: int, done_index: int) -> None:
+        """Purge unless that was done for this erasure, and report any change to the cluster."""
         directory = self.replica.directory
         uid = directory.identity.uid
         if uid not in table.member_uids(self.replica.machine.connection):
@@ -97,6 +98,7 @@ class Purger:
             await trio.sleep(RETRY_S)
 
     async def _purge(self, done_index: int) -> None:
+        """Scrub the Raft log, rewrite the state, and wait until temporary copies are gone."""
         engine = self.replica.engine
         assert engine is not None, "the node has a state"
         self.on_erased(self.replica.machine.revision)  # a snapshot may have skipped the steps

@@ -28,7 +28,7 @@ BEGUN_NEEDLES: Final = (b"\xc2\xce", b"\xc2\xcf", b"\xc3\xce", b"\xc3\xcf")
 
 
 def reach(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
-    """Mark a job as erased if its origin is, and erase its labels. Return whether it is."""
+    """Check whether a job or its origin is erased. If so, record that and erase its labels."""
     origin = origin_table.find(connection, job_id)
     assert origin is not None, "its row was just read"
     if not (tracer.is_target(job_id, "", None) or _is_erased_origin(connection, tracer, origin)):
@@ -36,7 +36,8 @@ def reach(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
     statement = "UPDATE workflow_origins SET erasure = ? WHERE id = ?"
     connection.execute(statement, (tracer.erasure.id, job_id))
     connection.execute("DELETE FROM job_tags WHERE id = ?", (job_id,))
-    # The default ids name only what the erased event keeps. Any other may quote its content.
+    # A run's id is its `unique_key`. A default id is built from the event's key or revision, which
+    # are not erased, so it stays. Any other id may quote the event's content.
     connection.execute(
         "UPDATE jobs SET unique_key = NULL"
         " WHERE id = ? AND unique_key NOT IN (name || '/' || ?, name || '/' || ?)",
@@ -97,6 +98,7 @@ def _without_keys(packed_sources: bytes) -> bytes:
 
 
 def erase_status(connection: apsw.Connection, tracer: Tracer, run: int) -> int:
+    """Erase the status that an erased run has set, and return its size."""
     if not is_erased(connection, tracer, run):
         return 0
     query = "SELECT octet_length(status) FROM workflow_run_details WHERE id = ?"
@@ -106,8 +108,11 @@ def erase_status(connection: apsw.Connection, tracer: Tracer, run: int) -> int:
 
 
 def without_stale_ids(connection: apsw.Connection, result: Any) -> Any:
-    """Erase the run ids that no job has any more in a result of `workflow.begin`, or of a fetch
-    that includes one. Such a result does not name its job."""
+    """Remove erased run ids from a result that a session keeps for retries.
+
+    The result of `workflow.begin`, which a fetch may include, has the run's id but does not name
+    its job. So an id counts as erased if no job has it any more.
+    """
     if type(result) is not list:
         return result
     match result:

@@ -75,7 +75,11 @@ class Slice:
         self._tracer.queues = self._at.get("queues", {})
 
     def run(self) -> bool:
-        """Advance the scan, and return whether the erasure is complete."""
+        """Advance the scan, and return whether the erasure is complete.
+
+        `at` is the stored position; `position` describes its fields. After the last round, the
+        remaining slices delete the marks.
+        """
         at, erasure = self._at, self._erasure
         places = self._places()
         self._held_keys()
@@ -101,6 +105,7 @@ class Slice:
         return self._connection.changes() < _MARKS_DELETED_MAX
 
     def _places(self) -> tuple[Callable[[Slice], bool], ...]:
+        """Return the places of the cluster's entry version, so that all nodes scan the same."""
         if self._tracer.follows_origins:
             return _PLACES
         return _PLACES_OF_11 if self._apply.version >= idempotency.KEYS_SINCE else _FIRST_PLACES
@@ -205,6 +210,7 @@ class Slice:
     # --- the places: each returns whether it is done ---
 
     def _dead_letters(self) -> bool:
+        """Erase the copies of events that dead letters keep."""
         connection = self._connection
         for group_id, revision in self._rows(
             "dead_letter_events", "group_id, revision", "length(event)"
@@ -236,10 +242,12 @@ class Slice:
         return self._budget > 0
 
     def _entry_labels(self) -> bool:
+        """Erase the step names and awaited keys in the journals of erased workflow runs."""
         erase = partial(runs.erase_labels, self._apply)
         return self._erase_rows("workflow_entries", "run, number", "sources", erase)
 
     def _run_ids_in_results(self) -> bool:
+        """Erase the ids of workflow runs in the results that sessions keep for retries."""
         edit = partial(runs.without_stale_ids, self._connection)
         for key in self._rows("session_results", "client_id, log_index", "length(results)"):
             self._rewrite_results(key, runs.BEGUN_NEEDLES, edit)
@@ -247,6 +255,7 @@ class Slice:
         return self._budget > 0
 
     def _jobs(self) -> bool:
+        """Erase a job that is the target, and the jobs whose payload is an erased event."""
         if self._tracer.follows_origins and not self._runs():
             return False
         query = "SELECT content FROM job_contents WHERE id = ?"
@@ -301,6 +310,7 @@ class Slice:
         return ERASED_TEXT if self._tracer.is_marked(revision) else error
 
     def _erased_failures(self, packed: bytes, group_id: int, revision: int) -> bytes:
+        """Return an event's failed attempts without the errors and logs that may quote it."""
         failures, own = msgpack.unpackb(packed), []
         if not self._tracer.is_marked(revision):
             # A failed batch is not counted, so its number repeats. It may quote any of its events,
@@ -336,12 +346,14 @@ class Slice:
         return self._budget > 0
 
     def _erased_reason(self, reason: str, handler: str) -> str:
+        """Return why a handler is disabled, unless that may quote a webhook's receiver."""
         if not (is_webhook_error(reason) and self._tracer.is_after_mark(self._erasure.id)):
             return reason
         record_change(self._connection)
         return ERASED_TEXT
 
     def _erased_objection(self, packed: bytes, rule: str) -> bytes:
+        """Return a veto rule's last objection, without its reason if that may quote the value."""
         operation, about, _, *rest = msgpack.unpackb(packed)
         is_about_job = operation == Operation.JOB and about in self._tracer.queues
         if about != self._erasure.subject and not is_about_job:
@@ -440,6 +452,7 @@ class Slice:
         return any(map(self._has_row, result))
 
     def _log(self) -> bool:
+        """Rewrite the affected events of the log, up to the revision at which this visit began."""
         at = self._at
         if at["log_end"] is None:
             at["log_end"] = self._apply.revision

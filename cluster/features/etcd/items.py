@@ -7,6 +7,9 @@
               ["txn", compares, success, failure]
 
 The request's own arguments are those of a nested `txn`.
+
+A *part* is a compare or an item. `problem` validates a transaction during apply. Permissions,
+quotas and veto rules inspect it earlier, through `parts`. An empty `end` means the single key.
 """
 
 from __future__ import annotations
@@ -174,8 +177,11 @@ def _put_problem(key: bytes, value: bytes | None, lease: int | None) -> Rejectio
 
 
 def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
-    """Return the keys that a branch may put and the ranges that it may delete, or None if etcd
-    sees a conflict. Like etcd, it misses a range without an end, and a later nested delete."""
+    """Return the keys that a branch may put and the ranges that it may delete.
+
+    Return None if the branch may put a key twice, or both put and delete it. Like etcd, this check
+    misses a range without an end, and a later nested delete.
+    """
     puts: set[bytes] = set()
     deletes = [(item[1], item[2]) for item in branch if item[0] == DELETE]
     groups: list[tuple[set[bytes], list[_Range]]] = []
@@ -197,6 +203,7 @@ def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
 
 
 def _is_costly(kind: str, part: list[Any]) -> bool:
+    """Check for a put without a value, a part with an `end`, or a read at a past revision."""
     if kind == PUT:
         return part[2] is None  # its event has the stored value, however small the request is
     if kind == COMPARE:

@@ -67,6 +67,7 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
 
 
 def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:
+    """Read a page of a range now if that is cheap, and otherwise postpone it to a thread."""
     read = partial(_read_page, context, key, end, options)
     connection = context.machine.connection
     in_index_order = options.sort == "key" and not (options.is_filtered or options.skip)
@@ -86,11 +87,12 @@ def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options)
 
 
 def _is_far_back(connection: apsw.Connection, revision: int) -> bool:
+    """Check whether a read at this revision would scan too many later changes."""
     return ranges.count_later(connection, revision, PASSED_ROWS_MAX) > PASSED_ROWS_MAX
 
 
 def _query(key: bytes, end: bytes, options: ranges.Options) -> Hashable:
-    """Return what the pages of one range have in common."""
+    """Return the key under which all pages of one range find their cached order."""
     return key, end, options._replace(skip=0, limit=0)
 
 
@@ -121,6 +123,7 @@ def _read_page(
     page = ranges.read(connection, key, end, current, *sizes, order)
     if isinstance(page, Rejection):
         return page
+    # If the client wants more rows, build the options with which it requests the next page.
     following, count = None, len(page.kvs)
     if page.more and count != options.limit:
         rest = options._replace(revision=revision, limit=options.limit and options.limit - count)

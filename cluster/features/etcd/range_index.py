@@ -1,4 +1,9 @@
-"""Find the key ranges that contain a key, without checking every range."""
+"""Find the key ranges that contain a key, without checking every range.
+
+The node uses this to find the etcd watches that a write concerns. The bounds of all ranges divide
+the keys into *segments*. All keys of a segment lie in the same ranges, so `find` caches its result
+for each segment.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ class RangeIndex(Generic[T]):
             if started == ended:
                 continue
             if (ranges := self._cache.get(started + ended)) is None:
+                # Walk back from the last range that has started, until all open ones are found.
                 ranges, at = [], started
                 while len(ranges) < started - ended:
                     at -= 1

@@ -227,8 +227,11 @@ def hash_all(connection: apsw.Connection, revision: int) -> int:
 def _order_query(
     in_range: str, is_past: bool, sort: str, descending: bool, filters: bool, is_whole: bool
 ) -> str:
-    """Return a query for an order. It is one value, because a thread waits for the GIL after each
-    row. No stored value is read unless it is sorted."""
+    """Return the SQL that filters and sorts a range, and yields its order as a single blob.
+
+    A thread waits for the GIL after each row, so one blob is faster than many rows. The query reads
+    stored values only to sort by them.
+    """
 
     def select(columns: dict[str, str], position: str, rows: str) -> str:
         query = f"SELECT {position}, {columns[sort]} AS sorted, key FROM {rows}"
@@ -254,7 +257,11 @@ def _order_query(
 
 
 def _count(connection: apsw.Connection, key: bytes, end: bytes, revision: int) -> int:
-    """Count keys in the index alone, and undo the later creations and deletions."""
+    """Count the keys of a range at a revision, where 0 means now.
+
+    This counts the current keys, adds the later deletions (history rows whose `lease` is NULL), and
+    subtracts the later creations (those whose `old_mod` is NULL).
+    """
     in_range, given = keys.condition(key, end), {**keys.bindings(key, end), "revision": revision}
     query = f"SELECT (SELECT count(*) FROM kv WHERE {in_range})"
     if revision:

@@ -106,7 +106,10 @@ class _Transaction:
             recorder.shared = 0
 
     def _choose(self, branches: Any, leaves: list[list[Any]]) -> tuple[bool, list[Any]]:
-        """Return whether the compares hold, and the chosen branch with nested ones decided."""
+        """Return whether the compares hold, and the chosen branch with nested ones decided.
+
+        Each put, delete and range that will run is also appended to `leaves`.
+        """
         compares, success, failure = branches
         succeeded = not compares or all(self._holds(*compare) for compare in compares)
         chosen = []
@@ -143,6 +146,7 @@ class _Transaction:
         return bool(holds)
 
     def _digest_holds(self, key: bytes, end: bytes, operator: str, digest: bytes) -> bool:
+        """Compare values with a digest, which a node has put in place of the client's operand."""
         rows: Any = self._apply.connection.execute(
             f"SELECT value FROM kv WHERE {keys.condition(key, end)}", keys.bindings(key, end)
         )
@@ -164,13 +168,18 @@ class _Transaction:
             self._spend(0, ranges.value_bytes(apply.connection, key, b"") * copies)
 
     def _check_entry(self) -> None:
-        """Bound the events of small requests in one entry, which SQLite stores as one row."""
+        """Reject the transaction if the events of its log entry are already too large.
+
+        SQLite stores an entry's events as one row. A small request can add much to it, by deleting
+        a range or keeping a stored value. Only the first call in a transaction checks.
+        """
         if not self._has_room:
             if sum(map(len, self._apply.packed_events)) > ETCD_ENTRY_EVENT_BYTES_MAX:
                 raise _Rejected(_ENTRY_IS_FULL)
             self._has_room = True
 
     def _put(self, key: bytes, value: Any, lease: int | None, prev_kv: bool) -> list[Any]:
+        """Write a key, and return `[head, previous row]`. None keeps the value or the lease."""
         apply, name = self._apply, key.decode()
         ttl_ms = previous = kept = None
         if prev_kv or value is None or lease is None:
@@ -194,6 +203,7 @@ class _Transaction:
         return [self._history.head, returned]
 
     def _delete(self, key: bytes, end: bytes, prev_kv: bool) -> list[Any]:
+        """Delete a range, and return `[head, number deleted, previous rows]`."""
         connection = self._apply.connection
         if end:
             self._check_entry()
@@ -215,6 +225,7 @@ class _Transaction:
         return [self._history.head, len(rows), previous]
 
     def _range(self, key: bytes, end: bytes, given: Any) -> list[Any]:
+        """Read a range, and return `[head, rows, whether it has more, number of keys]`."""
         options, head = self._options(given), self._history.head
         if options.is_plain and not end:
             found = ranges.get(self._apply.connection, key)

@@ -51,6 +51,7 @@ class StreamedWatch(Watch):
     request_id: int
 
     def wake(self, first: int) -> None:
+        """Queue an idle watch for reading. No change before revision `first` concerns it."""
         if self not in self.stream.lagging:
             self.position = max(self.position, first)
             self.stream.schedule(self)
@@ -114,13 +115,16 @@ class WatchStream(Stream):
         self.wake()
 
     def can_idle(self, scanned_to: int) -> bool:
+        """Return whether the client port may stop calling `pump` until the stream is woken."""
         return bool(self.lagging) or not self.wants_progress  # a lagging one waits for credits
 
     def send_bookmark(self) -> None:
+        """Report the newest revision to the client, if all changes up to it were sent."""
         if not self.lagging and self.caller not in self._watches.unsent:
             self.caller.send(self.request_id, BOOKMARK, self._watches.head)
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
+        """Send the next changes of lagging watches. Return True if more may be ready."""
         unsent = self._watches.unsent
         if self.caller in unsent:  # first, so that neither side holds two large operations
             request_id, messages = unsent[self.caller]
@@ -152,6 +156,7 @@ class WatchStream(Stream):
         return bool(self.lagging) and self._credits > 0
 
     def _send(self, watch: StreamedWatch, changes: list[history.HistoryChange]) -> None:
+        """Send the first message of these changes, and leave the others in `unsent` for `pump`."""
         messages: deque[object] = deque()
         first = size = 0
         for count, change in enumerate(changes, 1):
@@ -171,7 +176,10 @@ class WatchStream(Stream):
         self._streams.events_delivered += len(changes)
 
     def _send_progress(self, head: int) -> None:
-        """A client resumes after this revision, so it must not be below any watch's position."""
+        """Tell the client that all watches have reached `head`, unless one starts later.
+
+        The client resumes after the reported revision, which would move such a watch back.
+        """
         if all(watch.position <= head + 1 for watch in self._members):
             self.wants_progress = False
             self.caller.send(self.request_id, EVENTS, (ALL_WATCHES, (0, head, ())))

@@ -2,6 +2,10 @@
 
 A watch is a position in the key history. Nothing is buffered for it: while it lags, it reads the
 history in steps, and once it has caught up it is idle until one of its keys changes.
+
+After entries were applied, `Watches.scan` looks up the changed keys in an index of the watched
+ranges, and wakes the watches that it finds. watch_stream.py then calls `Watch.read` for each. The
+history's `head` is its newest revision, and it is complete from `intact_from` on.
 """
 
 from __future__ import annotations
@@ -47,6 +51,10 @@ class Watch(ABC):
 
     @property
     def keys(self) -> Range:
+        """The first watched key, and the first key after the range.
+
+        In etcd's notation, an empty end means one key, and a single NUL means no upper bound.
+        """
         after = self.key + b"\0"
         return self.key, _NO_END if self.range_end == b"\0" else max(self.range_end, after)
 

@@ -7,6 +7,11 @@ therefore applied twice, however long after a lost response it is retried.
 A handler with the setting `keys` is a *mirror*: it first copies all keys below that prefix, and
 then forwards their changes. Any other handler publishes its events in the target. If the target was
 restored from a backup, the handler rewinds to the position in that backup.
+
+Each attempt calls `Forwarder.run`, which reads the position from the target, checks for a restore,
+and sends the deliveries after that position. In a position, `done` is the last forwarded revision
+of this cluster, and `copied` is the last key of an unfinished copy. `revision` is that of the
+position's own key in the target, or 0 before the first write.
 """
 
 from __future__ import annotations
@@ -257,8 +262,10 @@ async def _cancellable_nursery(*, task_status: trio.TaskStatus[trio.Nursery]) ->
 
 
 async def _with_rest_of_entry(context: AsyncHookContext, batch: list[Delivery]) -> list[Delivery]:
-    """Add the key changes up to the end of the last log entry, since a batch may end inside a
-    transaction. When they are delivered, the position has passed them."""
+    """Extend a batch to the end of its last log entry, so that no transaction is divided.
+
+    A later attempt gets the added changes again, and skips them because of the stored position.
+    """
     if not batch or batch[-1].replayed or batch[-1].triggered:
         return batch
     last = batch[-1].event

@@ -89,9 +89,10 @@ class Deployer:
     async def take_over_unattended(self, superseded: Sequence[HandlerDefinition]) -> None:
         """Deploy handlers again if the code that superseded them is gone. Call it regularly.
 
-        A group is also empty for a moment while its workers reconnect or change its partitions.
-        So only a rollback skips the grace period, and only after a clean stop. A worker that was
-        here first must not undo a deploy, and pass over its events, whenever the new code restarts.
+        This normally waits for a grace period, because the newer code's workers may only be
+        restarting or reconnecting. Taking over then would undo their deploy and skip their events.
+        There is no wait if this worker started after that deploy, which makes it a rollback, and
+        the newer workers have stopped cleanly.
         """
         now_ms, before = lease_clock_ms(), self._unattended_ms
         unattended = [each for each in superseded if not self._is_attended(each)]
@@ -126,6 +127,7 @@ class Deployer:
         return lease_clock_ms() >= self._unattended_ms[name] + grace_ms
 
     async def _catch_up(self) -> None:
+        """Wait until this node has applied all committed entries, so that checks are current."""
         error: object = NoLeader()
         with trio.move_on_after(_BARRIER_S):
             error = await await_callback(self._node.read_index)
@@ -137,6 +139,10 @@ class Deployer:
     async def _parse(
         self, hooks: list[dict[str, Any]]
     ) -> tuple[list[HandlerDefinition], list[HookRefusal]]:
+        """Return the valid declarations, limited to the keys that the worker may read.
+
+        Every other declaration gets a refusal.
+        """
         handlers, refusals = [], []
         names = [str(each.get("name"))[:NAME_BYTES_MAX] for each in hooks]
         counts = Counter(names)
@@ -179,7 +185,10 @@ class Deployer:
         )
 
     def _refusal(self, handler: HandlerDefinition) -> HookRefusal | None:
-        """Check the grants for names first, so that a refusal reveals nothing about others."""
+        """Return why the worker may not deploy a handler, or None.
+
+        Grants are checked first, so that a refusal reveals nothing about other owners' handlers.
+        """
         connection = self._node.machine.connection
         if error := self._forbidden(self._needs(handler)):
             return HookRefusal(handler.name, "forbidden", error.message())
@@ -191,6 +200,7 @@ class Deployer:
         return None
 
     def _needs(self, handler: HandlerDefinition) -> Needs:
+        """Yield the permissions for a handler's events, and for the handlers that it affects."""
         yield from permissions.needs_for_input(handler.pattern.text, handler.key_prefixes)
         connection, policy = self._node.machine.connection, handler.policy()
         for name in deploys.predecessors(connection, policy, self._principal):
@@ -216,7 +226,7 @@ class Deployer:
         return Forbidden(self._principal, str(need))
 
     def _after_problem(self, handler: HandlerDefinition) -> str | None:
-        """Refuse an unknown predecessor or a cycle, for which the service would not wait."""
+        """Check the option `after`: the handlers that it names must exist, and form no cycle."""
         waiting, seen = list(handler.after), set(handler.after)
         while waiting:
             name = waiting.pop()
@@ -231,7 +241,11 @@ class Deployer:
         return None
 
     def _is_deployed(self, handler: HandlerDefinition) -> bool:
-        """Return whether its owner has deployed it with these key prefixes, or superseded it."""
+        """Return whether a worker that reconnects can skip the deploy.
+
+        It can if it owns the handler, and either the key prefixes are unchanged or another policy
+        has superseded its own.
+        """
         connection = self._node.machine.connection
         found = worker_hooks.find(connection, handler.name)
         if found is None or found.owner != self._principal:

@@ -96,6 +96,7 @@ class _Round:
         return self._size
 
     def _retry_without_event(self, held: HeldKey) -> bool:
+        """Try to retry or release a held key without a new event. Return whether that worked."""
         apply, feed, key = self._apply, self._feed, held.key
         revision = key_feeds.current_revision(apply.connection, key)
         if revision and (not key.startswith(feed.prefix) or feed.is_new_to_hook(key, revision)):
@@ -105,6 +106,7 @@ class _Round:
         return is_current and failing_keys.offer(apply, held)
 
     def _current_change(self, held: HeldKey) -> KeyChange:
+        """Return the failed change of a held key, updated if the key has changed since."""
         revision, value = key_feeds.current_value(self._apply.connection, held.key)
         failed = held.to_change("", value)
         if failed.is_current(revision):
@@ -114,7 +116,10 @@ class _Round:
         return failed._replace(revision=revision, reason="written")
 
     def _list_keys(self) -> Feed:
-        """Continue the pass. A key that has changed since its start has had its event."""
+        """Emit an event for each of the next keys of the pass, and return the advanced feed.
+
+        A key that was written after the pass began is skipped: that write had its own event.
+        """
         apply, feed = self._apply, self._feed
         condition, bindings = key_feeds.keys_ahead_sql(feed)
         rows = apply.connection.execute(
@@ -259,13 +264,17 @@ def _feeds_of(connection: apsw.Connection, handler: Any) -> list[Feed] | Rejecti
 
 
 def _least_round_ms(connection: apsw.Connection, feed: Feed) -> int:
-    """Return the least duration of a round. It is 0 unless much was written meanwhile."""
+    """Return how long a round must last, so that a pass slows down while others write much."""
     is_busy = log.last_revision(connection) - feed.round_end > feed.round_size // 4
     return 1000 * feed.round_size // KEY_PASS_BUSY_RATE if is_busy else 0
 
 
 def _recovered_rows(connection: apsw.Connection, feed: Feed, limit: int) -> list[Any]:
-    """Return the resumed keys whose obsolete events the hook can no longer read."""
+    """Return the rows of `held_keys` that can be deleted.
+
+    A resumed key keeps its row until all partitions have passed the revision of its resumption.
+    Until then, the hook could still read an obsolete event of that key.
+    """
     query = (
         "SELECT key, group_id FROM held_keys WHERE group_id = ? AND resumed_at <= ?"
         " ORDER BY resumed_at, due_ms, key LIMIT ?"

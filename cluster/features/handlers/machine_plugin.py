@@ -1,7 +1,10 @@
-"""The state machine plugin for handlers.
+"""Register the replicated state of handlers with the state machine.
 
-It registers their tables, and what happens at an upgrade or a change of members. A *view* returns
-the state that a permission check has relied on, so that apply can verify that it is unchanged.
+`PLUGIN` lists their tables, and the functions to call at an upgrade or a change of members.
+
+It also has two *views*. A node checks a request's permissions before it proposes the request, and
+the state may change in between. A view returns the state that such a check has read, for example a
+hook's owner, so that apply can verify that it is unchanged.
 """
 
 from __future__ import annotations
@@ -33,14 +36,17 @@ def _handler_view(connection: apsw.Connection, name: str) -> Values:
 
 
 def _worker_hook_view(connection: apsw.Connection, name: str) -> Values:
-    """Identify whose a handler is, what it reads, and which handler has taken its place."""
+    """Return a hook's owner, the events that it reads, and the handler that has replaced it."""
     found = worker_hooks.find(connection, name)
     details = found and (found.owner, found.pattern, found.key_prefixes)
     return (msgpack.packb([details, deploys.renamed_to(connection, name)]),)
 
 
 def _inherit_groups(connection: apsw.Connection, node: str, names: list[str]) -> None:
-    """Let a node that replaces a single node continue that node's own groups."""
+    """When a one-node cluster is restored under a new node name, rename its per-node groups.
+
+    `names` are the former members, and `node` is the new one.
+    """
     for handler, own in handler_groups.by_handler(connection).items():
         if len(names) == 1 and (old := group_name(handler, names[0])) in own:
             rename = "UPDATE OR IGNORE consumer_groups SET name = ? WHERE name = ?"

@@ -1,7 +1,11 @@
-"""Handlers on a node: workers and their permissions, slow nodes, calls, and the leader's timers.
+"""Connect the parts of the handlers feature to a node when it starts.
 
-This module only connects those parts to the node. To *expedite* is to ask the node that runs a
-handler to commit an event's completion as soon as it has finished, because a client waits for it.
+- `WorkerSessions` serves the users' processes that run hooks.
+- `SlowNodes` detects that this node lags, and `move_hooks` then leaves its hooks to other nodes.
+- `CallWaiters` responds to the clients that wait for a hook's result.
+- `expedite` asks the node that runs a handler to commit an event's completion without delay,
+  because a client waits for it.
+- `_TIMERS` are operations that the leader proposes when their function says that they are due.
 """
 
 from __future__ import annotations

@@ -86,7 +86,10 @@ def deploy(
 
 
 def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> Rejection | None:
-    """Apply `hook.withdraw` to the handlers that have no other worker and no newer policy."""
+    """Apply `hook.withdraw`: record that a worker (`member`) has stopped cleanly.
+
+    This skips handlers that have another worker, or a policy that is newer than `revision`.
+    """
     connection = apply.connection
     if not (isinstance(member, str) and _are_strings(handlers) and is_count(revision)):
         return malformed("hook.withdraw: expected a member, a list of handlers and a revision")
@@ -101,7 +104,7 @@ def withdraw(apply: ApplyContext, member: Any, handlers: Any, revision: Any) -> 
 
 
 def release(apply: ApplyContext, handler: Any) -> bool | Rejection:
-    """Apply `hook.release`."""
+    """Apply `hook.release`: let others take a handler's name. Return whether that is new."""
     connection = apply.connection
     if not isinstance(handler, str):
         return malformed("handler: expected a string")
@@ -142,12 +145,17 @@ def claim_refusal(connection: apsw.Connection, name: str, principal: str) -> Rej
 
 
 def _has_active_input(connection: apsw.Connection, policy: dict[str, Any]) -> bool:
+    """Check whether a policy reads the same pattern and keys as the active policy."""
     active = registrations.load(connection, [policy["name"]])[policy["name"]].policy
     return all(policy.get(key) == active.get(key) for key in ("pattern", "keys"))
 
 
 def _namesake_refusal(connection: apsw.Connection, policy: dict[str, Any]) -> Rejection | None:
-    """Refuse an unrelated hook of the same owner and name, which would skip the other's events."""
+    """Refuse a second hook that has an existing hook's name by accident.
+
+    Such a hook has the same version, but another source and other input. If it replaced the
+    existing hook, the events of that hook would be skipped.
+    """
     name = policy["name"]
     active = registrations.load(connection, [name])[name].policy
     is_rival = policy["version"] == active["version"] and not _has_active_input(connection, policy)

@@ -116,7 +116,7 @@ def _needs_for_revision(revision: Any, connection: apsw.Connection, if_gone: Nee
 
 
 def _history(history: Row, request: Redacting) -> Row:
-    """Hide what attempts said about events outside the grants, as under an earlier owner."""
+    """Hide the error, output and key of each attempt whose event the caller may not read."""
 
     def redacted(attempt: Row) -> Row:
         is_shown = not (attempt["error"] or attempt["output"] or attempt["key"]) or request.allows(
@@ -132,26 +132,33 @@ def _named(args: Args) -> str:
 
 
 def _of_group(args: Args) -> str:
+    """Return the handler whose consumer group the request names, or "" for any other group."""
     group = as_text(args.group)
     is_shared = group.startswith(GROUP_PREFIX) and "@" not in group  # not that of one node
     return group.removeprefix(GROUP_PREFIX) if is_shared else ""
 
 
 def _event(args: Args, connection: apsw.Connection) -> Needs:
+    """Require read access to the event that the request names."""
     return _needs_for_revision(args.revision, connection)
 
 
 def _explained(args: Args, connection: apsw.Connection) -> Needs:
+    """Require read access to the event that `hooks.explain` is asked about."""
     return _needs_for_revision(args.question.get("revision"), connection)
 
 
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
+    """Require the permissions for replacing the payload of a dead letter."""
     yield from needs_for_editing(args.group, args.revision, connection)
     yield from needs_for_content_type(args.content_type)
 
 
 def _replayed(args: Args, connection: apsw.Connection) -> Needs:
-    """A replay selects and counts all events of the pattern, whatever the hook's key prefixes."""
+    """Require read access to the events that a replay selects.
+
+    A replay selects and counts all events of the pattern, whatever the hook's key prefixes.
+    """
     found = worker_hooks.find(connection, _of_group(args))
     key = (args.options or {}).get("key")
     if found is None or (key is None and not found.key_prefixes):
@@ -181,7 +188,7 @@ def _needs_as_reader(
 
 
 def _call(args: Args, connection: apsw.Connection) -> Needs:
-    """Apply rejects a call whose topic could not be resolved, and says why."""
+    """Require `topics.call` for the topic of a call, or for all topics if it has none."""
     yield Need("topics.call", ALL_TOPICS if args.topic is None else as_text(args.topic))
 
 
@@ -206,6 +213,8 @@ _RULES: Final = {
     "group and replay": _Rule(_of_group, _replayed),
 }
 
+# `needs` are usual permissions, and `owner_rules` the alternatives to them. `targets` names the
+# state that apply verifies again, and `redactions` hide parts of a result.
 RULES: Final = AccessRules(
     needs={"topics.call": _call, "timers()": _timers},
     owner_rules={

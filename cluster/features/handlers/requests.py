@@ -1,7 +1,11 @@
-"""Requests about the handlers of a node, which `hooks.control` serves.
+"""Serve the requests that inspect, test and wait for the handlers of a node.
 
-Requests that change the cluster, such as enabling a handler, are ordinary mutations and are not
-handled here.
+Each public function serves the request that its docstring names. It takes the node's hook service,
+which runs the handlers, and leaves the work to `hooks.control`. This module adds what needs the
+node: it counts backlogs in a thread, limits concurrent waits and tests, and restricts listings to
+the handlers that the caller may see.
+
+Requests such as enabling a handler are ordinary mutations, and are not handled here.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """Find out whether this node lags behind its peers, so that they should run its hooks.
 
-After one of its own writes was slow, a node sends a probe: it and each peer time a write until they
-have applied it. A probe also says whether its sender is slow. Fast nodes send none. See ADR 0089.
+1. A slow write of this node wakes `run`, which sends a *probe* message to each peer.
+2. This node and each peer time an empty write, from its proposal until they have applied it.
+3. The peers' times give a limit. `Slowness` compares this node's time with that limit.
+
+A slow node keeps probing until it has recovered. Each probe says whether its sender is slow, which
+is how the peers learn it. Fast nodes send no probes. See ADR 0089.
 """
 
 from __future__ import annotations
@@ -88,7 +92,11 @@ class SlowNodes:
                 self._suspected = trio.Event()
 
     async def _probe(self) -> tuple[float, float]:
-        """Return this node's write latency, and its limit."""
+        """Return this node's write latency, and the latency from which it counts as slow.
+
+        The first is infinite if the write took too long, and the second if the peers gave no usable
+        times.
+        """
         node, began = self._node, trio.current_time()
         members = (name for name, _ in node.hooks.members() if name != node.name)
         peers = list(filter(node.hooks.is_connected, members))

@@ -97,7 +97,11 @@ class WorkerPort:
         return self._grants is None or first_missing(self._grants, needs) is None
 
     async def submit(self, name: str, arguments: Sequence[Any], *, actor: str | None = None) -> Any:
-        """See `ClusterPort`."""
+        """Commit an operation of the hook service, and return its result or rejection.
+
+        Only a checkpoint with effects is checked. Raises Unavailable if the cluster gives no
+        result.
+        """
         if name != _CHECKPOINT or not arguments[3]:  # no effects
             return await self._node.hooks.submit(name, arguments, actor=actor)
         # The optional fifth argument is passed on unchanged.

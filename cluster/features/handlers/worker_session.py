@@ -245,6 +245,7 @@ class WorkerSession:
             await self._has_output.wait()
 
     def _flush(self) -> None:
+        """Send the queued messages, preceded by an extension of the lease if one is possible."""
         outbox, self._outbox, self._outbox_bytes = self._outbox, [], 0
         if self._closed.is_set():
             return

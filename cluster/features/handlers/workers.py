@@ -41,7 +41,7 @@ class WorkerSessions:
         hooks: list[dict[str, Any]],
         is_resumed: bool | None,
     ) -> None:
-        """`hooks.attach [worker, hooks, is_resumed]`."""
+        """Serve `hooks.attach`: check the limits on workers, and start the session's task."""
         node, limits = self._node, self._node.config.limits.hooks
         own = [each for each in self._sessions if each.principal == caller.principal]
         if node.replica.is_stopping:
@@ -52,6 +52,7 @@ class WorkerSessions:
             raise Overloaded("the list of this caller's hook workers", limits.owner_workers_max)
         if len(self._sessions) >= limits.workers_max:
             raise Overloaded("the node's list of hook workers", limits.workers_max)
+        # The workers of one principal share a turn for evaluating costly filters.
         evaluator = own[0].port.evaluator if own else OwnerEvaluator(node.hooks.evaluator)
         session = WorkerSession(node, caller, request_id, worker, evaluator)
         self._sessions.append(session)
@@ -60,7 +61,10 @@ class WorkerSessions:
         self._server.start_task(self._serve, session, hooks, bool(is_resumed))
 
     def redirect_if_slow(self) -> None:
-        """Send each worker to another node. One that comes back may have no other, and stays."""
+        """If this node is slow, send each worker to another node, but only once.
+
+        A worker that comes back may be unable to reach any other node, so it may stay.
+        """
         if self._node.name not in self._node.hooks.slow_nodes():
             self._redirected.clear()
             return
@@ -100,7 +104,7 @@ class WorkerSessions:
 
 
 def report(caller: Caller, request_id: int, messages: list[Any]) -> None:
-    """`hooks.report [request_id, messages]`. The session may have ended."""
+    """Serve `hooks.report`: pass a worker's messages to its session, if that is still open."""
     if isinstance(session := caller.streams.get(request_id), WorkerSession):
         check_structure(messages)
         session.receive(messages)

@@ -53,7 +53,11 @@ def define(
     program: Any = None,
     queues: Any = None,
 ) -> dict[str, str] | Rejection:
-    """Apply `job.define`, and return the owner of each name that this worker may not define."""
+    """Apply `job.define`: register the functions and schedules of the worker `member`.
+
+    Definitions of other owners are left unchanged. Return those names with their owners, except
+    where the worker declares the same options and no schedules, and so loses nothing.
+    """
     connection = apply.connection
     if problem := _validate(functions) or _validate_program(program, queues):
         return malformed(f"job.define: {problem}")
@@ -108,7 +112,7 @@ def define(
 
 
 def withdraw(apply: ApplyContext, queues: Any) -> int | Rejection:
-    """Apply `job.withdraw`. A node's program is its principal."""
+    """Apply `job.withdraw`: end the schedules that a node has declared outside of `queues`."""
     node = expand_meta(apply.meta)[0] or NODES
     if problem := _validate_program(node, queues):
         return malformed(f"job.withdraw: {problem}")
@@ -206,7 +210,7 @@ def _validate(functions: Any) -> str | None:
 
 
 def _validate_schedules(function: dict[str, Any]) -> str | None:
-    """The leader checks the content of a timing."""
+    """Check the shape of a function's schedules. The leader parses their timings later."""
     rows = function.get("schedules")
     if rows is None:
         return None

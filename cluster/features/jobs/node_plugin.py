@@ -1,4 +1,10 @@
-"""Jobs on a node: permissions, the timer, metrics, a check, and the workers of handlers."""
+"""Connect job queues to a node when it starts.
+
+`PLUGIN` registers their permissions, and the leader's timer for jobs that become due. `_collect`
+reads the metrics of queues from the state, and `_publish_statistics` adds those of attempts.
+`_install` adds a check for `cluster doctor`, and `open_jobs`, with which the node's own handlers
+work on a queue like any other worker.
+"""
 
 from __future__ import annotations
 

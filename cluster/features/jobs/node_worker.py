@@ -3,6 +3,9 @@
 The node proposes through its local client, which also works during shutdown, so that the outcomes
 of its jobs are recorded. Its requests for jobs (fetches) wait in the same queue as those of remote
 workers.
+
+The loop expects a client. `LocalRequests` takes that place, and `_serve` routes each request: it
+responds to reads directly, queues a fetch, and proposes everything else to the cluster.
 """
 
 from __future__ import annotations
@@ -60,7 +63,11 @@ class LocalRequests(Requesting):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """See `Requesting`. The local client's timeout is long enough for all of these."""
+        """Return the result of a request, or raise its error.
+
+        The timeouts are ignored, because the local client's own is long enough. `identity` is the
+        session and the sequence number by which the cluster recognizes a repeated fetch.
+        """
         # Keep the order that a connection has, or a job's outcome could overtake its log.
         for answered in list(self._unanswered):
             await answered.wait()
@@ -92,7 +99,7 @@ class LocalRequests(Requesting):
         return result
 
     def request_nowait(self, name: str, args: list[Any], done: Done) -> None:
-        """See `Requesting`. A later `request` waits for the response to this one."""
+        """Start a request, and pass its result or error to `done`. Later `request`s wait for it."""
         answered = trio.Event()
         self._unanswered[answered] = None
 
@@ -109,7 +116,7 @@ class LocalRequests(Requesting):
         self.nursery.start_soon(send)
 
     def traces_outcomes(self) -> bool:
-        """See `Requesting`."""
+        """Return whether the cluster accepts a trace context with the outcome of a job."""
         return self._replica.machine.entry_version >= TRACED_SINCE
 
     async def _fetch(self, args: list[Any], identity: tuple[int, int]) -> object:
@@ -129,29 +136,29 @@ class _LocalFetchCaller:
         self._done = done
 
     def respond(self, request_id: int, result: object) -> None:
-        """See `FetchCaller`."""
+        """Pass the result of the fetch to the task that waits for it."""
         self._done(result)
 
     def is_pending(self, request_id: int) -> bool:
-        """See `FetchCaller`."""
+        """Report that the fetch is still wanted: there is no connection that could be lost."""
         return True
 
 
 class _NoConnection:
-    """Stands in for a client's dispatcher.
+    """Stands in for a client's dispatcher, and sends nothing.
 
-    A session that is not closed expires, and the executor learns of cancelled jobs from the node's
-    own state.
+    The job loop uses a dispatcher to close its session and to subscribe to cancellations. A node
+    needs neither: the session expires, and the node sees cancelled jobs in its own state.
     """
 
     link = None
 
     def start(self, *request: object) -> None:
-        """See `Dispatcher`."""
+        """Drop a request."""
 
     def subscribe(self, subscription: Resumable) -> None:
         """End the subscription, which would otherwise warn that it has not started."""
         subscription.client_closed()
 
     def unsubscribe(self, subscription: object) -> None:
-        """See `Dispatcher`."""
+        """Do nothing, because `subscribe` has already ended the subscription."""

@@ -49,13 +49,13 @@ class JobAccess(NamedTuple):
 
 
 def _list_jobs(args: Args, connection: apsw.Connection) -> Needs:
-    """A search of all queues skips those that the caller may not read."""
+    """Require `jobs.read` for a named queue. A search of all queues skips unreadable ones."""
     if args.queue is not None:
         yield Need("jobs.read", as_text(args.queue))
 
 
 def _schedule_problems(args: Args, connection: apsw.Connection) -> Needs:
-    """A report on all queues skips those that the caller may not work on."""
+    """Require `jobs.work` for a named queue. A report on all queues skips the forbidden ones."""
     if args.queue is not None:
         yield Need("jobs.work", as_text(args.queue))
 
@@ -65,13 +65,13 @@ def _submit(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _declare_schedules(args: Args, connection: apsw.Connection) -> Needs:
-    """A function's schedule submits jobs on behalf of its worker."""
+    """Require `jobs.submit` of a worker that declares a schedule, which submits jobs for it."""
     if any(isinstance(each, dict) and each.get("schedules") for each in as_list(args.functions)):
         yield Need("jobs.submit", as_text(args.queue))
 
 
 def _define_queue(args: Args, connection: apsw.Connection) -> Needs:
-    """A worker may create its queue, but not set any option."""
+    """Require `jobs.manage`. `jobs.work` is enough to create a queue without options."""
     alternative = "" if args.options else "jobs.work"
     yield Need("jobs.manage", as_text(args.queue), alternative=alternative)
 
@@ -83,7 +83,7 @@ def _move_jobs(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -> Needs:
-    """A moved job can still be found through its old queue, but belongs to its current one."""
+    """Require `action` for the queues to which these jobs were moved from `queue`."""
     current_queues = tables.moved_to(connection, queue, [*filter(is_count, as_list(job_ids))])
     return concealed(Need(action, current_queue) for current_queue in current_queues)
 
@@ -94,7 +94,10 @@ def _moved_job(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
-    """Refuse a filter that would silently miss the redacted jobs of a handler's queue."""
+    """For a filter on keys or errors, require read access to the events behind a queue's jobs.
+
+    Without that access the jobs are redacted, and the filter would silently miss them.
+    """
     if {"key", "error", "search"}.intersection(args.filter or ()):
         for handler in registrations.load_resident(connection).values():
             if handler.policy.get("queue") == args.queue:
@@ -102,6 +105,7 @@ def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _listed_job(job: Row, request: Redacting) -> Row:
+    """Hide the keys of a listed job if they may come from an event that the caller may not read."""
     if not may_read_origin(request.connection, request.grants, job["queue"], job["id"]):
         return without(job, *_KEYS)
     if job["order_key"] is None or request.allows(needs_for_job_name(job["name"], request)):
@@ -110,6 +114,7 @@ def _listed_job(job: Row, request: Redacting) -> Row:
 
 
 def _job(job: Row, request: Redacting) -> Row:
+    """Hide a job's keys and content unless the caller may read the event that it came from."""
     located = tables.locate(request.connection, request.args.queue, request.args.id)
     if located is None:
         return job

@@ -41,8 +41,9 @@ def resolve(
 ) -> Iterator[Need]:
     """Replace each need that names a lease with what this caller needs for that lease.
 
-    Unless the state `is_current`, an unknown lease counts as another owner's: this node may not
-    have applied its grant yet. Otherwise it counts as the caller's, and apply checks the owner.
+    `is_current` says that this node has caught up. If it has not, an unknown lease may just have
+    been granted to another owner, and is treated as such. If it has, an unknown lease is treated as
+    the caller's own, and apply checks the owner again.
     """
     prefixes = writable_prefixes(grants)
     for need in dict.fromkeys(needs):

@@ -42,7 +42,11 @@ async def add(
     effects: object,
     options: dict[str, Any] | None,
 ) -> object:
-    """`schedule.add [name, timing, effects, options]` -> whether it is new."""
+    """Serve `schedule.add`, and return whether the schedule is new.
+
+    This computes the first slot, lets the veto rules check the effects, and proposes the
+    definition.
+    """
     parsed, now_ms = _parse_timing(timing, name), _now_ms(node)
     if starts_now := parsed.every_ms is not None and not parsed.from_ms:
         parsed = _parse_timing({**timing, "from_ms": now_ms}, name)
@@ -51,6 +55,7 @@ async def add(
         raise Malformed(f"{unknown[0]}: the options are {', '.join(OPTIONS)}")
     if given.get("missed", MISSED[0]) not in MISSED:
         raise Malformed(f"missed: one of {', '.join(MISSED)}")
+    # [the next slot, when it is due, its local time]. The slot is None if there is no further one.
     times = next_times(name, parsed, now_ms)
     definition = {"timing": parsed.to_wire(), "effects": effects, **given}
     if times[0] is None:
@@ -98,6 +103,7 @@ async def coming(node: Node, name: str, number: int | None) -> list[int]:
         if number <= 0:  # it was resumed after its last firing
             return []
     timing = _stored_timing(known)
+    # `shown_ms` is the slot's local time in the schedule's zone.
     slots, shown_ms = [known.slot_ms], known.shown_ms
     while len(slots) < number:  # rare slots, such as every 29 February, take a while to find
         wanted = min(number - len(slots), SLOTS_PER_STEP)

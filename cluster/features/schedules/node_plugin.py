@@ -1,4 +1,10 @@
-"""Schedules on a node: permissions, timers, metrics, and the schedules of the node's files."""
+"""Connect schedules to a node when it starts.
+
+`PLUGIN` registers their permissions and metrics, and two operations that the leader proposes when
+they are due. `schedule.install` creates the schedules that job functions declare, and
+`schedule.fire` runs schedules. `_install` starts the task that proposes the schedules in this
+node's configuration files, and wakes it after each reload.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Add up keys by prefix and events by topic, in bounded memory."""
+"""Add up keys by prefix and events by topic, in bounded memory.
+
+`cluster usage` shows the largest of these groups. When there are too many, the small groups of keys
+are dropped, and topics are merged into shorter patterns.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,7 @@ class TopicBreakdown(Breakdown):
         self._segments_min = pattern.count(".") + 1
 
     def add(self, name: str, size: int) -> None:
-        """See `Breakdown`."""
+        """Count one event under its topic, or under the pattern that has replaced the topic."""
         super().add(name if name in self.groups else self._group_of(name), size)
 
     def _group_of(self, name: str) -> str:

@@ -128,8 +128,10 @@ class Defragmenter:
         return storage.sizes()[0]
 
     async def _switch(self, follower: _Follower, path: Path, keep_old: Callable[[], None]) -> None:
-        """Replace the state once little work is left for the event loop, and no reader keeps the
-        old file from being complete."""
+        """Wait until the copy has caught up, and then put it in place of `state.db`.
+
+        The old file must also be checkpointed, which a long reader can delay.
+        """
         storage = self._storage
         while True:
             await self._sync(path)
@@ -219,7 +221,7 @@ class Defragmenter:
 
 
 class _Follower:
-    """Applies the entries that the node has applied to the copy of its state."""
+    """Keeps the copy up to date, by applying each entry that the node has applied meanwhile."""
 
     def __init__(self, storage: Storage, entries: deque[tuple[int, int, bytes]]) -> None:
         self._storage = storage

@@ -2,6 +2,11 @@
 
 `cluster doctor` and the HTTP API query the nodes and display the findings. This module sends no
 requests itself.
+
+A *finding* is the result of one check: ok, a warning or a problem. `cluster_findings` compares the
+nodes with each other, and adds what each node reports about itself. In `nodes`, each item is a
+response to `status`, or has the key `unreachable`. `handler_findings` checks the `rows` of
+`hooks.list`.
 """
 
 from __future__ import annotations
@@ -138,7 +143,7 @@ def find_removed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def own_findings(node: dict[str, Any], response: Any) -> Iterator[Finding]:
-    """Yield a node's own findings. An unreachable node is reported by `agreement` instead."""
+    """Yield a node's own findings. `agreement_findings` reports an unreachable node instead."""
     if not isinstance(response, TremulaError):
         findings = [Finding(**row) for row in response]
     elif "unreachable" in node:

@@ -2,14 +2,20 @@
 
 A *veto rule* can refuse a write before it is proposed. It is a condition, a JSON schema, or code.
 gate.py turns a request into *items*, one for each write, and groups those that fail together in a
-`VetoVerdict`. `Rules` shows each item to the rules as the event that it would cause. An objection
-of an enforced rule becomes the verdict's `refusal`, and others become its `notes`. The verdict also
+`VetoVerdict`. It then calls `Rules.begin`, which takes these steps:
+
+1. If a rule reads values, work out what each increment or put with `keep_ttl` would store.
+2. List in `verdict.code` the rules with code that cover an item.
+3. If no such rule was found, run `evaluate` for the conditions and schemas. Otherwise leave that to
+   the gate, which first calls the code that rewrites values, then `evaluate`, then the other code.
+
+A rule sees an item as the event that it would cause (a `Delivery`). An objection of an enforced
+rule becomes the verdict's `refusal`, and other objections become its `notes`. The verdict also
 lists the revisions of the keys that the rules have read, so that apply can see if it is out of
 date.
 
-The work is written as generators. They yield None after each small step, so that the caller can let
-other tasks run, and they yield each evaluation that is too costly for the event loop; the caller
-runs it before it continues. Pure code, no I/O.
+The steps are generators. They yield None to let other tasks run, or an `Evaluation` that is too
+costly for the event loop, which the caller must run before it continues. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -61,7 +67,8 @@ class VetoVerdict:
     now_ms: int
     is_scheduled: bool = False  # the writes are applied later, to whatever state there is then
     refusal: Objection | None = None
-    is_refused_for_listed_key: bool = False  # see `ProposedItem.is_listed`
+    # The refusal is about a key that the request does not name: one of a lease or of a range.
+    is_refused_for_listed_key: bool = False
     is_unavailable: bool = False  # the refusal is for lack of a result from a rule's code
     notes: list[tuple[str, ...]] = field(default_factory=list)  # the mode and the objection
     seen: dict[str, int] = field(default_factory=dict)  # key -> the revision that the rules saw
@@ -100,7 +107,11 @@ class VetoVerdict:
 
 
 class _Condition:
-    """A rule with a condition or a schema."""
+    """A rule with a condition or a schema.
+
+    `decide` returns True to allow a write, and False to object. A string is also an objection, and
+    says where the schema is violated. `ConditionFailed` means that the rule gave no result.
+    """
 
     __slots__ = ("decide", "kind", "reads_key", "reads_value", "rule", "scope", "text")
 
@@ -144,7 +155,7 @@ class Rules:
         self._value_readers = list(self._code)
 
     def begin(self, verdicts: list[VetoVerdict]) -> Steps:
-        """Select the code that must be called. If there is none, reach the verdicts. Hot path."""
+        """Select the rules with code. If none applies, also evaluate the conditions. Hot path."""
         while self._uncompiled:
             self._conditions.append(each := _Condition(self._uncompiled.pop()))
             self._reads_keys |= each.reads_key
@@ -162,6 +173,7 @@ class Rules:
         for verdict in verdicts:
             if verdict.refusal is not None:
                 continue
+            # A rule that reads a key's state must also see the request's earlier writes.
             is_ordered = self._reads_keys and (len(verdicts) > 1 or len(verdict.items) > 1)
             if is_ordered:
                 yield from verdict.keys.link_earlier_changes(verdict.items)
@@ -202,7 +214,11 @@ class Rules:
                 yield rule, [verdict.items[index] for index in verdict.code[rule.name]]
 
     def _resolve_increments(self, verdicts: list[VetoVerdict]) -> Steps:
-        """Give each increment its value, if a rule reads that. Raises `increments.MustSplit`."""
+        """Turn each increment or put with `keep_ttl` into the plain put that has its result.
+
+        If the result cannot be known yet, the rules that read the value object. Raises
+        `increments.MustSplit` if the effects of an earlier event change the same key.
+        """
         changed: set[str] = set()  # by the effects of earlier events
         for verdict in verdicts:
             items = verdict.items
@@ -258,4 +274,5 @@ def _reads_value(read: Read) -> bool:
 
 
 def _any_keeps_ttl(verdicts: list[VetoVerdict]) -> bool:
+    """Check for an increment or a put with `keep_ttl`, whose result depends on the stored key."""
     return any(item.keeps_ttl for verdict in verdicts for item in verdict.items)

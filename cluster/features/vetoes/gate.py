@@ -13,6 +13,9 @@ requests of one client in one operation. If one is refused, the result `SPLIT` m
 submit them singly.
 
 Without rules, the server bypasses the gate (`is_on`).
+
+The path of a request is `submit`, `_evaluate`, `_propose` and `_on_result`, which responds or
+starts the next round. A delayed request passes through `_delay` and `_finish` before `_propose`.
 """
 
 from __future__ import annotations
@@ -315,11 +318,13 @@ class VetoGate(WriteGate):
             node.submit(request.operation, done, is_own=request.is_own)
             return
         covering = active.for_handlers if request.is_handler else active
+        # Skip the rules if none can apply, unless the request could overtake a delayed one.
         if covering is None or not (
             may_apply(covering, name, args) or (order.last and (name in OPERATIONS or name == EACH))
         ):
             operation = request.operation
             if request.is_handler and may_apply(active, name, args):
+                # No rules version: this marks a handler's write, which these rules exempt.
                 operation = _wrapped(request, [None, [], [], name, args])
             node.submit(operation, done, is_own=request.is_own)
             return
@@ -354,6 +359,7 @@ class VetoGate(WriteGate):
         steps: Steps | None,
         step: Evaluation | None,
     ) -> None:
+        """Queue a request behind its session's writes to the same targets, and start its task."""
         if self._delayed >= VETO_DELAYED_MAX:
             raise Overloaded("requests that wait for veto rules", VETO_DELAYED_MAX)
         self._delayed += 1
@@ -482,6 +488,7 @@ class VetoGate(WriteGate):
         done(SPLIT if request.name == EACH and not isinstance(error, Overloaded) else error)
 
     def _on_result(self, pending: _PendingRequest, result: object) -> None:
+        """Respond with the result of apply, or evaluate again if the verdict was out of date."""
         if _is_outdated(result):
             if pending.rounds < VETO_ROUNDS_MAX:
                 operation = pending.request.operation  # the original, before any rule rewrote it
@@ -537,6 +544,7 @@ def _with_verdict(pending: _PendingRequest) -> bytes:
                 return _wrapped(request, [version, cause, [], REFUSE, refusal])
             # None of the effects is applied, and the event becomes a dead letter with the reason.
             # Its reads are checked first: if they are stale, the event runs again instead.
+            # The fourth argument lists the effects of each event.
             unit = request.args[3][verdict.items[0].unit]
             reads = [each for each in operations_of(unit)[:1] if each[0] == _READS]
             replace_operations(unit, [*reads, [REFUSE, refusal]])

@@ -6,6 +6,9 @@ reload.
 
 Until the cluster has the rules, this node accepts no writes (`has_undeclared`), so a rule in a file
 applies from the first write on.
+
+`NodeVetoRules` is also the gate's access to rules with code, which it calls through `RuleCaller`. A
+rule with `ask` has no local code: `RequestReplyRunner` sends the write to a topic's subscribers.
 """
 
 from __future__ import annotations
@@ -95,13 +98,13 @@ class NodeVetoRules(OwnRules):
         self._requested.set()
 
     def note_rules_changed(self) -> None:
-        """See `OwnRules`."""
+        """Wake the task that warns about new rules. The gate calls this after a change."""
         self._rules_changed.set()
 
     async def call_rules(
         self, rules: Rules, verdict: VetoVerdict, *, transforms: bool = False
     ) -> None:
-        """See `OwnRules`."""
+        """Call the rules' code within its time limits, and record the results in `verdict`."""
         assert self._rule_caller is not None, "the client port opens later"
         await self._rule_caller.call_rules(rules, verdict, transforms=transforms)
 
@@ -143,7 +146,7 @@ class NodeVetoRules(OwnRules):
 
     @property
     def covers_handlers(self) -> bool:
-        """See `OwnRules`."""
+        """Whether a rule in this node's file also checks the writes of handlers."""
         return any(veto.rule.covers_handlers for veto in self._runtime.config.vetoes)
 
     def _version(self) -> int:
@@ -175,8 +178,7 @@ class NodeVetoRules(OwnRules):
         return [veto.rule.as_map() for veto in config.vetoes] if config.enabled else []
 
     def _compare_with_cluster(self) -> tuple[bool, bool]:
-        """Return whether the cluster lacks one of the rules, and whether it has a different
-        number."""
+        """Return whether the cluster lacks a rule of this file, and whether the counts differ."""
         known = veto_state.declared(self._replica.machine.connection, self._replica.name)
         wanted = self._configured()
         return any(rule not in known for rule in wanted), len(known) != len(wanted)
@@ -233,6 +235,7 @@ class RequestReplyRunner(Runner):
         headers = dict([question_header((event.is_system and event.key) or event.topic)])
         request = [self._topic, None, body, JSON_TYPE, headers, None, timeout_ms]
         # If the rules change meanwhile, the write in question is evaluated again.
+        # The empty verdict (no keys read, no objections) lets this request pass the rules.
         allowed = [self._rules_version, [], [], "emit", request]
         request_id = await self._client.submit(WITH_VERDICT, allowed)
         if isinstance(request_id, Rejection):

@@ -126,9 +126,10 @@ def override(apply: ApplyContext, reason: Any, name: Any, args: Any) -> Any:
 
 
 def check_verdict(apply: ApplyContext, name: str, args: list[Any]) -> Admitted | Rejection:
-    """Return the operation to apply, or a rejection if the rules must be evaluated first.
+    """Decide whether an operation may be applied. Apply calls this once there have been rules.
 
-    The operation is `(name, args, a function to call first unless the request is a retry)`.
+    Return a rejection if the rules must be evaluated first. Otherwise return the unwrapped
+    operation: `(name, args, a function to call first unless the request is a retry)`.
     """
     active = apply.states[RuleCache].active
     assert active is not None, "there were rules once"
@@ -175,6 +176,7 @@ def lease_digest(connection: apsw.Connection, active: veto_state.ActiveRules, le
 def _with_verdict(
     apply: ApplyContext, active: veto_state.ActiveRules, args: list[Any]
 ) -> Admitted | Rejection:
+    """Unwrap `veto.judged`, unless the rules or the keys that they read have changed since."""
     if len(args) != 5:
         return malformed("veto.judged: expected five arguments")
     version, seen, notes, name, inner = args
@@ -231,10 +233,12 @@ def _has_lease_changed(
 
 
 def _has_effects(args: list[Any]) -> bool:
+    """Check the fourth argument of a request in WITH_EFFECTS, which lists the effects."""
     return len(args) > 3 and bool(args[3])
 
 
 def _has_schedules(args: list[Any]) -> bool:
+    """Check whether a function in the arguments of `job.define` declares a schedule."""
     functions = args[2] if len(args) > 2 and isinstance(args[2], list) else []
     return any(isinstance(each, dict) and each.get("schedules") for each in functions)
 

@@ -109,6 +109,7 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedI
     know yet.
     """
     try:
+        # A series: one kind of request, with the arguments of several calls.
         if name == EACH:
             repeated, calls, *_ = args
             for call in as_list(calls):
@@ -157,7 +158,11 @@ def effects_of(effects: Any, machine: Machine) -> Iterator[ProposedItem]:
 
 
 def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[ProposedItem]:
-    """Yield the items of an operation that can be an effect."""
+    """Yield the items of an operation that can be an effect.
+
+    The column `nests` of the request table says what a compound operation contains: the `events` of
+    a batch of publishes, the `items` of a batch, or the two `branches` of a transaction.
+    """
     if name in _PLAIN:
         if item := _item(name, args, machine, args, 0, None):
             yield item
@@ -216,6 +221,8 @@ def _topic_of(request_id: Any, machine: Machine) -> str | None:
 def delivery_of(item: ProposedItem, before: KeyState, actor: str | None, now_ms: int) -> Delivery:
     """Build the event that a handler would get; it has no revision yet. Raises Malformed for
     arguments of a wrong type. Hot path."""
+    # `_new` takes the fields of `Event` and `Delivery` in order. The constants stand for the trace
+    # ids, log position and flags that a proposed event does not have.
     topic, key, data = _EVENTS[item.operation](item, before, now_ms)
     event = _new(
         Event,

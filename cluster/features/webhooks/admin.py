@@ -326,6 +326,7 @@ def _split_definition(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, 
 
 
 def _merged(known: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `known` with the changes applied, where None removes a key."""
     return {key: value for key, value in {**known, **changes}.items() if value is not None}
 
 
@@ -380,6 +381,7 @@ def _handler(node: Node, webhook: StoredWebhook) -> HandlerDefinition:
 async def _define(
     node: Node, principal: str, operation: str, webhook: StoredWebhook, *more: object
 ) -> None:
+    """Validate a webhook, check that all nodes support its settings, and propose `operation`."""
     if problem := webhook_state.id_problem(webhook.id):
         raise Malformed(problem)
     handler = _handler(node, webhook)

@@ -43,6 +43,7 @@ def resolve_name(
         _complete_for_owner(connection, row, args, grants, own)
     if not args or not row.arguments:
         return True
+    # The name is `holder[key]`: the first argument, or a field of it for `hooks.explain`.
     holder: Any = args
     key: int | str = 0
     if request == "hooks.explain" and isinstance(args[0], dict) and "handler" in args[0]:
@@ -57,6 +58,7 @@ def resolve_name(
     if not is_id and webhook_state.find(connection, WEBHOOK_PREFIX + name) is not None:
         holder[key] = WEBHOOK_PREFIX + name
         return True
+    # The name is unknown here. Writes and linearizable reads must not rely on a stale state.
     if row.has_level:
         return not is_linearizable(args, row.level_position)
     return row.is_local or not row.changes_state
@@ -69,7 +71,11 @@ def _complete_for_owner(
     grants: Iterable[Grant],
     own: list[str],
 ) -> None:
-    """Add the owner to a request. The result does not depend on the webhooks of others."""
+    """Fill in what a tenant has left out of `args`. `own` lists the owners in its grants.
+
+    A listing gets these owners as its filter, a new webhook gets its owner, and a name becomes the
+    id of the tenant's webhook. A tenant's result does not depend on the webhooks of others.
+    """
     is_operator = (
         first_missing(grants, [Need("handlers" if row.changes_state else "observe")]) is None
     )

@@ -1,4 +1,9 @@
-"""Webhooks on a node: their permissions, names and metrics, and the end of disabled ones."""
+"""Connect webhooks to a node when it starts.
+
+`PLUGIN` registers their permissions and metrics. `_extend_server` lets requests name a webhook
+without its id. `_install` adds `Abandonment`, which stops retention from waiting for a webhook that
+has been disabled for long.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,7 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
         " OR EXISTS(SELECT 1 FROM deliveries WHERE handler = h.name)) ORDER BY 1",
         (elapsed_ms,),
     ).fetchall()
+    # A row is (name, is disabled, seconds of failure), and `at` is the column of the metric.
     first, rest = rows[:GROUPS_SHOWN_MAX], rows[GROUPS_SHOWN_MAX:]
     for at, metric in enumerate(("tremula_webhook_disabled", "tremula_webhook_failing_seconds"), 1):
         worst = nlargest(WORST_SHOWN_MAX + 1, filter(itemgetter(at), rest), key=itemgetter(at))
@@ -57,8 +63,10 @@ def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iter
 
 
 async def _compile_filters(node: Node) -> None:
-    """Check the filters of the resident webhooks one by one. The service would compile all
-    of them at once, which can take seconds."""
+    """Compile the filters of the webhooks that the node keeps loaded, yielding after each.
+
+    The hook service would compile all of them at once, which can take seconds.
+    """
     for endpoint in webhook_state.load_resident(node.machine.connection):
         if isinstance(text := endpoint.definition.get("filter"), str):
             problem(text)

@@ -30,7 +30,7 @@ from hooks.replicated import owners, registrations
 
 
 def _change_webhook(args: Args, connection: apsw.Connection) -> Needs:
-    """A caller that configures a webhook must be able to read its events, including past ones."""
+    """Require `handlers`, and read access to the webhook's events before and after the change."""
     yield Need("handlers")
     yield from needs_for_change(args, connection)
 
@@ -41,7 +41,7 @@ def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _webhook_response(args: Args, connection: apsw.Connection) -> Needs:
-    """A receiver's response may be confidential, even from those who operate the cluster."""
+    """Require a separate grant, because a receiver's response may be secret even from operators."""
     yield Need("webhooks.answers")
 
 
@@ -63,6 +63,7 @@ def _delivery(delivery: Row, request: Redacting, webhook: str | None = None) -> 
 
 
 def _webhook(webhook: Row, request: Redacting) -> Row:
+    """Hide a webhook's last error, why it is disabled, and its actor, as the grants require."""
     last = webhook["last"] and _delivery(webhook["last"], request, webhook["webhook"])
     if not _is_own(webhook["owner"], request):
         return {**without_reason(webhook), "last": last}
@@ -72,6 +73,7 @@ def _webhook(webhook: Row, request: Redacting) -> Row:
 
 
 def _is_own(owner: str | None, request: Redacting) -> bool:
+    """Check whether the caller has a tenant's grant for the webhooks of this owner."""
     return owner is not None and request.allows([Need(READ, owner)])
 
 

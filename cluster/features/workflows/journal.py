@@ -124,16 +124,17 @@ def _is_at_entry_limit(apply: ApplyContext, run: RunRow, name: str) -> bool:
 
 
 def _count_waiting_like(apply: ApplyContext, run: RunRow, name: str) -> int:
-    """Count the waiting timers, or else the other waiting entries: each wait may have a timer."""
+    """Count the run's waiting timers if `name` is a timer, and otherwise its other waits."""
     is_timer = details.is_timer(apply, name)
     rows = apply.execute(f"SELECT name FROM {table.WAITING_ENTRIES}", (run.id,))
     return sum(details.is_timer(apply, each) == is_timer for (each,) in rows)
 
 
 def is_cancelled(run: RunRow, call: CallDetails) -> bool:
-    """Check whether a run's cancellation interrupts a call.
+    """Check whether a run's cancellation interrupts a call of the workflow function.
 
-    It interrupts the first call, and those of the branches that have not received it yet.
+    A requested cancellation interrupts the next call. Once it is delivered, it interrupts only
+    calls that the worker marks as cancellable: those of concurrent tasks that have not seen it yet.
     """
     if run.cancellation == table.DELIVERED:
         return call.is_cancellable

@@ -31,24 +31,28 @@ from tremula.workflows import entries
 
 
 class Runs(JobExtension):
-    """The callbacks through which job queues handle runs. `JobExtension` describes each."""
+    """The callbacks that job queues call during apply, for runs and for ordinary jobs alike."""
 
     def __init__(self, apply: ApplyContext) -> None:
         self._apply = apply
 
     def on_submitted(self, job_id: int, headers: dict[str, str]) -> None:
+        """Record which event has started a new job, if any."""
         origins.record_start(self._apply, job_id, headers)
 
     def for_worker(self, job: Event) -> Event:
+        """Return a leased job with headers that name its parent or the event that started it."""
         return origins.with_origin_headers(self._apply.connection, job)
 
     def published_error(self, job_id: int, error: str) -> str:
+        """Return the error for a dead job's event, redacted if it may quote another event."""
         return origins.published_error(self._apply, job_id, error)
 
     def on_leased_alone(self, group: str, job_id: int, token: int) -> list[object]:
-        """Begin the attempt with the fetch if the job is probably a run, which saves a commit.
+        """Return the result of `workflow.begin` with a fetch, which saves the worker a commit.
 
-        It probably is one if this worker's last run of the same name has written to its journal.
+        This is called for a queue's only running job. The result is empty unless the job is
+        probably a run: the worker's last run of the same name has written to its journal.
         """
         run = journal.leased_run(self._apply, group, job_id, token)
         query = "SELECT next_number > 1 FROM workflow_runs WHERE handler = ? ORDER BY id DESC"
@@ -74,6 +78,10 @@ class Runs(JobExtension):
         return None if table.count_waiting(connection, job_id) else requested_ms
 
     def request_cancel(self, job_id: int) -> bool | None:
+        """Ask a run to clean up and end, and return whether that is new.
+
+        Return None for an ordinary job, which the queue cancels itself.
+        """
         connection = self._apply.connection
         run = table.find_run(connection, job_id)
         if run is None:
@@ -87,13 +95,18 @@ class Runs(JobExtension):
         return True
 
     def has_begun(self, job_id: int) -> bool:
+        """Check whether a worker has begun this job as a run."""
         return table.find_run(self._apply.connection, job_id) is not None
 
     def keeps_unique_key(self, job_id: int) -> bool:
+        """Keep the id of an ended run reserved for as long as its job is stored."""
         return self.has_begun(job_id)
 
     def keeps_slot(self, job_id: int, limit_key: str) -> bool:
-        """The `concurrency` of a `run.map` counts each child from its start to its end."""
+        """Check whether a started job counts toward its concurrency key while it is not running.
+
+        That is so for the children of a `run.map`, which count from their start to their end.
+        """
         if self._apply.version < details.SINCE or not limit_key[0].isdigit():
             return False
         parent = self._apply.connection.execute(
@@ -107,13 +120,16 @@ class Runs(JobExtension):
         return limit_key == entries.map_key(run_id, name.partition("#")[0])
 
     def may_expire(self, job_id: int) -> bool:
+        """Check whether a waiting job needs no cleanup, because it has not begun as a run."""
         query = "SELECT 1 FROM workflow_runs WHERE id = ?"
         return not self._apply.connection.execute(query, (job_id,)).get
 
     def on_forced_retry(self, job_id: int) -> None:
+        """Let a dead run repeat its failed steps, even if it has undone the earlier ones."""
         retries.force(self._apply, job_id)
 
     def on_ended(self, queue: str, job_ids: list[int], state: int) -> None:
+        """Report ended children to their parents, and cancel the waits of finished runs."""
         connection = self._apply.connection
         rows: list[Any] = connection.executemany(
             "SELECT id, 1 FROM workflow_children WHERE id = ?1"

@@ -36,10 +36,12 @@ def _needs_for_sources(sources: list[Any]) -> Needs:
 
 
 def _wait(args: Args, connection: apsw.Connection) -> Needs:
+    """Require read access to the events that a run waits for."""
     return _needs_for_sources(as_list(args.sources)[:WAIT_SOURCES_MAX])  # apply rejects more
 
 
 def _spawn(args: Args, connection: apsw.Connection) -> Needs:
+    """Require read access to the queues of children, whose outcomes the journal will copy."""
     submissions = contents(REQUESTS["workflow.spawn"], list(args))
     queues = {as_text(named("job.submit", as_list(job)).queue) for _, job in submissions}
     return [Need("jobs.read", queue) for queue in sorted(queues)]
@@ -59,7 +61,10 @@ def _may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, jo
 
 
 def _needs_for_editing(connection: apsw.Connection, job_id: int) -> Needs:
-    """An edited run keeps its origin and its journal, which a new input could send elsewhere."""
+    """Require read access to a run's origin for replacing its input.
+
+    The run keeps its journal, and a new input could make it send that data elsewhere.
+    """
     origin = origins.origin_of(connection, job_id)
     return () if origin.revision is None else needs_for_topic(origin.topic, origin.key)
 
@@ -88,6 +93,7 @@ def _without_data(run: Row) -> Row:
 
 
 def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
+    """Redact a run: all data if its origin is unreadable, and otherwise unreadable events."""
     if _may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
         run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
     elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
@@ -107,7 +113,7 @@ def _child(child: Row, request: Redacting) -> Row:
 
 
 def _children(children: list[Row], request: Redacting) -> list[Row]:
-    """The outcomes are part of the parent's journal, so its origin decides."""
+    """Redact children in unreadable queues, and all outcomes if the run's origin is unreadable."""
     children = [_child(child, request) for child in children]
     found = table.find_job(request.connection, request.args.queue, request.args.run)
     if not isinstance(found, Rejection):

@@ -72,7 +72,10 @@ def is_untraced(connection: apsw.Connection, job_id: int) -> bool:
 
 
 def trace(connection: apsw.Connection, job_id: int) -> dict[int, JobOrigin]:
-    """Return the origins of a job and of its ancestors that are not stored yet, by id."""
+    """Return the origins of a job and of its ancestors that are not stored yet, by id.
+
+    This walks up from parent to parent. All jobs on the way get the event of the topmost one.
+    """
     correlation = connection.execute("SELECT correlation FROM jobs WHERE id = ?", (job_id,)).get
     if correlation is None:  # every effect has one
         return {}
@@ -121,6 +124,7 @@ def _of_job(connection: apsw.Connection, job_id: int) -> JobOrigin:
 def _of_header(
     connection: apsw.Connection, header: str, cause: int, correlation: int | str | None
 ) -> JobOrigin:
+    """Return the event in a header (`REVISION [KEY]`), if the job's cause confirms it."""
     revision, _, key = header.partition(" ")
     origin = _of_revision(connection, cause)
     if origin.topic is None and isinstance(correlation, int) and revision == str(correlation):
@@ -133,7 +137,11 @@ def _of_header(
 
 
 def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops: int) -> JobOrigin:
-    """In release 0.4, a run that `on=` started always has an id, and a child never."""
+    """Guess the origin of a run that has lost its headers, from its cause and its id.
+
+    In release 0.4, a run that an event started always has an id (`unique_key`), and a child never
+    has one. A guess that contradicts this is dropped.
+    """
     unique_key = connection.execute("SELECT unique_key FROM jobs WHERE id = ?", (run_id,)).get
     origin = _presumed(connection, cause, hops)
     if origin.parent is not None:
@@ -147,7 +155,11 @@ def _of_restarted_run(connection: apsw.Connection, run_id: int, cause: int, hops
 
 
 def _of_deleted_run(connection: apsw.Connection, run_id: int, correlation: int | str) -> JobOrigin:
-    """Use its submission, or else the first revision in its descendant's chain of effects."""
+    """Guess the origin of a deleted ancestor from the cause of its submission.
+
+    If retention has removed the submission, use `correlation`: the revision that began the whole
+    chain of causes.
+    """
     submission = log.event_at(connection, run_id)
     cause = correlation if submission is None else submission.causation_id
     if not (isinstance(cause, int) and 0 < cause < run_id):

@@ -54,7 +54,10 @@ SELECT * FROM workflow_entries WHERE run = ?1 AND due_ms IS NULL AND number IN (
 def abort(
     apply: ApplyContext, run: RunRow, names: Any, is_compensated: Any = None
 ) -> bool | Rejection:
-    """Apply `workflow.abort`: mark the named entries as fatal. No names mean a cancelled run."""
+    """Apply `workflow.abort`: mark the named entries as fatal.
+
+    An empty list means that the function has ended because the run was cancelled.
+    """
     is_list = isinstance(names, list) and len(names) <= ENTRIES_WAITING_MAX
     if not (is_list and all(is_text(name, NAME_BYTES_MAX) for name in names)):
         return malformed(f"workflow.abort: expected at most {ENTRIES_WAITING_MAX} names")
@@ -123,6 +126,7 @@ def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
         entry.fatal = Fatal.NO
         entry.attempts = 0
         entry.failed = 0
+        # `total` counts an entry's child jobs, so this is a step, a sleep or a wait.
         if not entry.total:
             entry.state = READY
             entry.ended_ms = None

@@ -51,7 +51,7 @@ class _NamedDialer:
         tls: ssl.SSLContext | None = None,
         server_name: str | None = None,
     ) -> Session:
-        """See `Dialer`."""
+        """Open a connection, and verify the certificate against the name of that address's node."""
         name = server_name or self._names.get((host, port))
         return await self._network.connect(host, port, tls, name)
 
@@ -82,7 +82,11 @@ class Nodes:
             self.on_changed()
 
     def client(self, token: str, certificate: tuple[str, str] | None = None) -> AsyncioClient:
-        """Open a client that uses a caller's token and certificate."""
+        """Open a client that uses a caller's token and certificate.
+
+        The `Portal` runs the trio client behind the asyncio one: in `host`, or else in its own
+        thread.
+        """
         options = ClientOptions(
             token=token or None, for_others=True, caller_certificate=certificate
         )

@@ -1,4 +1,9 @@
-"""The state that all requests to a gateway share."""
+"""The state that all requests to a gateway share.
+
+A request calls `Service.caller` or `lease` to borrow the cluster client that belongs to its token.
+`Service` also has the rate limits, the memory budget for request bodies, the readiness check, and
+the counts of faults and refusals that the gateway reports to its node.
+"""
 
 from __future__ import annotations
 

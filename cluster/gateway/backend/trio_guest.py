@@ -4,6 +4,10 @@ The gateway serves requests under asyncio, but its clients of the cluster run un
 client's *portal* starts a thread for that. In trio's guest mode, the asyncio loop drives trio
 instead. The clients then live in its thread, so a request needs neither a trio task nor a thread
 switch.
+
+`guest` starts trio in that mode. Two shortcuts then bypass trio's scheduler for each request:
+`SameThreadClient` sends directly from asyncio, and `receive_on_loop` lets asyncio read the
+responses.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class SameThreadClient(AsyncioClient):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """See `tremula.client.Client.request`. Hot path."""
+        """Send a request to the cluster, and return its result or raise its error. Hot path."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
 
@@ -80,9 +84,10 @@ class SameThreadClient(AsyncioClient):
 
 
 async def receive_on_loop(session: Session, feed: Callable[[bytes], None]) -> None:
-    """Like `drivers.trio.receive_all`, but let the host's loop watch the socket. Hot path.
+    """Pass received data to `feed` until the connection closes. Hot path.
 
-    As a guest, trio waits for sockets in a thread, so each response would need the GIL twice.
+    The asyncio loop watches the socket. As a guest, trio would wait for it in a thread, so each
+    response would need the GIL twice.
     """
     assert isinstance(session, TcpSession | TlsSession), "the gateway uses the real network"
     tcp = session.tcp if isinstance(session, TlsSession) else session
@@ -117,7 +122,11 @@ async def receive_on_loop(session: Session, feed: Callable[[bytes], None]) -> No
 
 @asynccontextmanager
 async def guest() -> AsyncIterator[TrioStarter]:
-    """Host portals in the thread of the running loop. At the end, cancel those that remain."""
+    """Run trio on the current loop, and yield a function that starts a trio task there.
+
+    That function may be called from any thread. It returns another one, which blocks until the task
+    has ended. The tasks that remain after the block are cancelled.
+    """
     loop = asyncio.get_running_loop()
     nursery: asyncio.Future[trio.Nursery] = loop.create_future()
     stopped: asyncio.Future[None] = loop.create_future()

@@ -166,7 +166,7 @@ class GrpcExchange(Exchange):
         self._stream = stream
 
     def begin(self, headers: dict[bytes, bytes]) -> None:
-        """Hot path."""
+        """Read the call's compression and timeout, and schedule its deadline. Hot path."""
         self._encoding = headers.get(b"grpc-encoding") or self._encoding
         if (timeout := headers.get(b"grpc-timeout")) is None:
             return

@@ -333,7 +333,7 @@ class Http2Connection:
         return kind == WINDOW_UPDATE and self.h2.widen_window(stream_id, payload)
 
     def _start_call(self, stream_id: int, fields: Fields, *, has_body: bool) -> None:
-        """Hot path."""
+        """Validate the headers of a new stream, and start its task or reset it. Hot path."""
         stream = Stream(self, stream_id)
         if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
             return stream.reset(ErrorCodes.REFUSED_STREAM)  # clients retry these
@@ -369,7 +369,7 @@ class Http2Connection:
             self.wake_senders()
 
     def _take_data(self, event: Any) -> None:
-        """Hot path."""
+        """Buffer a DATA frame for its call, and reopen the window for unused bytes. Hot path."""
         stream, unused = self._streams.get(event.stream_id), event.flow_controlled_length
         if stream is not None:
             stream.chunks += event.data

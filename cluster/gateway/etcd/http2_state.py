@@ -1,7 +1,12 @@
-"""jh2's state machine, set up for gRPC, and corrected where it departs from RFC 9113.
+"""The protocol state of one HTTP/2 connection, for http2.py, which does the I/O.
 
-The frames of an ordinary unary call have shortcuts, which change the state as jh2 would. A shortcut
-declines anything unusual, and jh2 then validates the frame.
+`StateMachine` extends the connection class of the library jh2 in two ways:
+
+- *Shortcuts* handle the frames of an ordinary gRPC call faster than jh2, and change its state as it
+  would: `open_stream`, `end_request`, `widen_window` and `send_response`. A shortcut declines
+  anything unusual, and the caller then uses jh2's own methods.
+- The `_receive_` methods and `_FrameBuffer` correct jh2 where it departs from RFC 9113, to which
+  the section numbers refer.
 
 Only this module uses jh2's private names.
 """
@@ -64,7 +69,7 @@ class _FrameBuffer(FrameBuffer):  # type: ignore[misc]
     _data_offset: int
 
     def __next__(self) -> Any:
-        """Also return frames that jh2 cannot parse, but that are no connection errors. Hot path."""
+        """Return the next frame, even some that jh2 wrongly treats as fatal. Hot path."""
         try:
             return super().__next__()
         except ProtocolError as error:
@@ -150,7 +155,10 @@ class StateMachine(H2Connection):  # type: ignore[misc]
 
     @property
     def open_inbound_streams(self) -> int:
-        """Spare jh2 the count for each new stream. The caller enforces the limit."""
+        """Return 0, so that jh2 does not count all streams whenever one opens.
+
+        http2.py enforces the limit on streams.
+        """
         self._forget_closed_streams()
         return 0
 
@@ -245,7 +253,7 @@ class StateMachine(H2Connection):  # type: ignore[misc]
             self._count_again_at = 2 * super().open_inbound_streams + 64
 
     def _receive_frame(self, frame: Any) -> Any:
-        """Correct the scope and the code of errors. Hot path."""
+        """Let jh2 handle a frame. If an error concerns one stream, reset only that. Hot path."""
         if not self._is_greeted and (type(frame) is not SettingsFrame or "ACK" in frame.flags):
             raise ProtocolError("the first frame must be SETTINGS")
         if type(frame) is HeadersFrame and len(frame.data) > self.decoder.max_header_list_size:

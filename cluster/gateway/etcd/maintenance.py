@@ -1,4 +1,9 @@
-"""etcd's Maintenance service, the member list and health."""
+"""etcd's Maintenance service, the member list and health.
+
+Each method translates an etcd call into native requests. The members, the leader and the alarms
+come from `call.view`, which the node updates by sending reports to this process. So a method that
+changes them waits for the report before it responds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Serve the etcd port: uvicorn accepts each connection, and hands over those that speak HTTP/2."""
+"""Serve the etcd port: uvicorn accepts each connection, and hands over those that speak HTTP/2.
+
+One port serves both gRPC (HTTP/2) and JSON (usually HTTP/1.1). `_SharedConnection` extends the
+gateway's HTTP/1.1 connection, and checks the first bytes. If they are HTTP/2's preface, it passes
+all further callbacks of `asyncio.Protocol` to an `Http2Connection`. Both protocols end in the same
+`Application`, which knows each connection's client as a `Peer`.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,7 @@ async def serve(
     alive: Heartbeat,
     node_files: Reloader[Any] | None,
 ) -> None:
-    """Serve until `stop` is set, like `cluster.gateway.server.serve`."""
+    """Serve until `stop` is set. Call `started` once the port is open, and `alive` regularly."""
     limits = settings.limits
     callers = Callers(nodes.client, limits.callers_max, limits.tickets_max)
     service = Service(settings, callers, "etcd port")
@@ -68,6 +74,7 @@ async def serve(
         files = (settings.client_ca, settings.certificate, settings.key)
         load = partial(_load_context, *files, app, set())
         certificate = ReloadingCertificate([*filter(None, files)], node_files, load)
+    # uvicorn creates the connections, so the application reaches them as a class attribute.
     base = type("Etcd", (_SharedConnection,), {"application": app})
     classes = protocols(ConnectionSlots(service), base)
     await run_server(service, app, classes, certificate, started, stop, alive)

@@ -60,7 +60,11 @@ async def watch(call: EtcdCall, requests: AsyncIterator[pb.Message], send: Send)
 
 
 class _Session:
-    """One call of Watch. It implements `Listener` and `Holder`."""
+    """One call of Watch.
+
+    The stream from the node calls the `on_` methods. `_BACKLOG`, which limits the unsent events of
+    all calls, calls `resume` and `close_stalled`.
+    """
 
     def __init__(self, call: EtcdCall) -> None:
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -82,9 +86,11 @@ class _Session:
             self._outbox.get_nowait()
 
     def resume(self) -> None:
+        """Reopen the stream from the node, now that the backlog has space again."""
         self._stream.open()
 
     def close_stalled(self) -> None:
+        """End the call to free memory, because its client has stopped reading."""
         self.fail(EtcdError(Code.UNAVAILABLE, _TOO_SLOW))
 
     async def read(self, requests: AsyncIterator[pb.Message]) -> None:
@@ -189,10 +195,15 @@ class _Session:
         self._stream.release(size)
 
     def on_created(self, watch: Watch, revision: int) -> None:
+        """Confirm a watch that the node has accepted, and let `_open` return."""
         self._respond(watch.id, revision, created=True)
         self._refusal.set_result(None)
 
     def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
+        """Queue changes for the client, or return False if the backlog is full.
+
+        False closes the stream from the node, which delivers the changes again after `resume`.
+        """
         if not _BACKLOG.admit(self, size):
             return False
         events = [_event(*change[:4]) for change in changes]
@@ -221,6 +232,7 @@ class _Session:
                 self._respond(watch_id, revision)
 
     def on_end(self, watch: Watch | None, error: TremulaError) -> None:
+        """Cancel a watch that is compacted or refused. Any other error ends the whole call."""
         if watch is None or not isinstance(error, Compacted | Forbidden | LimitExceeded):
             self.fail(error)
             return

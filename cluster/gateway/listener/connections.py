@@ -81,7 +81,7 @@ class Loop(uvloop.Loop):
     """An event loop with the same TLS handshake timeout as the ports of the nodes."""
 
     async def create_server(self, *args: Any, **options: Any) -> Any:
-        """See `asyncio.loop.create_server`."""
+        """Start listening, with that timeout if the server uses TLS."""
         if options.get("ssl"):
             options["ssl_handshake_timeout"] = HANDSHAKE_TIMEOUT_S
         return await super().create_server(*args, **options)
@@ -104,7 +104,7 @@ class _CoalescingTransport:
         return getattr(self._transport, name)
 
     def write(self, data: bytes) -> None:
-        """See `asyncio.Transport`."""
+        """Hold data until the next write or the next loop iteration, whichever comes first."""
         if self._first:
             data, self._first = self._first + data, b""
             self._transport.write(data)
@@ -113,12 +113,12 @@ class _CoalescingTransport:
             self._soon(self._flush)
 
     def close(self) -> None:
-        """See `asyncio.Transport`."""
+        """Send the held data, and close the connection."""
         self._flush()
         self._transport.close()
 
     def write_eof(self) -> None:
-        """See `asyncio.Transport`."""
+        """Send the held data, and close the sending half of the connection."""
         self._flush()
         self._transport.write_eof()
 

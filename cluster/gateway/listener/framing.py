@@ -132,6 +132,10 @@ class FramedProtocol(HttpToolsProtocol):
             )
 
     def on_headers_complete(self) -> None:
+        """Start or queue the request whose head the parser has just read.
+
+        Later header fields are collected separately, as trailers.
+        """
         self._overhead_bytes = 0
         self._cancel_timer()
         if b"#" in self.url or self.parser.get_method() == b"CONNECT":
@@ -145,6 +149,7 @@ class FramedProtocol(HttpToolsProtocol):
         if self.expect_100_continue:
             # If the request is refused early, the client may or may not send its body.
             self._keep_alive_after_body, cycle.keep_alive = cycle.keep_alive, False
+        # uvicorn closes the transport after this response. Route that through `_close`.
         if not cycle.keep_alive:
             cycle.transport = SimpleNamespace(  # type: ignore[assignment]
                 write=self.transport.write, is_closing=self.transport.is_closing, close=self._close
@@ -155,6 +160,7 @@ class FramedProtocol(HttpToolsProtocol):
         super().on_body(body)
 
     def on_message_complete(self) -> None:
+        """Mark the request as complete: the parser has read its whole body."""
         if self.parser.should_upgrade():
             return
         super().on_message_complete()
@@ -164,6 +170,7 @@ class FramedProtocol(HttpToolsProtocol):
             self.cycle.keep_alive, self._keep_alive_after_body = True, False
 
     def on_response_complete(self) -> None:
+        """After a response, send a pending refusal, or continue with the input that was held."""
         was_paused = bool(self.pipeline)
         super().on_response_complete()
         if self._final_response is not None:
@@ -200,6 +207,7 @@ class FramedProtocol(HttpToolsProtocol):
         return b"\r\n".join([*lines, b"", b""])
 
     def _is_in_head(self) -> bool:
+        """Check whether a head has begun but not ended: its scope has no cycle yet."""
         return self.scope is not (None if self.cycle is None else self.cycle.scope)
 
     def _is_in_body(self) -> bool:

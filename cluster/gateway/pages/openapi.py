@@ -1,4 +1,9 @@
-"""Generate the OpenAPI document from the route table and the types of the request table."""
+"""Generate the OpenAPI document from the route table and the types of the request table.
+
+`document` builds an operation for each route. Wherever it needs the schema of a Python type,
+`_Builder` gives it an empty dictionary. At the end, pydantic converts all types together, and
+`finish` fills those dictionaries in.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,7 @@ class _JsonSchema(NativeSchema):
         return _object({"value": {"type": "string"}, "value_encoding": _ENCODING})
 
     def typed_dict_schema(self, schema: Any) -> Schema:
+        """Describe an object, with each bytes field as the strings `NAME` and `NAME_encoding`."""
         result = super().typed_dict_schema(schema)
         fields, as_object = result["properties"], self.bytes_schema(None)
         for name, field in list(fields.items()):

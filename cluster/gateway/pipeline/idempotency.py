@@ -1,6 +1,10 @@
 """The header `Idempotency-Key`: send a route's mutation with the key, so that it applies once.
 
 The cluster stores the mutation's result, from which the route builds the same response again.
+
+`respond_once` replaces the call's client with one that adds the key, and runs the route. A cluster
+that is not fully upgraded refuses such a request. A route that publishes is then run again without
+the key, because its message id also prevents duplicates. Other routes fail.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""An HTTP request as a route's function sees it."""
+"""An HTTP request as a route's function sees it.
+
+app.py creates a `RouteCall` for each request. The route's function reads `path`, `query` and `body`
+or `fields` from it, and calls `send_request`, which reaches the cluster with the caller's token.
+Large JSON is converted in a separate thread, so that other requests continue.
+"""
 
 from __future__ import annotations
 

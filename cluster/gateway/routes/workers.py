@@ -39,6 +39,8 @@ async def fetch(call: RouteCall) -> Response:
     if problem := validate_name(member, "member"):  # before a queue is created for it
         raise Malformed(problem)
     limit, wait_s = fields.get("limit") or 1, fields.get("wait") or 0
+    # The first fetch of a member fails. The gateway then joins the group for it, creates a missing
+    # queue, and fetches again.
     arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000, True]
     timeout_ms = wait_s * 1_000 + RESPONSE_MARGIN_MS
     try:

@@ -120,7 +120,7 @@ def _build(
 
 
 def _problems(handler: Row, skipped: int) -> Iterator[str]:
-    """Include the failures that leave no dead letter."""
+    """Yield a handler's problems. `skipped` counts recent failures that left no dead letter."""
     if lacks_worker(handler):
         yield "no worker runs it"
     elif handler["state"] == "enabled" and "stalled_ms" in handler:
@@ -216,6 +216,7 @@ class _Builder:
                 self.graph.edges.setdefault(Edge(writer, topic, "timer"), Tally())
 
     def _add(self, flow: _Flow, target: Vertex, tally: Tally) -> None:
+        """Count a flow's events on the edge into `target`, and on the edges to its readers."""
         graph = self.graph
         if flow.kind != "change":  # its write has been counted
             graph.vertices[target].add(tally)
@@ -235,6 +236,7 @@ class _Builder:
                 graph.vertices[edge.target].add(tally)
 
     def _flow_of(self, event: Event, source: str | None) -> _Flow | None:
+        """Return who wrote an event and where it went, or None if the caller may not see it."""
         if event.topic in _ADDRESSED_KINDS:
             return self._addressed_flow(event, source)
         if not (self._viewer.is_observer or self._viewer.may_read(event)):
@@ -270,6 +272,10 @@ class _Builder:
         return self._viewer.is_observer or self._viewer.allows(Need("jobs.read", queue))
 
     def _writer_of(self, source: str | None, causation_id: object) -> Vertex | None:
+        """Return the vertex of the hook or queue that an event's source names, if it is visible.
+
+        For a group of functions, the topic of the causing event shows which function wrote it.
+        """
         kind, _, name = (source or "").partition(":")
         if kind == "job":
             queue = Vertex("queue", name.partition("/")[0])

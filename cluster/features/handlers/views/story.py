@@ -116,6 +116,7 @@ class _Reader:
         return entries, None if found.next_revision is None else found.next_revision + 1
 
     def _following(self, event: Event, wanted: Filter, last: int = limits.INTEGER_MAX) -> MatchPage:
+        """Return a bounded page of the matching events after `event`."""
         return event_query.query(
             self._state,
             self._index,
@@ -152,7 +153,7 @@ class _Reader:
         return self._viewer.may_read(self._delivery(event).event)
 
     def _is_shown_or_failure(self, event: Event) -> bool:
-        """Accept visible writes, and failures: the grant for an event covers its errors."""
+        """Accept visible writes, and all failures: a reader of an event may see its errors."""
         return event.topic == FAILED or self._is_shown(event)
 
     def _describe(self, event: Event) -> Row:
@@ -171,6 +172,7 @@ class _Reader:
         }
 
     def _entry(self, event: Event) -> Row:
+        """Describe one event of the key, with what each handler did with it."""
         handled: list[Row] = []
         more_writes = False
         for delivered in (event, *self._changes_of(event)):
@@ -194,7 +196,11 @@ class _Reader:
         return self._following(write, wanted, batch[1] - 1).events
 
     def _handlings(self, event: Event, caused: MatchPage) -> Iterator[Row]:
-        """Yield a row for each handler that gets an event, or has left a trace of it."""
+        """Yield a row for each handler that gets an event, or has left a trace of it.
+
+        `caused` has the events that this event caused. A handler's state comes from three sources,
+        where a later one wins: its writes, its consumer groups, and its reported failures.
+        """
         delivery = self._delivery(event)
         writes: dict[str, list[Row]] = {}
         for write in map(self._describe, filter(self._is_shown, caused.events)):
