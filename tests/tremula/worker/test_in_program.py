@@ -204,6 +204,35 @@ def test_a_hook_that_outlasts_its_lease_holds_only_its_key(
 
 
 @pytest.mark.slow
+def test_a_key_waits_for_the_attempt_of_an_earlier_block(
+    tmp_path: Any, gate: threading.Event, caplog: Any
+) -> None:
+    """Otherwise that attempt would write its stale value last."""
+    began = threading.Event()
+    written = []
+
+    @hook(keys="late/")
+    def mirror(context: HookContext, change: Change[int]) -> None:
+        if not began.is_set():
+            began.set()
+            gate.wait(TIMEOUT_S)
+        written.append(change.new)
+
+    with running_node(tmp_path, SHORT_LEASE) as address, open_client(address) as client:
+        client.put("late/a", 1)
+        with client.hook_worker(mirror, grace="1ms"):
+            assert began.wait(TIMEOUT_S)
+        client.put("late/a", 2)
+        with client.hook_worker(mirror):
+            until_sync(lambda: written or "waits for an earlier attempt" in caplog.text)
+            assert not written
+            gate.set()
+            until_sync(lambda: 2 in written)
+    assert written[-1] == 2
+    assert "('late/a') has ended late" in caplog.text
+
+
+@pytest.mark.slow
 def test_closing_the_client_ends_the_worker(tmp_path: Any, gate: threading.Event) -> None:
     """It does not wait for a function beyond the grace period."""
     began = threading.Event()

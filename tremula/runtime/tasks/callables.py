@@ -123,6 +123,13 @@ async def await_future(future: Future[T]) -> T:
     return future.result()
 
 
+def running_future() -> Future[None]:
+    """Return a future that `await_future` cannot cancel."""
+    future: Future[None] = Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
 async def resolve(result: object) -> object:
     """Await `result`, and what that returns, until it is a plain value. Raises NotRun.
 

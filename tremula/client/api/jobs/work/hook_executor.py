@@ -6,18 +6,20 @@ debugger. Nothing can be killed there, so:
 - A sync function is never interrupted. After its timeout, its key waits for it.
 - An async function's timeout is counted in short ticks, and each tick waits for its loop to
   respond. A pause at a breakpoint thus uses only one tick.
-- An attempt that outlasts the session's lease is *abandoned*: it is reported as stopped, and later
-  attempts for its key wait until its code has ended.
+- An attempt that outlasts the session's lease or its block is *abandoned*. Later attempts for its
+  key wait until its code has ended, also those of another block in this process.
 """
 
 from __future__ import annotations
 
+import os
 from bdb import BdbQuit
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
 from math import ceil, inf
-from typing import Final
+from typing import Any, Final
 
 import msgpack
 import trio
@@ -40,12 +42,16 @@ from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.tasks.callables import is_async
+from tremula.runtime.tasks.callables import await_future, is_async, running_future
 from tremula.values.encoding import keep_tail
 from tremula.values.traceparent import normalized
 
 TICK_MS_MAX: Final = 50  # how much of a timeout one pause of an event loop can use up
 QUIT_DELAY_MS: Final = 5_000  # time to stop the program after its debugger
+
+_abandoned: set[_Attempt] = set()  # of all executors, each of which has its own thread
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_abandoned.clear)
 
 
 class _Attempt:
@@ -57,11 +63,15 @@ class _Attempt:
         self.call = call
         self.timeout_ms = request.timeout_ms
         self.stopping = trio.CancelScope()  # around the wait for an async function
-        self.ended = trio.Event()  # its code no longer runs
+        self.ended = running_future()  # its code no longer runs
+        self.code: Future[Any] | None = None  # the end of its latest call in a thread or a task
         # A link decodes arrays as lists, but an event's data consists of tuples.
         wire = msgpack.unpackb(pack(*request.deliveries), use_list=False, strict_map_key=False)
         deliveries = tuple(map(Delivery.from_wire, wire))
-        self.keys = {(request.handler, each.event.key or each.revision) for each in deliveries}
+        self.hook = (request.cluster[0], request.handler)
+        self.keys = {
+            None if each.is_reset else each.event.key or each.revision for each in deliveries
+        }
         event = deliveries[-1].event
         self.context = HookContext(
             deliveries=deliveries,
@@ -91,6 +101,24 @@ class _Attempt:
     def report(self, text: str, percent: int | None) -> None:
         self.call.report(keep_tail(text, self.call.output_max), percent)
 
+    def abandon(self) -> None:
+        """Hold its keys in this process until its code has ended."""
+        if self.code is not None:
+            _abandoned.add(self)
+            self.ended.add_done_callback(lambda _: self._end_late())
+
+    def _end_late(self) -> None:
+        _abandoned.discard(self)
+        delivery = self.context.delivery
+        if delivery.is_change or delivery.is_reset:
+            log.warning(
+                "%s (%s) has ended late. If another process ran the hook meanwhile, its results"
+                " outside the cluster may be wrong: run `cluster hook resync %s`",
+                self,
+                "on_reset" if delivery.is_reset else ", ".join(sorted(map(repr, self.keys))),
+                self.context.handler,
+            )
+
 
 class HookExecutor:
     """Implements `CallExecutor`. No function runs on its own loop, which renews the lease."""
@@ -106,7 +134,6 @@ class HookExecutor:
         self._clients = clients
         self._nursery = nursery
         self._unreported: dict[SupervisedCall, _Attempt] = {}
-        self._abandoned: set[_Attempt] = set()  # their code has outlasted the lease
         self._threads: set[JobThread] = set()
         self._idle: list[JobThread] = []
 
@@ -126,6 +153,7 @@ class HookExecutor:
             thread.end()
         for attempt in self._unreported.values():
             log.warning("%s still runs after its worker has stopped, and will run again", attempt)
+            attempt.abandon()
 
     async def _abandon_after_lease(self, attempt: _Attempt) -> None:
         """Let the session end, so that the next one can run the other keys."""
@@ -134,21 +162,25 @@ class HookExecutor:
             await trio.sleep_until(call.safe_until())  # it may be renewed meanwhile
         if self._unreported.pop(call, None):
             log.warning("%s still runs after its lease has ended, and will run again", attempt)
-            self._abandoned.add(attempt)
+            attempt.abandon()
             call.on_end(None)
 
     async def _run(self, attempt: _Attempt) -> None:
         call = attempt.call
-        for earlier in [each for each in self._abandoned if each.keys & attempt.keys]:
-            await earlier.ended.wait()
+        for earlier in _abandoned.copy():
+            if earlier.hook == attempt.hook and earlier.keys & attempt.keys:
+                log.warning("%s waits for an earlier attempt that still runs", attempt)
+                await await_future(earlier.ended)
         outcome = None
         try:
             if not call.is_stopped:
                 outcome = await self._call(attempt)
         except Exception as error:  # its thread or its task could not start
             outcome = failure_of(error)
-        attempt.ended.set()
-        self._abandoned.discard(attempt)
+        finally:  # the end of the block cancels this task, while the code may run on
+            if attempt.code is not None:
+                ended = attempt.ended
+                attempt.code.add_done_callback(lambda _: ended.set_result(None))
         if self._unreported.pop(call, None):
             call.on_end(None if call.is_stopped else _to_report(attempt, outcome))
 
@@ -170,16 +202,20 @@ class HookExecutor:
         self, attempt: _Attempt, function: Function
     ) -> Outcome | Awaitable[Outcome]:
         """Never interrupt the function, which may hold half a transaction of the program."""
+        code = running_future()
 
         def run() -> Outcome | Awaitable[Outcome]:
             try:
                 return call_sync(function, attempt.context, attempt.is_overdue)
             except BaseException as error:
                 return failure_of(error)
+            finally:
+                code.set_result(None)
 
         thread = self._idle.pop() if self._idle else JobThread()
         self._threads.add(thread)
         thread.start(partial(copy_context().run, run))
+        attempt.code = code
         with trio.move_on_after(attempt.timeout_ms / 1000) as timeout:
             await thread.wait()
         if timeout.cancelled_caught:
@@ -195,6 +231,7 @@ class HookExecutor:
         """Cancel the function at its timeout, in which a pause at a breakpoint is one tick."""
         loop = self._loops.decide(function).value
         task = self._loops.start(loop, partial(_await_here, loop, begin, attempt.context))
+        attempt.code = task.ended
         ticks = ceil(attempt.timeout_ms / TICK_MS_MAX)
         with attempt.stopping:
             for _ in range(ticks):

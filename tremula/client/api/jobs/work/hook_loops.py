@@ -47,9 +47,11 @@ class TrioTask:
 
     async def _run(self, function: Callable[[], object]) -> None:
         result = None
-        with self._scope:
-            result = await resolve(function())
-        self.ended.set_result(result)
+        try:
+            with self._scope:
+                result = await resolve(function())
+        finally:  # the end of its loop cancels it too
+            self.ended.set_result(result)
 
 
 class HookLoops:

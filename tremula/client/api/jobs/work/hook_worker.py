@@ -11,7 +11,6 @@ from __future__ import annotations
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
 from types import ModuleType
@@ -37,7 +36,7 @@ from tremula.runtime.loading.plans import OF_HOOKS, FunctionPlan, plan_function,
 from tremula.runtime.loading.program import Handler
 from tremula.runtime.loading.worker_hooks import find_hooks
 from tremula.runtime.project import Loop, check_settings
-from tremula.runtime.tasks.callables import await_future
+from tremula.runtime.tasks.callables import await_future, running_future
 
 _NOT_SUSPENDED: Final = {"pydev_do_not_trace": True, "is_pydev_daemon_thread": True}
 """At a breakpoint, the debuggers of IDEs suspend all threads that lack these attributes."""
@@ -81,9 +80,9 @@ class ProgramHookWorker:
         self._own_loop = own_loop
         self._asyncio_loop = asyncio_loop
         self._stack = AsyncExitStack()
-        self._started = _running_future()
-        self._stop = _running_future()
-        self._ended = _running_future()
+        self._started = running_future()
+        self._stop = running_future()
+        self._ended = running_future()
 
     async def __aenter__(self) -> None:
         async with AsyncExitStack() as stack:
@@ -167,13 +166,6 @@ class ProgramHookWorker:
         stop_at = trio.current_time() + self._grace_s
         attachment.drain(stop_at)
         serving.deadline = stop_at + FINAL_WAIT_S
-
-
-def _running_future() -> Future[None]:
-    """Return a future that `await_future` cannot cancel."""
-    future: Future[None] = Future()
-    future.set_running_or_notify_cancel()
-    return future
 
 
 def _find(sources: Sequence[HookSource]) -> dict[str, list[Handler]]:
