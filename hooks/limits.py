@@ -48,6 +48,7 @@ KEY_RETRY_MS_MAX: Final = 30_000  # its longest delay
 KEY_OUTAGE_FAILURES: Final = 100  # a round of this many keys that all fail means an outage
 KEY_OUTAGE_PAUSE_MS: Final = 10_000  # between two rounds in an outage, which spares the log
 KEY_OUTAGE_RETRY_RATE: Final = 50  # retries per second and node, after that many failures in a row
+KEY_FENCE_MARGIN_MS: Final = 10_000  # beyond its hook's timeout, until a waiting resync is reported
 FAILING_KEYS_LISTED_MAX: Final = 100  # that `hooks.info` names, with their errors
 KEYS_COUNTED_MAX: Final = 100_000  # remaining or failing keys that a query counts: about 5 ms
 

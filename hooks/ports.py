@@ -194,6 +194,9 @@ class ClusterPort(Keys, Protocol):
     def monotonic_ms(self) -> int:
         """Return a monotonic time that keeps advancing while the process is stopped."""
 
+    def elapsed_ms(self) -> int:
+        """Return the cluster's elapsed clock at the last applied entry."""
+
     def wall_ms(self) -> int:
         """Return the wall clock time, for display."""
 

@@ -15,7 +15,7 @@ import apsw
 
 from hooks.control.known_handlers import KnownHandler
 from hooks.execution.service import HookService
-from hooks.limits import FAILING_KEYS_LISTED_MAX, KEYS_COUNTED_MAX
+from hooks.limits import FAILING_KEYS_LISTED_MAX, KEY_FENCE_MARGIN_MS, KEYS_COUNTED_MAX
 from hooks.ports import ClusterPort
 from hooks.replicated import failing_keys, key_feeds, key_passes
 from hooks.routing import view_warning
@@ -90,6 +90,14 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
             "its on_reset has not succeeded" if is_reset else f"failing keys: {_counted(count)}"
         )
         yield f"{problem}; see `cluster hook info {name}`"
+    for feed in feeds:
+        waited_ms = port.elapsed_ms() - feed.round_ms
+        is_late = waited_ms > handler.definition.timeout_ms + KEY_FENCE_MARGIN_MS
+        if is_late and (members := key_passes.awaited_members(connection, feed)):
+            yield (
+                f"its resync has waited {waited_ms // 1000} s for a running attempt on"
+                f" {', '.join(sorted(members))}: restart that process if the attempt hangs"
+            )
     if any(feed.is_over_quota for feed in feeds):
         yield "its pass waits, because the daily quota of its owner is used up"
     reasons = (key_passes.resync_reason(connection, feed) for feed in feeds)

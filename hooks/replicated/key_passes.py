@@ -51,6 +51,7 @@ def restart(apply: Apply, feed: Feed) -> None:
             needs_resync=None,
             round_ends=msgpack.packb([]),
             round_size=0,
+            round_ms=apply.elapsed_ms,  # until the first round, this tells when the pass began
         )
         if feed.has_reset:
             failing_keys.hold_reset(apply, feed)
@@ -89,6 +90,13 @@ def fence(apply: Apply, feed: Feed) -> None:
     releasing = [each._replace(next_owner=each.next_owner or each.owner) for each in unfenced]
     group_tables.store_partitions(apply.connection, feed.group_id, releasing)
     group_tables.record_change(apply, feed.group)
+
+
+def awaited_members(connection: apsw.Connection, feed: Feed) -> set[str]:
+    """Return the members whose running attempts a clean start still waits for."""
+    if feed.fence_token is None:
+        return set()
+    return {each.owner for each in _unfenced(connection, feed) if each.owner}
 
 
 def _unfenced(connection: apsw.Connection, feed: Feed) -> list[Partition]:
@@ -184,12 +192,20 @@ def _follow(apply: Apply, group: Group, policy: Mapping[str, Any]) -> None:
             reason = "its `keys` have changed, and it reads `old` but has no on_reset"
             key_feeds.store(connection, report(apply, restarted, reason))
         return
+    adds_reset = feed.has_reset and not stored.has_reset
+    if adds_reset and _is_in_pass(connection, feed) and not is_restored(connection, feed):
+        restart(apply, feed)  # or the pass would add to results that nothing has cleared
+        return
     if stored.filter != feed.filter:
         feed = report(apply, feed, "its filter has changed")
     if feed.is_resetting and not feed.has_reset:
         feed = report(apply, end_reset(apply, feed), "its on_reset was removed before it had ended")
     if feed != stored:
         key_feeds.store(connection, feed)
+
+
+def _is_in_pass(connection: apsw.Connection, feed: Feed) -> bool:
+    return feed.next_key is not None or not key_feeds.is_round_finished(connection, feed)
 
 
 def _follow_in_older_entry(apply: Apply, group: Group, prefix: str) -> None:

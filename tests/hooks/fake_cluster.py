@@ -268,6 +268,9 @@ class FakePort:
     def failing_for_ms(self, group: str, revision: int) -> int | None:
         return 0
 
+    def elapsed_ms(self) -> int:
+        return self.monotonic_ms()
+
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.monotonic_ms()
 

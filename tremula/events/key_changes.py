@@ -8,7 +8,8 @@ KEY_CHANGED: Final = SYSTEM_TOPICS[GROUP_KEY_CHANGED]
 RESET: Final = SYSTEM_TOPICS[GROUP_RESET]
 Reason = Literal["existing", "written", "deleted", "expired"]
 NO_RESET_WARNING: Final = (
-    "the hook reads `old` but has no on_reset, so a resync adds every key to its results again"
+    "the hook reads `old` but has no on_reset, so a resync adds every key to its results again:"
+    " deploy it with on_reset, and resync it after that"
 )
 
 # The flags of a successful attempt:

@@ -1,15 +1,20 @@
 """The state machine's part of hooks on keys."""
 
+import pytest
+
 from cluster.features.handlers.key_rounds import next_due
 from hooks.configuration.handlers import parse_handler
 from hooks.limits import KEY_ROUND_KEYS_MAX
-from pubsub import groups
+from hooks.replicated import key_feeds
+from pubsub import groups, history
 from tests.harness.entries import Driver
+from tremula.events.ancestry import Ancestor
 from tremula.events.key_changes import KEY_CHANGED
 
 
-def deploy(driver: Driver) -> None:
-    handler, _ = parse_handler({"name": "h", "type": "shell", "command": "true", "keys": "a/"})
+def deploy(driver: Driver, **options: object) -> None:
+    declared = {"name": "h", "type": "shell", "command": "true", "keys": "a/"}
+    handler, _ = parse_handler(declared | options)
     assert handler is not None
     driver.do("hook.register", "node", [[handler.policy(), True, None]])
     driver.do("group.define", "hook.h", KEY_CHANGED, handler.partitions, "latest", 0)
@@ -43,6 +48,19 @@ def test_a_failing_key_of_release_0_6_is_retried_after_the_upgrade() -> None:
         return int(driver.do("hook.feed", 0))
 
     assert [fail_and_retry(), fail_and_retry()] == [1, 0]
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_an_added_on_reset_does_not_run_after_a_restore(is_restored: bool) -> None:
+    """A staging copy would empty the production index."""
+    driver = Driver()
+    deploy(driver)
+    if is_restored:
+        driver.connection.execute("UPDATE meta SET cluster_id = 'copy'")
+        history.add(driver.connection, Ancestor("earlier", 100, 200), is_paused=False)
+    deploy(driver, on_reset=True, version=2)
+    (feed,) = key_feeds.load_all(driver.connection)
+    assert (feed.has_reset, feed.is_resetting) == (True, not is_restored)
 
 
 def test_each_round_of_a_pass_costs_the_same() -> None:

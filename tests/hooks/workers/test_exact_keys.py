@@ -33,9 +33,13 @@ class Total:
         self._token = ""
         self._worker: Worker | None = None
 
-    async def deploy(self, **options: Any) -> None:
+    async def stop(self) -> None:
         if self._worker is not None:
             await self._teams.drain(self._worker)
+        self._worker = None
+
+    async def deploy(self, **options: Any) -> None:
+        await self.stop()
         self._token = self._token or await self._teams.token("shop", *GRANTS)
         declared = {"name": "total", "keys": "shop/", "partitions": 2, "on_reset": True} | options
         self._worker = await self._teams.start(self._token, declared, handle=self._handle)
@@ -129,6 +133,48 @@ def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptu
         assert "skipped or repeated" in (await admin.hooks.info("total"))["problem"]
 
     simulated()(scenario)()
+
+
+@pytest.mark.parametrize("keys", [1, 30])
+def test_adding_on_reset_restarts_only_an_unfinished_pass(keys: int) -> None:
+    """A single key is already listed at the deploy, but not yet handled."""
+
+    async def scenario(teams: Teams) -> None:
+        admin, total = teams.admin, Total(teams)
+        await put_all(teams, keys, 1)
+        for on_reset in (False, True, False):
+            await total.deploy(on_reset=on_reset)
+            assert await result(teams) == (keys, None)
+        assert (await admin.hooks.info("total"))["key_progress"][0]["pass_number"] == 1
+        await total.stop()
+        await admin.hooks.resync("total")
+        await info_once(teams, lambda info: info["key_progress"][0]["listed"])
+        await total.deploy()
+        assert await result(teams) == (keys, None)
+
+    simulated()(scenario)()
+
+
+@simulated()
+async def test_a_resync_names_the_member_that_it_waits_for(teams: Teams) -> None:
+    """A short wait is no problem."""
+    admin, gate = teams.admin, trio.Event()
+
+    async def handle(*_: object) -> Outcome:
+        await gate.wait()
+        return Succeeded(())
+
+    await put_all(teams, 1, 1)
+    declared = {"name": "total", "keys": "shop/", "timeout": "1s"}
+    worker = await teams.start(await teams.token("shop", *GRANTS), declared, handle=handle)
+    await teams.cluster.sleep(15)
+    assert len(worker.requests) == 1
+    await admin.hooks.resync("total")
+    assert (await admin.hooks.info("total"))["problem"] is None
+    info = await info_once(teams, lambda info: info["problem"])
+    assert f"for a running attempt on {info['workers'][0]}:" in info["problem"]
+    gate.set()
+    await info_once(teams, lambda info: not info["problem"] and not info["lag"])
 
 
 @simulated()

@@ -413,6 +413,9 @@ class HookPort:
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000) + self.skipped_ms
 
+    def elapsed_ms(self) -> int:
+        return self._replica.machine.elapsed_ms
+
     def wall_ms(self) -> int:
         return self._host.wall_ms()
 
