@@ -1,4 +1,9 @@
-"""Find the task that a job names. The submitter chooses that name, and an import runs code."""
+"""Find the task that a job names. The submitter chooses that name, and an import runs code.
+
+A job's name is the task's import path. `load_task` imports it only if the worker's `--task` lists
+exactly that path, the name is loaded already, its module is the `tasks` module of an installed app,
+or the module's source shows that it is a task.
+"""
 
 import re
 import sys

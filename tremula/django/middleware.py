@@ -6,6 +6,9 @@ would fail every later attempt. This module needs neither the tasks framework no
 Django's connections belong to threads. A sync function uses those of its own thread, and an asyncio
 function those of the threads behind `sync_to_async`. All trio functions share one thread, so their
 connections are never closed after an attempt.
+
+`install` adds `_check_connections` as middleware: a generator that runs around each attempt.
+Django's worker also adds `close_old_connections` for its hooks.
 """
 
 import asyncio
@@ -50,7 +53,10 @@ def close_old_connections(context: HookContext) -> Iterator[None]:
 
 @contextmanager
 def _own_thread() -> Iterator[None]:
-    """Keep a slow query from delaying other attempts. Middleware cannot use `async with`."""
+    """Give an attempt its own thread for `sync_to_async`, so that its queries delay no other.
+
+    This does what `async with ThreadSensitiveContext()` does, which middleware cannot use.
+    """
     context = ThreadSensitiveContext()
     token = SyncToAsync.thread_sensitive_context.set(context)
     try:
@@ -63,6 +69,7 @@ def _own_thread() -> Iterator[None]:
 
 
 def _check_connections(context: HookContext) -> Iterator[None]:
+    """Have the attempt's connections tested first. A sync one may leave no transaction open."""
     _request_checks()
     if loop := _asyncio_loop():
         SyncToAsync.single_thread_executor.submit(_request_checks)  # before the attempt's queries

@@ -125,9 +125,9 @@ class LeasedEvents(Generic[W]):
         return known is lease and known is not None and now < known.until
 
     def settle(self, lease: object, queued: QueuedVerdict[W], now: float) -> bool:
-        """Release an event and queue its final verdict.
+        """Release an event and queue its final verdict. Return whether `due_at` has changed.
 
-        Raises KeyError if the member no longer holds it. Hot path.
+        Raises KeyError if the member no longer holds the event. Hot path.
         """
         self._release(lease, queued[0][1], queued[0][0])
         return self.queue_verdict(queued, now)

@@ -94,7 +94,7 @@ class JobDefinition:
         return self
 
     def using(self, *, queue: str | None = None, **options: Any) -> JobDefinition:
-        """See `Submittable`."""
+        """Return a copy whose submissions have other options, or go to another queue."""
         merged = merge_job_options(self.options, options)
         for name in _policy_names(self.options) - _policy_names(merged):
             if name in options or f"{name}_ms" in options:

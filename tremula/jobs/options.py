@@ -3,6 +3,10 @@
     delay="10m", backoff=["1s", "10s"], unique="1h"     delay_ms, backoff_ms, unique_key, unique_ms
 
 Keep the imports light: every program that submits a job loads this module.
+
+`parse_job_options` and `parse_queue_options` do that conversion. `check_default_options` does it
+for the options of a `@job` decorator, which may be incomplete without those of a submission.
+`merge_job_options` combines the two, before they are converted.
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ def check_default_options(defaults: Mapping[str, Any]) -> dict[str, Any]:
         needed = _NEEDS_ONE_OF.get(name.removesuffix("_ms"), set())
         if name == "unique_ms":
             needed = {"unique_key"}
+        # This default needs an option that only a call will give. Parse it with a placeholder.
         if needed and not needed & in_use:
             companion = max(needed)  # `unique_key` suits every `if_exists`
             both = (

@@ -44,7 +44,7 @@ class TlsChannel(Generic[Tcp]):
         return self.tcp.buffered_bytes
 
     def undelivered_bytes(self) -> int:
-        """See `TcpChannel`."""
+        """Return how many encrypted bytes are known not to have reached the peer yet."""
         return self.tcp.undelivered_bytes()
 
     def continue_handshake(self, received: bytes) -> bool:
@@ -69,7 +69,7 @@ class TlsChannel(Generic[Tcp]):
         return True
 
     def receive_nowait(self) -> bytes:
-        """See `TcpChannel`."""
+        """Return the decrypted bytes that have arrived, which may be none."""
         if data := self.tcp.receive_nowait():
             self._incoming.write(data)
         return b"" if self.tcp.closed else self._read_available()

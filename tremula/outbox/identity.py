@@ -57,6 +57,7 @@ class OutboxIdentity:
         return self._recorded is not None and self._recorded.digest != self.location.origin.digest
 
     def refuse_copy(self) -> None:
+        """Raise OutboxError if this database is a copy of the recorded origin."""
         if self._recorded is None:
             return
         if self.location.is_copy_of(self._recorded) or self._table.token() == _COPY_TOKEN:
@@ -86,13 +87,17 @@ class OutboxIdentity:
             self._commit(held, _record(self.name, self.location.origin))
 
     def begin_term(self, held: BlockingHeldLock) -> RelayTerm:
+        """Take the table over after an election, and delete the rows that were delivered before."""
         self._table.claim(self.name, held.token)
         term = RelayTerm(self._client, self._table, held, self.prefix)
         term.recover()
         return term
 
     def take_new_name(self, held: BlockingHeldLock, *effects: Effect) -> None:
-        """Delete the rows in the receipts, and leave the name to the old server, which may run."""
+        """Delete the rows in the receipts, and give the outbox a new name.
+
+        The old server may still be running, and keeps the old name.
+        """
         if self.begin_term(held).locked:
             raise OutboxError("delivered rows are locked; end the transaction that locks them")
         name = random_name()
@@ -117,6 +122,7 @@ class OutboxIdentity:
         self._table.rename(name)
 
     def _commit(self, held: BlockingHeldLock, *effects: Effect) -> None:
+        """Apply effects only if this relay is still elected. Otherwise raise Replaced."""
         is_active, _ = self._client.txn([held.fence], effects)
         if not is_active:
             raise Replaced

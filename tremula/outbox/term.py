@@ -85,7 +85,11 @@ class RelayTerm:
         self._table.resume_postponed()
 
     def deliver(self, stop: Event) -> Iterator[int]:
-        """Deliver the backlog. Yield the number that each request has delivered."""
+        """Deliver the backlog. Yield the number of rows that each request has delivered.
+
+        While one batch is on its way to the cluster, the previous one is deleted, and the next is
+        read. `stack` has the batches to send, including the parts of a refused one.
+        """
         self._held.check()
         if self.locked:
             self.locked = self._table.delete_unlocked(self.locked)
@@ -163,6 +167,7 @@ class RelayTerm:
         return kept
 
     def _send(self, batch: Batch) -> Future[Any]:
+        """Start the transaction with a batch's effects and its receipt, without waiting."""
         listed = [row[:2] for row in (*self.locked, *batch)]
         receipt = ["put", self._receipts[0], msgpack.packb(listed)]
         items = [*[row[2] for row in batch], receipt]

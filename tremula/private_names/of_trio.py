@@ -1,4 +1,8 @@
-"""The private names of trio, by the part of Tremula that needs them."""
+"""The private names of trio, by the part of Tremula that needs them.
+
+Each part calls its `check_for_` function before it uses them. If a new version of trio lacks a
+name, `require` then raises an error that names it.
+"""
 
 from __future__ import annotations
 

@@ -275,6 +275,7 @@ class FakeHandler:
                 self._remove(firsts.pop(item.delivery.event.key))
 
     def _fail(self, item: FakeItem, failed: Failed, *, is_in_batch: bool) -> State:
+        """Record a failed attempt, and schedule its retry or give up. Return the item's state."""
         item.is_alone = True
         if failed.never_blocks and self.policy.keys is None:  # its effects were rejected
             return self._give_up(item, failed.error, "dead")
@@ -319,6 +320,7 @@ class FakeHandler:
         return to_delivery(event) if is_wanted else None
 
     def _accept(self, delivery: Delivery, *, is_timer: bool) -> None:
+        """Add an item for an event, unless the filter excludes it."""
         item = FakeItem(delivery, self.policy.order_key(delivery), self._log.elapsed_ms, is_timer)
         rules = self.policy.rules
         try:
@@ -337,6 +339,7 @@ class FakeHandler:
         self.items[delivery.revision] = item
 
     def _coalesce(self, item: FakeItem) -> None:
+        """For debounce or throttle: replace the key's waiting item, and set the due time."""
         last = next((each for each in reversed(self.items.values()) if each.key == item.key), None)
         if last is not None and not last.is_alone:
             self._remove(last)

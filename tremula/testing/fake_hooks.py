@@ -107,6 +107,7 @@ class HookAttempt(FakeAttempt[HookRun]):
         return super().settle(outcome, raise_errors=raise_errors)
 
     def _check_timers(self, outcome: Outcome) -> Outcome:
+        """Turn a success into a failure if it sets a timer that this handler cannot receive."""
         for name, arguments in outcome.effects if isinstance(outcome, Succeeded) else ():
             problem = name == calls.SET_TIMER and self._handler.policy.timer_problem(arguments[0])
             if problem:
@@ -115,6 +116,7 @@ class HookAttempt(FakeAttempt[HookRun]):
         return outcome
 
     def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
+        """Apply the hook's writes, and end the timer or the call that it has handled."""
         newest = self._batch[-1]
         revision = newest.delivery.revision
         if self._handler.is_obsolete(newest):

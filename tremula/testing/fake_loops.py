@@ -62,6 +62,12 @@ class LoopCheck:
         *,
         counts_leaves: bool,
     ) -> None:
+        """Count a write for the loop of its lineage, and raise if that has too many branches.
+
+        With `counts_leaves`, the write counts as a descendant of its parent and its grandparent.
+        Otherwise it counts only for the grandparent, and only if it is the parent's first child.
+        `what` describes the loop in the error.
+        """
         if len(lineage) < LOOP_DEPTH_MIN:
             return
         loop = self._loops[lineage[0].revision, what]

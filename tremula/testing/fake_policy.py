@@ -1,4 +1,11 @@
-"""The functions and options of a hook or a group, as a `FakeCluster` applies them."""
+"""The functions and options of a hook or a group, as a `FakeCluster` applies them.
+
+`policies_of` builds a `HookPolicy` from the arguments that `@hook` has left on a function (its
+`Mark`). The policy validates them, fills in the defaults, and converts durations to milliseconds.
+
+Filters and the complete validation need a node's code. `_node_rules` imports that if it is
+installed. With only `tremula-client`, a hook with a filter is refused.
+"""
 
 from __future__ import annotations
 

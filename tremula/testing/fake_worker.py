@@ -1,4 +1,10 @@
-"""Run the jobs of a `FakeCluster` one at a time, in the job runtime of every other worker."""
+"""Run the jobs of a `FakeCluster` one at a time, in the job runtime of every other worker.
+
+`FakeCluster.run_jobs` iterates over `claim_jobs`, which registers the default options of the
+*targets* (the `@job` functions or Django tasks that the test has passed), and marks each ready job
+as running. A `JobAttempt` then builds the job's context. Its base class calls the function and
+commits its writes, and `record` stores the outcome in the fake's table of jobs.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +68,7 @@ class JobAttempt(FakeAttempt[SubmittedJob]):
         """Do nothing: a Django task that was submitted by name has the registered options."""
 
     def put_back(self) -> None:
+        """Make the job ready again, without counting this attempt."""
         with self._state.lock:  # a worker that stops returns its job too
             self._state.jobs.update(self._job.id, state="ready", attempt=self._job.attempt - 1)
 

@@ -1,4 +1,14 @@
-"""The object behind the `local_cluster` fixture: one real node with an empty state."""
+"""The object behind the `local_cluster` fixture: one real node with an empty state.
+
+The constructor starts the node as a child process, in a temporary folder and on reserved ports. It
+then redirects all clients of this process there. The user's code can run in three places:
+
+- Modules in `hooks=` run in the node. If the node comes from a separate installation, such as pipx,
+  it may lack their dependencies, so a `tremula-worker` child process runs them instead.
+- Jobs, workflows and Django tasks that are passed to `start_worker` run in threads of the test's
+  process, with one `_Worker` for each queue.
+- Hooks that are passed to `start_worker` run in that process too, in one `client.hook_worker`.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +145,10 @@ class LocalCluster:
         )
 
     def _add_hooks(self, hooks: list[Any]) -> None:
-        """Restart their one worker, so that two hooks with the same name are refused."""
+        """Restart `client.hook_worker` with the earlier hooks and these.
+
+        All hooks share one worker, so that it can refuse two with the same name.
+        """
         self._hook_worker.close()
         client = self._hook_worker.enter_context(open_client())
         self._hook_worker.enter_context(client.hook_worker(*self._hooks, *hooks, callbacks=False))
@@ -202,7 +215,12 @@ class LocalCluster:
             )
 
     def _import_path(self) -> list[str]:
-        """Return the test's path. The project's own `hooks.py` or `cluster/` must not hide ours."""
+        """Return the node's PYTHONPATH, which is the test's `sys.path`.
+
+        A project may have its own `hooks.py` or `cluster/`, which would hide our package of that
+        name. Our folder then comes first, and the project's module is linked beside the node's
+        configuration file, where the node also looks for it.
+        """
         ours = str(Path(__file__).parents[2])
         path = [os.path.abspath(folder) for folder in sys.path]
         theirs = [folder for folder in path if folder != ours]
@@ -224,7 +242,7 @@ class LocalCluster:
                     process.kill()
 
     def _has_registered_handlers(self) -> bool:
-        """A handler misses the events that precede its registration."""
+        """Return whether all enabled handlers are registered. They miss any earlier events."""
         handlers = [each for each in self.client.hooks.list() if each["enabled"]]
         problems = self.client.hooks.settings()["load_problems"]
         problems += [each["problem"] for each in handlers if each["problem"]]

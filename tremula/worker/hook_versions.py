@@ -105,6 +105,7 @@ class HookVersions:
                 self._on_error(error)
 
     async def _replace(self, old: HookWorker, new: HookWorker) -> None:
+        """Drain and close the old version, once the new one gets events."""
         for name in sorted(old.accepted - new.template.hooks.keys()):
             log.warning('the new code has no hook "%s"', name)
         if old.accepted:
@@ -122,6 +123,10 @@ class HookVersions:
 
 
 def _check_refusals(new: HookWorker, old: HookWorker | None) -> None:
+    """Raise WorkerError if the cluster has refused hooks that the new version needs.
+
+    The reason "on_nodes" is expected: it means that the nodes run that hook themselves.
+    """
     if old is not None:
         for name, reason, _ in new.refusals.values():
             if reason != "on_nodes" and name not in old.refusals:

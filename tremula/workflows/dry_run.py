@@ -2,6 +2,12 @@
 
 A replay that meets a new call cannot tell whether the recorded calls that are still missing come
 later or were removed. So the function is replayed once more, with placeholders for new results.
+
+`look_ahead` calls the function with a `_DryRun` in place of the real `Execution`. Each step or wait
+returns its outcome from the journal (the cluster's record of the run), or else a `_Placeholder`.
+The dry run ends when the function makes a wanted call, returns, or uses a placeholder.
+`attempt.stop(Snooze())` ends it early: the next call raises `Suspended`, which unwinds the
+function.
 """
 
 from __future__ import annotations

@@ -134,6 +134,7 @@ class StepCall(JournaledCall):
             span.end(None if entry is not None and entry.state == COMPLETED else "error")
 
     async def _run_attempt(self, number: int, traceparent: str | None) -> None:
+        """Call the function once, and record the outcome unless this attempt does not count."""
         retry_ms = self._policy.retry_delay_ms(number)
         running = RunningStep(self._function, self._policy.timeout_ms)
         transaction = StepTransaction(self._context, self.attempt.runtime, running)
@@ -180,7 +181,10 @@ class StepCall(JournaledCall):
         return may_repeat and self.attempt.is_process_tainted and not is_async(self._function)
 
     async def _were_stale(self, reads: list[read_sets.Read]) -> bool:
-        """Check the reads of a failed attempt: several may show a state that never existed."""
+        """Return whether a failed attempt has read keys that have changed since.
+
+        Several reads may then have shown a state that never existed, so the failure does not count.
+        """
         if len(reads) < 2 or self._stale_failures >= _STALE_FAILURES_MAX:
             return False
         try:
@@ -242,6 +246,10 @@ class StepCall(JournaledCall):
         error: str | None = None,
         retry_ms: int | None = None,
     ) -> None:
+        """Write an attempt to the journal. `units` has its effects.
+
+        An error without `retry_ms` is final.
+        """
         took_ms = 0 if self.started_at is None else self.attempt.ms_since(self.started_at)
         if error is not None:
             error = shorten(error, ERROR_BYTES_MAX)

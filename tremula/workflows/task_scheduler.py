@@ -55,7 +55,7 @@ TIMER_WARNING: Final = (
 
 
 class TaskScheduler(Scheduler):
-    """Blocks calls in the methods of `Scheduler`, and resumes them in `_decide`."""
+    """The function's tasks block in the `wait_for_` methods, and `_decide` resumes them."""
 
     def __init__(self, journal: Journal, cancellation: Cancellation, runtime: LoopRuntime) -> None:
         super().__init__(journal, cancellation)
@@ -76,6 +76,7 @@ class TaskScheduler(Scheduler):
     # --- in the function's tasks ---
 
     def open(self, call: JournaledCall) -> None:
+        """Register a call that a task has begun to await."""
         self._replay.has_branches |= call.is_in_branch
         self._has_seen_exception |= call.is_cleanup
         self.note_expired_timers()
@@ -88,6 +89,7 @@ class TaskScheduler(Scheduler):
             self._wakeup.set()
 
     def close(self, call: JournaledCall, *, has_raised: bool) -> None:
+        """Forget a call that returns to the function, and give the other tasks time to react."""
         self._timers.note_call()
         self._calls.remove(call)
         self._runtime.set_in_call(call.task, False)
@@ -96,39 +98,47 @@ class TaskScheduler(Scheduler):
             self._note_change(SETTLE_ROUNDS if has_raised else RESULT_ROUNDS)
 
     async def wait_for_start(self, call: JournaledCall) -> None:
+        """Block a call until it may start new work (rule 3)."""
         must_wait = self._has_unrecorded() or self._attempt.left_steps.are_running
         must_wait |= call.needs_other_process
         if self._replay.has_branches or must_wait or self._runtime.is_cancel_pending():
             await self._resumed(self._block(call, CallStage.NEW))
 
     async def wait_for_cluster(self, call: JournaledCall) -> None:
+        """Block a call until the cluster has ended its wait, or the run is suspended (rule 4)."""
         if self._runtime.is_cancel_pending():  # the run must not be suspended before it is raised
             await self._runtime.sleep(0)
         await self._resumed(self._block(call, CallStage.WAITING))
 
     async def wait_for_interruption(self, call: JournaledCall) -> None:
+        """Block a replayed call until the function cancels it again, or the time for that is up."""
         await self._resumed(self._block(call, CallStage.INTERRUPTED))
 
     def note_expired_timers(self) -> None:
+        """Put the timers that have fired ahead of any further outcome."""
         if self._runtime.has_set_timer:
             calls = self._calls
             is_replaying = self._replay.unreached or calls[CallStage.INTERRUPTED]
             self._timers.note_expired(is_racing=bool(calls.all) and not is_replaying)
 
     def is_behind_timer(self, entry: ReplayEntry) -> bool:
+        """Return whether a wait has ended only after a recorded timer that has yet to fire."""
         if not self._replay.timers or entry.position or entry.kind == "step":
             return False
         return entry.state != CANCELLED and self._timers.has_due_before(entry)
 
     async def wait_for_timers(self, call: JournaledCall) -> None:
+        """Block a call until the earlier timers have had their chance to cancel it."""
         await self._resumed(self._block(call, CallStage.ENDED))
 
     async def wait_for_turn(self, call: JournaledCall) -> None:
+        """Block a call until its outcome is the next one for the function (rule 1)."""
         if self._replay.has_branches:
             await self._runtime.shield_repeatable(self._block(call, CallStage.ENDED).wait)
             self._attempt.check()
 
     async def wait_for_restart(self) -> None:
+        """Block `run.restart` until no step is running, or their grace period has ended."""
         if self._restart is None:
             self._restart = self._runtime.new_event()
         self._grace_ends_at = self._runtime.now() + GRACE_S
@@ -207,6 +217,7 @@ class TaskScheduler(Scheduler):
             await self._sleep_until(cancel_at)
 
     async def _make_decisions(self) -> None:
+        """Let the tasks react, poll the cluster when due, and apply the rules, until the end."""
         while True:
             while self._rounds_due:
                 self._rounds_due -= 1

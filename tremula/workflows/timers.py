@@ -8,6 +8,9 @@ For example, a run that waits inside `asyncio.timeout(3600)` gets the journal en
 that duration. An entry's *position* is its place in the order of outcomes. A *tick* is a timer that
 fires with no call of the run since the previous one; their limit keeps a polling loop from filling
 the journal.
+
+The scheduler calls `add` for each timer that the function sets, and `record_pending` before it
+suspends the run. In a replay, it calls `first_due` and `fire`.
 """
 
 from __future__ import annotations
@@ -110,6 +113,7 @@ class Timers:
         return any(each.due_at < due_at for each in self._unrecorded())
 
     def fire(self, due: DueTimer) -> None:
+        """Fire a recorded timer now, and note that the function has received this outcome."""
         self._journal.receive(due.entry.name)
         self._unmatched.discard(due.entry.name)
         self._count_tick()
@@ -184,6 +188,7 @@ class Timers:
         return self._journal.entries.get(self._names.get(timer, ""))
 
     def _due(self) -> list[DueTimer]:
+        """Return the pending timers whose entries say that their time has passed."""
         due = []
         for timer in self._runtime.pending_timers():
             entry = self._entry_of(timer)

@@ -81,7 +81,7 @@ class Resumable(Protocol):
         """Wait for the next link."""
 
     def take_end(self, error: list[Any] | None) -> None:
-        """See `Sink`."""
+        """End the subscription, with an error in its wire form or None."""
 
     def client_closed(self) -> None:
         """Handle that there will be no further link."""
@@ -294,6 +294,7 @@ class Dispatcher:
         self._repeat(maybe_sent, "another call was interrupted")
 
     def _repeat(self, calls: list[ClientCall], reason: str) -> None:
+        """Requeue the calls that may have been sent, or fail those that are unsafe to repeat."""
         again = [call for call in calls if call.kind is not OTHER]
         for call in again:
             call.attempts += 1
@@ -305,7 +306,7 @@ class Dispatcher:
                 self._finish(call, ConnectionLost(reason))
 
     def fallback_at(self, number: int) -> float:
-        """See `Connector.fallback_at`. A new call may make it earlier."""
+        """Return when to dial the nth further endpoint. A new call may make that earlier."""
         return self.connector.fallback_at(number, self._next_deadline)
 
     def end_attempt(self, problem: object) -> float:

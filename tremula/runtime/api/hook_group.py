@@ -1,4 +1,10 @@
-"""`HookGroup`: several functions as one handler."""
+"""`HookGroup`: several functions as one handler.
+
+`@group.hook(pattern)` adds a function to the group, and leaves a `Mark` (the decorator's arguments)
+on it, as `@hook` does. The code that loads a module finds the group through such a mark. It then
+uses the functions below to register one handler with all the patterns, and to list the function for
+each pattern.
+"""
 
 import inspect
 import sys
@@ -79,7 +85,11 @@ def group_of(marked: object) -> HookGroup | None:
 
 
 def functions_of(group: HookGroup) -> list[GroupFunction]:
-    """Return a group's functions. As with `@hook`, they include the decorators above ours."""
+    """Return a group's functions, one for each pattern.
+
+    If another decorator has wrapped a function after ours, the module's variable has that wrapper,
+    which is returned in its place.
+    """
     found = []
     for mark, function in group._added:
         outer: Any = group._namespace.get(function_name(function))

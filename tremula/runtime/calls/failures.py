@@ -1,4 +1,10 @@
-"""Convert the exception of a hook or a job to an outcome."""
+"""Convert the exception of a hook or a job to an outcome.
+
+An outcome says how an attempt has ended. `failure_of` builds a `Failed` with the text to store, and
+with what the exception asks for: `GiveUp` and `Veto` prevent retries, while `Retry` and `TryAgain`
+may set the delay. `NotRun` means that the function has returned its work, such as a generator,
+instead of doing it.
+"""
 
 import sys
 from collections.abc import Callable

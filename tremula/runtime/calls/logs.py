@@ -1,4 +1,10 @@
-"""Keep the `logging` records of a hook or a job with its attempt, and mark them as its own."""
+"""Keep the `logging` records of a hook or a job with its attempt, and mark them as its own.
+
+An attempt is one call of the function, and sets `CURRENT` to its context. `capture_logging` wraps
+`Logger.callHandlers` for the whole process. During an attempt, the wrapper adds the job's id or the
+hook's name to each record. It also passes the text to `context.job.report`, which adds it to the
+attempt's own log.
+"""
 
 from __future__ import annotations
 

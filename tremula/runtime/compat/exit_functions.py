@@ -68,6 +68,7 @@ class _Removals:
         sys.addaudithook(self._audit)
 
     def _remove(self, remover: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        """Stand in for `os.remove` and the like: remove a path, or note that this was skipped."""
         remove = partial(remover, path, *args, **kwargs)
         caller = sys._getframe(1)
         # `rmtree` removes each file in turn. Only its folder is checked.
@@ -78,6 +79,7 @@ class _Removals:
             remove()
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        """Abort a remover that is itself an exit function, and note the paths that are opened."""
         if event in _REMOVALS:
             caller = sys._getframe(2 if event == "shutil.rmtree" else 1)
             is_direct = caller.f_code is call_exit_functions.__code__
@@ -92,6 +94,7 @@ class _Removals:
                     remove()
 
     def _must_skip(self, path: str, caller: FrameType) -> bool:
+        """Return whether a removal must not happen, because other processes share the path."""
         if threading.current_thread() is not threading.main_thread():
             return False
         if path in self._own or not self._is_shared(os.path.basename(path), caller):

@@ -68,6 +68,7 @@ class SharedFiles:
         for real_id in {*map(file_id, plain + compressed)} - self._stand_ins.keys():
             self.descriptors.pop(real_id, None)  # it was opened anew, as by Django's settings
         flush(plain)
+        # A stand-in with a compressed stream stays in use, and is appended when it is closed.
         spooled = set(map(file_id, compressed))
         for file, real_id in self._opened:
             if file_id(file) in spooled:

@@ -1,4 +1,10 @@
-"""Run the `@on_startup` and `@on_shutdown` callbacks of a process."""
+"""Run the `@on_startup` and `@on_shutdown` callbacks of a process.
+
+The decorators append ("startup" or "shutdown", function) to the global list `CALLBACKS`. If a
+start-up callback fails, its error is kept, and the caller may call `start_up` again later. Until
+the callback succeeds, `error_for` returns that error for each hook, job or later callback that
+depends on it.
+"""
 
 from collections.abc import Callable
 

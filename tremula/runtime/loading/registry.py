@@ -1,4 +1,13 @@
-"""Collect the functions that `@hook` has marked."""
+"""Collect the functions that `@hook` has marked.
+
+A process that imports a node's user code adds each marked function to a `Registry`. The registry
+validates the function, and keeps it by its handler id, which is the hook's name. The node itself
+(the supervisor) imports no user code, and gets only a `RegisteredFunction` with the decorator's
+arguments.
+
+A `HookGroup` is one handler with several functions. Each of those also gets an id of its own, and
+so does a hook's `on_reset` function.
+"""
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

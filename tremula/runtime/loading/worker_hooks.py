@@ -1,8 +1,13 @@
 """Find the hooks that a worker offers to the cluster.
 
-Each `Handler` carries its hook's declaration: the options of the decorator, as a dictionary. For a
-hook that cannot run, the declaration is instead a string with the reason. A hook has several
-handlers if it is a `HookGroup` or has an `on_reset` function.
+A worker calls `find_hooks` after it has imported the user's modules. That collects the functions on
+which `@hook` has left its arguments (a `Mark`). `select_hooks` then applies the flag `--hook`.
+
+A *hook* is what the cluster knows under one name, and a `Handler` describes one of its functions.
+Most hooks have one function. A `HookGroup` has one for each pattern, and `on_reset` adds another.
+
+Each `Handler` carries its hook's *declaration*: the dictionary of options to send to the cluster.
+If the hook is invalid, that field has a string with the reason instead, for the worker to report.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -33,10 +38,12 @@ def find_hooks(sources: Iterable[Any]) -> dict[str, list[Handler]]:
     declared: dict[str, object] = {}
     for source in sources:
         if isinstance(source, ModuleType):
+            # These hooks cannot run, because no variable of the module has their function.
             lost = unreachable(source)
             functions = [function for _, function in marked(source)]
         else:
             lost = {}
+            # Each decorator on the function is a separate hook.
             functions = list(unstacked(source))
         for problem in lost.values():
             log.error("%s: %s", source.__name__, problem)
@@ -58,7 +65,11 @@ def find_hooks(sources: Iterable[Any]) -> dict[str, list[Handler]]:
 def select_hooks(
     hooks: Mapping[str, list[Handler]], patterns: Collection[str], *, selects_jobs: bool
 ) -> list[Handler]:
-    """Apply `--hook`. Without it, a worker for selected jobs runs none. Raises WorkerError."""
+    """Return the handlers of the hooks that match the `--hook` patterns. Raises WorkerError.
+
+    Without patterns, all hooks are selected, unless the command line has limited the worker to
+    certain jobs (`selects_jobs`). Then no hook is.
+    """
     if not (patterns or selects_jobs):
         return [each for hook in hooks.values() for each in hook]
     if hooks and not patterns:
@@ -99,6 +110,7 @@ def _problem_of(function: Function, batch_max: object) -> str | None:
 
 
 def _declare(name: str, module: str, options: Mapping[str, object]) -> dict[str, object] | str:
+    """Return a hook's declaration, or an error text if msgpack cannot encode an option."""
     declaration = {**options, "name": name, "defined_in": module}
     for option, value in declaration.items():
         try:

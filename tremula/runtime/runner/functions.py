@@ -98,6 +98,7 @@ class Functions:
                 import_module(self.loop_of((queue, name)))
 
     def report_ready(self) -> None:
+        """Send READY to the supervisor, and schedule a retry of any failed callbacks."""
         errors = {
             f"{getattr(callback, '__module__', '')}:{name_of(callback)}": str(error)
             for callback, error in self._callbacks.errors.items()
@@ -114,7 +115,11 @@ class Functions:
             self._log("shut-down failed", error)
 
     def _hold(self, reason: CallbackFailed) -> Failed | Postponed:
-        """In a declared project all functions wait, so they must not use up their attempts."""
+        """Return the outcome for a function whose start-up callback has failed.
+
+        With `runtime = "declared"`, every function depends on every callback. They are then
+        postponed, so that they do not all use up their attempts.
+        """
         hold_ms = round(self._site.callback_retry_s * 1000)
         if project.is_declared():
             return Postponed(hold_ms)
@@ -126,6 +131,7 @@ class Functions:
         self.report_ready()
 
     def _call_back(self, function: Callback) -> None:
+        """Run one callback. With a time limit it runs in a thread, which can be left behind."""
         seconds = self._site.callback_s_max
         if seconds is None:
             _run_to_end(function, inf)
@@ -159,6 +165,7 @@ def _check_django_connections() -> None:
 
 
 def _run_to_end(function: Callback, timeout_s: float) -> bool:
+    """Call a callback, and await its result. Return False if the awaiting has timed out."""
     returned = function()
     if isinstance(returned, Future):
         returned = returned.result()

@@ -125,6 +125,7 @@ class _Runner:
         self._threads.release_main()
 
     def _receive(self) -> None:
+        """Wait for messages and handle them. A closed socket counts as EXIT."""
         messages = self._channel.receive() or [(protocol.EXIT, 0, False)]
         for message in messages:
             if message[0] == protocol.EXIT:
@@ -151,6 +152,7 @@ class _Runner:
             running.stop(is_overdue)
 
     def _accept(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
+        """Handle RUN. `is_alone` says that no other attempt runs in this process meanwhile."""
         if is_alone and self._threads.is_used:
             self._threads.submit_to_main(partial(self._begin, call_id, fields, is_alone, start_by))
         else:
@@ -179,6 +181,7 @@ class _Runner:
             self._dispatch(running, function, is_alone=is_alone)
 
     def _add(self, call_id: int, request: AttemptRequest, series: SeriesQueue | None) -> Running:
+        """Create and register the `Running` of an attempt. For a group, choose its function."""
         running = Running(call_id, request, self._site, self._channel, self._board, series)
         dispatch = self._functions.dispatch
         if dispatch.groups:
@@ -358,6 +361,7 @@ def run_attempts(
 
 
 def _exit_after(run: Callable[[], None]) -> NoReturn:
+    """Call `run`, and end the process with a status that says whether it has raised."""
     status = 1
     try:
         run()

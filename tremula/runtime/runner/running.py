@@ -45,7 +45,10 @@ from tremula.values.traceparent import normalized
 
 
 class Running:
-    """Implements `WorkerChannel`, `SupervisedChannel`, and a `Log` for the supervisor's log."""
+    """The state of one attempt. Its context also uses it to report progress and log lines.
+
+    It implements `WorkerChannel`, `SupervisedChannel` and `Log`.
+    """
 
     is_on_loop = False
     was_interrupted = False  # its sync function, or one of its sync steps
@@ -136,6 +139,7 @@ class Running:
                 step, value = steps.throw, error
 
     def _cancellable(self, loop: Loop, attempt: Awaitable[Outcome]) -> Awaitable[Outcome]:
+        """Put the attempt under its timeout, and store how another thread can cancel it."""
         self._note_begin()
         self.is_on_loop = True
         if loop == "trio":
@@ -179,12 +183,12 @@ class Running:
         self.obey_signal()
 
     def obey_signal(self, *, is_certain: bool = False) -> None:
-        """Interrupt the function if it must stop."""
+        """Interrupt a sync function if it was stopped, or if the signal `is_certain` to mean it."""
         if self._interruption is not None and (self.was_stopped or is_certain):
             self._interruption.request(self.note_interruption)
 
     def note_interruption(self) -> None:
-        """A signal handler may call this, so it takes no lock."""
+        """Mark the process as tainted. A signal handler may call this, so it takes no lock."""
         self.was_interrupted = True
         self._board.is_tainted = True
 
@@ -194,7 +198,7 @@ class Running:
 
     @property
     def was_stopped(self) -> bool:
-        """True before any signal or termination can end one of the function's calls early."""
+        """Whether the supervisor has stopped it. This is true before the stop's signal arrives."""
         return self._was_stopped or self._board.stopped == self.id
 
     def is_overdue(self) -> bool:
@@ -217,9 +221,11 @@ class Running:
         self._channel.send(protocol.SET_POLICY, self.id, policy)
 
     def report_once(self) -> None:
+        """Tell the supervisor that a job or a step with only one attempt begins."""
         self._send(protocol.ONCE)
 
     def report_stuck(self, is_running: Callable[[], bool]) -> None:
+        """Tell the supervisor that only a thread which cannot be stopped is left of the attempt."""
         self._send(protocol.STUCK)
 
     def _send(self, kind: int, *fields: object) -> None:

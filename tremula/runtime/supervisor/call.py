@@ -23,7 +23,7 @@ CLEANUP_S: Final = 0.5
 
 
 class SupervisedCall:
-    """A source of attempts overrides the methods that concern it."""
+    """One attempt for a pool to run. Its creator overrides the callbacks that it needs."""
 
     job_id: int | None = None
     cancel_signal: CancelSignal | None = None  # of its job
@@ -67,10 +67,10 @@ class SupervisedCall:
         return inf
 
     def on_begin(self) -> None:
-        """It is sent to a process that is ready."""
+        """Note that the call is being sent to a process that is ready."""
 
     def advance(self, successes: Sequence[Any]) -> None:
-        """Attempts of its series have succeeded. It now stands for the one after them."""
+        """Make the next event of the series the current one, after these have succeeded."""
         following, count = self.request.following, len(successes)
         delivery, token, _, follows = following[count - 1]
         self.request = self.request._replace(
@@ -94,10 +94,10 @@ class SupervisedCall:
         raise NotImplementedError("a source of series must pass these on")
 
     def on_cut(self) -> None:
-        """The events that followed will not start."""
+        """Note that the remaining events of the series will not start."""
 
     def report(self, text: str, percent: int | None) -> None:
         self.output = (self.output + text)[-self.output_max :]
 
     def set_policy(self, policy: Policy) -> None:
-        """See `WorkerChannel`."""
+        """Take the time limit and the retries that the function has set while it runs."""

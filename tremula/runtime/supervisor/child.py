@@ -94,7 +94,7 @@ class Observer:
         )
 
     def on_death(self, child: Child) -> None:
-        """It has died, or was killed for an attempt."""
+        """Report a process that has died, or was killed because of an attempt."""
         if child.is_ready and (child.is_shared or not child.calls):  # or its attempt says so
             status = process_tree.describe_status(child.keeper.status)
             log.warning("a process with %d attempts has ended: %s", len(child.calls), status)
@@ -104,7 +104,7 @@ class Observer:
         log.warning("process %s is replaced, because %s", child.keeper.pid, TAINTED)
 
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
-        """See `Site.log`."""
+        """Take a line of `context.log` that a runner has left to its supervisor to write."""
 
 
 class Child:
@@ -155,7 +155,7 @@ class Child:
 
     @property
     def is_tainted(self) -> bool:
-        """See `TaintedProcesses`."""
+        """Whether the runner must begin no more calls, usually after interrupted sync code."""
         return bool(self._board.is_tainted)
 
     @property
@@ -249,7 +249,10 @@ class Child:
             self.keeper.stop()
 
     def check(self, now: float) -> None:
-        """Pass on leases, and enforce the limits. Call this often."""
+        """Renew the keeper's lease, stop overdue calls, and kill the runner if that is due.
+
+        The pool calls this at short intervals.
+        """
         if self._board.on_loop not in self._stopping or not self.is_doomed:
             self._loop_free_at = now
         is_spared = any(self._is_awaited(each, now) for each in self.calls.values())
@@ -273,7 +276,7 @@ class Child:
             self.kill(f"killed by SIGKILL above --kill-memory {format_size(limit)}")
 
     def _is_awaited(self, call: SupervisedCall, now: float) -> bool:
-        """Return whether a kill must wait for a call."""
+        """Return whether a kill must wait for this call, which has only one attempt."""
         if not call.must_finish or call.is_cancelled or self._is_starved(call, now):
             return False
         has_ended = call.id in self._held or call.id in self._stuck
@@ -304,7 +307,7 @@ class Child:
         self.started.set()
 
     def end_calls(self) -> None:
-        """Fail a call only if it is certainly at fault."""
+        """Report the fate of each call after the process has ended. Only certain culprits fail."""
         self.ended.set()
         culprits = {each.id for each in self.calls.values() if self._is_at_fault(each)}
         for call in list(self.calls.values()):
@@ -376,6 +379,11 @@ class Child:
         has_shutdown: bool,
         plans: Sequence[object],
     ) -> None:
+        """Handle READY, and send the waiting calls.
+
+        A process that starts beside its predecessor is killed instead if it has found other
+        functions, or has new start-up errors.
+        """
         self.has_shutdown = has_shutdown
         self.startup_errors = errors
         if self.is_ready or self.was_killed:

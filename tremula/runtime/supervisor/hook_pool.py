@@ -29,7 +29,7 @@ CALLS_WAIT_S: Final = 0.1  # for the calls of a tainted process, before its succ
 
 
 class HookPool(Pool):
-    """Runs an interrupted attempt again, unknown to the hook service."""
+    """The hooks' process. It repeats the attempts that a crash has hit through no known fault."""
 
     isolated_max = 1
     _has_had_process = False
@@ -39,6 +39,7 @@ class HookPool(Pool):
 
     @property
     def main(self) -> Child | None:
+        """The newest process for ordinary calls."""
         return self._general[-1] if self._general else None
 
     @property
@@ -81,6 +82,7 @@ class HookPool(Pool):
             self._blocker = child.predecessor
 
     def _choose(self, call: SupervisedCall) -> Child | None:
+        """Return the hooks' process, after starting it if needed, or None if the call must wait."""
         if self.main is None:
             self.start_process()
         child = self.main
@@ -106,6 +108,7 @@ class HookPool(Pool):
     def _on_end(
         self, child: Child, call: SupervisedCall, outcome: Outcome | None, fate: Fate
     ) -> None:
+        """Decide who is to blame for a call's end, before the pool reports or repeats the call."""
         if fate is Fate.RETURNED and child.is_tainted and _is_victim(child, call, outcome):
             call.was_excused |= outcome is not None
             call.cut()
@@ -118,13 +121,18 @@ class HookPool(Pool):
         super()._on_end(child, call, outcome, fate)
 
     def _repeat(self, call: SupervisedCall, fate: Fate) -> None:
+        """Run a call again, unless its lease has ended, it was withdrawn, or the pool closes."""
         if fate is Fate.EXPIRED or (call.is_stopped and not call.is_overdue) or self._is_closing:
             return call.on_end(None)
         call.is_stopped = call.is_overdue = False
         self.start(call)
 
     def _tend(self) -> bool:
-        """Restart without waiting for an event: the code may have tasks of its own."""
+        """Do the periodic checks, and return whether more are needed.
+
+        A missing process is restarted without waiting for an event, because the user's code may
+        have background tasks.
+        """
         main = self.main
         self._has_had_process |= main is not None or self.restarts > 0
         is_usable = main is not None and not main.is_tainted
@@ -136,7 +144,10 @@ class HookPool(Pool):
         return super()._tend() or is_missing
 
     def _evict_obstacle(self) -> None:
-        """A job in the hooks' process could otherwise hold them up for hours."""
+        """Have the obstacle killed once hooks have waited too long.
+
+        A job there could take hours.
+        """
         child = self._obstacle()
         if child is None or child.was_dismissed or not self._waiting:
             return

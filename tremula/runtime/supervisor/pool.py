@@ -211,6 +211,7 @@ class Pool(ABC):
         return child
 
     async def _serve(self, child: Child, template: Template) -> None:
+        """Follow a process from its start to its end, and then settle the calls that it had."""
         allowed_s = template.start_s_max
         async with trio.open_nursery() as nursery:
             nursery.start_soon(child.run)

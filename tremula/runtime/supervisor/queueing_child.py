@@ -39,7 +39,10 @@ class QueueingChild(Child):
         return is_same and is_moving and bool(self._board.was_quick)
 
     def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
-        """A stop ends the process, so it waits until no other job can begin there."""
+        """Stop a call, but not before the queued jobs have begun or were taken back.
+
+        A stop ends the process, so no other job may be about to begin there.
+        """
         if self._queued:
             self._deferred_stops.setdefault(call, trio.current_time() + kill_after_s)
         else:
@@ -88,5 +91,6 @@ class QueueingChild(Child):
                 self._return(self.calls[call_id])
 
     def _return(self, call: SupervisedCall) -> None:
+        """Give a call that has not begun back to the pool, or end it if it was stopped."""
         is_stopped = self._deferred_stops.pop(call, None) is not None
         self._end(call, None, Fate.RETURNED if is_stopped else Fate.TAKEN_BACK)

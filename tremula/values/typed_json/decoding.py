@@ -1,4 +1,9 @@
-"""Construct a value from JSON data and an annotation."""
+"""Construct a value from JSON data and an annotation.
+
+`decode` descends through the data and the annotation together. It tries the members of a union in
+the order of their likely fit. For a class, `_decode_class` chooses by its kind: a parser for times
+and other scalars, pydantic for a model, and recursion for a dataclass or a container.
+"""
 
 import base64
 import dataclasses
@@ -119,7 +124,10 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
 
 
 def _distance(data: Any, hint: Any) -> int:
-    """Rank the members of a union: the exact type, then records by how their fields differ."""
+    """Estimate how badly data fits a member of a union. The lowest is tried first.
+
+    The exact type has 0, and a dataclass or a model has the number of missing or extra fields.
+    """
     if type(data) is hint:
         return 0
     if isinstance(data, dict) and dataclasses.is_dataclass(hint):

@@ -1,4 +1,11 @@
-"""Run a sync workflow in a thread. Its coroutines never yield, so they need no event loop."""
+"""Run a sync workflow in a thread. Its coroutines never yield, so they need no event loop.
+
+The workflow engine is written as coroutines against `Runtime`. `BlockingRuntime` implements each of
+its methods by blocking, so `finish` can run the engine to its end like a plain function.
+
+`take_turns` is for simulated nodes, where requests work only on the node's trio loop. The workflow
+then gets a thread, which hands each request and sleep to that loop.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +36,7 @@ CALL_IN_LOOP: ContextVar[Callable[[Callable[[], Awaitable[Any]]], Any]] = Contex
 
 
 class BlockingRuntime(Runtime):
-    """See `Runtime`."""
+    """The clock, requests and steps of one attempt of a sync workflow."""
 
     def now(self) -> float:
         return time.monotonic()
@@ -58,6 +65,7 @@ class BlockingRuntime(Runtime):
             raise
 
     async def run_step(self, step: RunningStep) -> Any:
+        """Call a step's function: in this thread, or in another one if it has a timeout."""
         function = step.function
         if step.timeout_s is not None:
             step.thread = StepThread(function)

@@ -41,7 +41,7 @@ _FUNCTION_OF: Final[ContextVar[AsyncioRuntime | None]] = ContextVar("function_of
 
 
 class AsyncioRuntime(LoopRuntime):
-    """See `LoopRuntime`."""
+    """The clock, tasks and timers of one attempt of a workflow, on the running loop."""
 
     cancelled_errors = (asyncio.CancelledError,)
 
@@ -81,6 +81,8 @@ class AsyncioRuntime(LoopRuntime):
     async def supervise(
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
     ) -> None:
+        """Run `main` as the root task until `supervisor` ends, and then cancel what is left."""
+
         async def run_root() -> None:
             self.root = self.current_task()
             asyncio_timers.OBSERVER.set(self.add_timer)
@@ -97,6 +99,7 @@ class AsyncioRuntime(LoopRuntime):
                 await asyncio.wait([root])
 
     def start_helper(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start background work, which is cancelled when the supervisor ends."""
         task = self._loop.create_task(work())
         self._shielded[task] = None
         task.add_done_callback(self._shielded.pop)
@@ -106,11 +109,16 @@ class AsyncioRuntime(LoopRuntime):
         return self._supervisor.cancelling() > 0
 
     async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        """Finish `work` even if the function cancels this task, whose next await is cancelled."""
         if _FUNCTION_OF.get() is not self:
             return await work
         return await self._run_shielded(work, cancellations=0)
 
     async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Like `shield`, for work that is safe to repeat. It needs no task unless it is cancelled.
+
+        The work first runs unshielded. After a cancellation it starts again, shielded.
+        """
         if _FUNCTION_OF.get() is not self:
             return await work()
         token = _FUNCTION_OF.set(None)
@@ -147,9 +155,11 @@ class AsyncioRuntime(LoopRuntime):
             task.cancel()
 
     def is_cancel_pending(self) -> bool:
+        """Return whether `shield` has held back a cancellation of the current task."""
         return self.current_task() in self._deferred
 
     async def run_step(self, step: RunningStep) -> Any:
+        """Call a step's function under its timeout, a sync one in a thread. Return its result."""
         task = self.current_task()
         cancellations = task.cancelling()
         token = _FUNCTION_OF.set(None)
@@ -182,6 +192,7 @@ class AsyncioRuntime(LoopRuntime):
         return self.next_timer() is not None
 
     def set_in_call(self, task: Any, is_in_call: bool) -> None:
+        """Ignore the timers that a task sets while it is inside a step, a wait or another call."""
         if _FUNCTION_OF.get() is self:  # the garbage collector closes calls in any context
             asyncio_timers.OBSERVER.set(None if is_in_call else self.add_timer)
 
@@ -190,6 +201,7 @@ class AsyncioRuntime(LoopRuntime):
             super().add_timer(timer)
 
     def is_cleanup_task(self, task: Any) -> bool:
+        """Return whether another task waits for this one inside `except` or `finally`."""
         if task not in self._is_cleanup:  # as of its first call
             ancestors = self.ancestors(task)
             self._is_cleanup[task] = any(map(introspection.is_handling_exception, ancestors))
@@ -199,7 +211,7 @@ class AsyncioRuntime(LoopRuntime):
         return asyncio.all_tasks()
 
     def ancestors(self, task: Any) -> Iterator[Any]:
-        """Futures between the tasks are included."""
+        """Yield the tasks and futures that wait for a task, directly or through others."""
         pending = [task]
         seen = {task}
         while pending:
@@ -210,6 +222,7 @@ class AsyncioRuntime(LoopRuntime):
                     yield waiter
 
     def role_of(self, task: Any) -> TaskRole:
+        """Return whether the root awaits a task, a failed `gather` has left it, or neither."""
         ancestors = [task, *self.ancestors(task)]
         if self.root in ancestors:
             return TaskRole.AWAITED
@@ -218,6 +231,7 @@ class AsyncioRuntime(LoopRuntime):
         return TaskRole.BACKGROUND
 
     def branch_of(self, orphan: Any) -> Branch:
+        """Return the child of a failed `gather` that waits for an orphan, and the error."""
         outermost = orphan
         for waiter in self.ancestors(orphan):
             if introspection.is_failed_gather(waiter):
@@ -232,11 +246,13 @@ class AsyncioRuntime(LoopRuntime):
                 each.cancel()
 
     def raise_in_root(self, error: BaseException) -> None:
+        """Raise an error in the function, by failing the future on which it is blocked."""
         blocker = introspection.blocker_of(self.root)
         if blocker is not None and not introspection.is_handling_exception(self.root):
             blocker.set_exception(error)
 
     def discard_result(self, task: Any) -> None:
+        """Keep asyncio from logging that the task's exception was never retrieved."""
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 

@@ -56,7 +56,7 @@ class _Deadline(LoopTimer):
 
 
 class TrioRuntime(LoopRuntime):
-    """See `LoopRuntime`."""
+    """The clock, tasks and timers of one attempt of a workflow, under trio."""
 
     cancelled_errors = (trio.Cancelled,)
 
@@ -84,6 +84,7 @@ class TrioRuntime(LoopRuntime):
         await trio.sleep(seconds)
 
     async def next_round(self) -> None:
+        """Let the function's ready tasks run, for a limited number of rounds."""
         await trio.lowlevel.checkpoint()
         for _ in range(_ROUNDS_MAX):
             if self._order.round_ended is None:
@@ -101,6 +102,8 @@ class TrioRuntime(LoopRuntime):
     async def supervise(
         self, main: Callable[[], Coroutine[Any, Any, None]], supervisor: Awaitable[None]
     ) -> None:
+        """Run `main` as the root task until `supervisor` ends, and then cancel what is left."""
+
         async def run_root() -> None:
             self.root = self.current_task()
             with self._scope:
@@ -132,6 +135,7 @@ class TrioRuntime(LoopRuntime):
         return self._is_stopping
 
     async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+        """Finish `work` even if the function cancels this task."""
         if self._is_stopping or self.current_task() is self._supervisor:
             return await work
         with trio.CancelScope(shield=True) as scope:
@@ -143,6 +147,7 @@ class TrioRuntime(LoopRuntime):
         raise AssertionError("nothing cancels the scope")
 
     async def shield_repeatable(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run work that is safe to repeat, and only after a cancellation again with a shield."""
         try:
             return await work()
         except trio.Cancelled:
@@ -172,6 +177,7 @@ class TrioRuntime(LoopRuntime):
         return len(self._order.tasks) == 1
 
     def set_in_call(self, task: Any, is_in_call: bool) -> None:
+        """Note that a task enters or leaves a step, a wait or another call of the run."""
         state = self._order.tasks.get(task)
         if state is not None:
             state.is_in_call = is_in_call
@@ -179,6 +185,7 @@ class TrioRuntime(LoopRuntime):
                 self._find_scopes(task)
 
     def _find_scopes(self, task: Task) -> None:
+        """Note the deadlines of the cancel scopes that the function has put around a task."""
         for scope in of_trio.scopes_around(task, within=self._scope):
             self._note_deadline(scope)
 
@@ -197,6 +204,7 @@ class TrioRuntime(LoopRuntime):
         return super().pending_timers()
 
     def is_cleanup_task(self, task: Any) -> bool:
+        """Return whether a task was started while an exception was being handled."""
         return task in self._order.tasks and self._order.tasks[task].is_cleanup
 
     def all_tasks(self) -> Iterable[Task]:

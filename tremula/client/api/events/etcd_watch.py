@@ -71,16 +71,17 @@ class Watch:
     request_id: int = 0
 
     def take_bookmark(self, revision: int) -> None:
+        """Handle the node's confirmation of this watch."""
         self.stream.accepted(self, revision)
 
     def take_end(self, error: list[Any] | None) -> None:
         self.stream.ended(self, error)
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`; changes arrive on the stream."""
+        """Do nothing: changes arrive on the stream."""
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """See `Sink`; a watch has no partitions."""
+        """Do nothing: only consumer groups have partitions."""
 
 
 class WatchStream:
@@ -145,7 +146,7 @@ class WatchStream:
         self.link_lost()
 
     def link_up(self, link: Link) -> None:
-        """See `Resumable`."""
+        """Open the stream and all of its watches on a new connection."""
         self._link = link
         self._credits = max(0, self._window - self._unreleased)
         self._id = link.open_sink(self, [self._credits], "etcd.watches")
@@ -154,14 +155,14 @@ class WatchStream:
         self._ask_progress()
 
     def link_lost(self) -> None:
-        """See `Resumable`."""
+        """Forget what belongs to the lost connection. The watches keep their positions."""
         self._link = None
         self._accepted.clear()
         self._partial, self._partial_size = [], 0
         self._is_progress_requested = False
 
     def client_closed(self) -> None:
-        """See `Resumable`."""
+        """End the stream, because no further connection will come."""
         self.link_lost()
         self._listener.on_end(None, Closed())
 
@@ -173,7 +174,10 @@ class WatchStream:
         self._ask_progress()
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`. The number is the request id of a watch, or 0 for progress. Hot path."""
+        """Pass changes or a response to `request_progress` to the listener. Hot path.
+
+        On this stream, `first_number` is the request id of a watch, or 0 for progress.
+        """
         size, revision, changes = events
         if not first_number:
             self._advance(revision)
@@ -199,15 +203,15 @@ class WatchStream:
             self.close()
 
     def take_bookmark(self, revision: int) -> None:
-        """See `Sink`."""
+        """Advance the watches to a revision up to which the node has sent all changes."""
         self._advance(revision)
         self._listener.on_bookmark(revision)
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """See `Sink`; a watch has no partitions."""
+        """Do nothing: only consumer groups have partitions."""
 
     def take_end(self, error: list[Any] | None) -> None:
-        """See `Sink`."""
+        """Handle that the node has ended the whole stream."""
         self.ended(None, error)
 
     def ended(self, watch: Watch | None, error: list[Any] | None) -> None:

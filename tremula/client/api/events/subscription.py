@@ -133,7 +133,7 @@ class Subscription:
         self._end(Closed())
 
     def link_up(self, link: Link) -> None:
-        """See `Resumable`."""
+        """Subscribe on a new connection, after the last event that was received."""
         if error := self._history_change(link.cluster_id):
             self._dispatcher.unsubscribe(self)
             self._end(error)
@@ -152,16 +152,16 @@ class Subscription:
         self._id = link.open_sink(self, args)
 
     def link_lost(self) -> None:
-        """See `Resumable`."""
+        """Keep the buffered events, and wait for the next connection."""
         self._link = None
 
     def client_closed(self) -> None:
-        """See `Resumable`."""
+        """End the subscription, because no further connection will come."""
         self._link = None
         self._end(Closed())
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`. A gap in the numbers means a lost event, so the link is closed."""
+        """Buffer events. A gap in their numbers means a lost event, so the link is closed."""
         if first_number != self._next_number and self._link is not None:
             self._link.session.close(f"event {self._next_number} of a subscription is missing")
             return
@@ -172,7 +172,7 @@ class Subscription:
         self._changed.set()
 
     def take_bookmark(self, revision: int) -> None:
-        """See `Sink`."""
+        """Note a bookmark. It becomes the `position` once the events before it were returned."""
         if self._start == "latest":
             self._changed.set()
         self._resume_at(revision + 1)
@@ -184,10 +184,10 @@ class Subscription:
             self.position = revision
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """See `Sink`; a subscription has no partitions."""
+        """Do nothing: only consumer groups have partitions."""
 
     def take_end(self, error: list[Any] | None) -> None:
-        """See `Sink`."""
+        """Handle the end of the stream: try another node, or keep the error for the reader."""
         problem = Closed() if error is None else from_wire(error)
         link, self._link = self._link, None
         if isinstance(problem, (Stopping, NoLeader, NotLeader, Overloaded)):

@@ -20,6 +20,9 @@ Each item of a fetch's result has one of these forms:
     [attempt, event, original event, redrives]     a replay or a redrive
     [attempt, bytes, ordinals, first revision...]  several events, as `PackedEvents`
     [attempt, revision]                            an event that retention has removed
+
+`Consumer` owns this *intake*, and is its `host`. It takes deliveries with `next_nowait`, while
+`run` keeps three loops going: `_run_fetches`, `_run_settles` and `_extend_leases`.
 """
 
 from __future__ import annotations
@@ -112,44 +115,44 @@ class CompetingIntake:
     # --- Intake ---
 
     def start_fetching(self) -> None:
-        """See `Intake`."""
+        """Start to fetch, after the member has joined."""
         self._fetching = True
         self._has_capacity.set()
 
     def stop_fetching(self) -> None:
-        """See `Intake`."""
+        """Fetch no more, and send each further settlement without delay."""
         self._fetching = False
         self._draining = True
         self._work.set()
 
     def invalidate(self) -> None:
-        """See `Intake`. The cluster decides whether earlier settlements are still valid."""
+        """Drop all deliveries, because the session is lost. Queued settlements are still sent."""
         self._fetching = False
         self._session_losses += 1
         self._ready.clear()
         self._leased.drop_all()
 
     def next_nowait(self) -> Delivery | None:
-        """See `Intake`. Hot path."""
+        """Return the next fetched delivery, or None. Hot path."""
         return self._ready.popleft() if self._ready else None
 
     @property
     def is_full(self) -> bool:
-        """See `Intake`."""
+        """Whether no further event can be delivered until some are settled."""
         return not self._ready and not self._leased.should_fetch
 
     @property
     def is_flushed(self) -> bool:
-        """See `Intake`."""
+        """Whether no settlement is queued or in flight."""
         return not self._leased.has_unsent and not self._settling
 
     def expedite(self) -> None:
-        """See `Intake`."""
+        """Send the queued settlements without waiting for more."""
         self._leased.expedite()
         self._work.set()
 
     def abandon(self) -> None:
-        """See `Intake`."""
+        """Fail the callers that wait for a settlement, because the consumer has ended."""
         self.invalidate()
         if self._client_id:  # Close without waiting; otherwise the session expires.
             closing = [self._client_id]
@@ -161,7 +164,7 @@ class CompetingIntake:
         unsent.clear()
 
     async def run(self) -> None:
-        """See `Intake`."""
+        """Fetch, settle and extend leases until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_fetches)
             nursery.start_soon(self._run_settles)
@@ -170,12 +173,12 @@ class CompetingIntake:
     # --- DeliveryOwner ---
 
     def is_valid(self, delivery: Delivery) -> bool:
-        """See `DeliveryOwner`."""
+        """Return whether both the delivery's lease and the member's session still last."""
         now = self._host.now()
         return self._leased.holds(delivery.token, delivery.origin, now) and self._host.is_alive
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
-        """See `DeliveryOwner`. Hot path."""
+        """Queue an ack, or a dead letter if the verdict has an error. Raises Fenced. Hot path."""
         if verdict is None and waiter is None:
             leased = self._leased
             try:
@@ -193,12 +196,12 @@ class CompetingIntake:
     def redeliver(
         self, delivery: Delivery, delay_ms: int | None, error: str | None, waiter: Waiter
     ) -> None:
-        """See `DeliveryOwner`."""
+        """Queue a nack. Raises Fenced."""
         argument = None if delay_ms is None and error is None else [delay_ms, error]
         self.settle_as(delivery, "nack", argument, None, waiter)
 
     async def extend(self, delivery: Delivery, lease_ms: int | None) -> None:
-        """See `DeliveryOwner`."""
+        """Extend the lease of a delivery, and wait for the commit. Raises Fenced."""
         if not self.is_valid(delivery) or delivery.is_settled:
             raise Fenced(self._host.group, delivery.revision)
         waiter = Waiter()

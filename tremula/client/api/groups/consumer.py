@@ -194,11 +194,11 @@ class Consumer:
         """
         return 0 if self._warnings is None else self._warnings.lost_events
 
-    # --- Host ---
+    # --- IntakeOwner: what the intake calls ---
 
     @property
     def is_alive(self) -> bool:
-        """See `IntakeOwner`."""
+        """Whether the member's session is certainly still valid."""
         return self.now() < self._lease.until
 
     @property
@@ -207,26 +207,29 @@ class Consumer:
         return self._lease.until
 
     def now(self) -> float:
-        """See `IntakeOwner`. Thread-safe."""
+        """Return the time on the client's clock. Thread-safe."""
         return self._now()
 
     def tell_news(self) -> None:
-        """See `IntakeOwner`."""
+        """Wake the tasks that wait for a delivery or for `flush`."""
         self._changed.set()
 
     def lose_session(self, error: TremulaError) -> None:
-        """See `IntakeOwner`."""
+        """End the session after a refusal. The error decides whether to join again."""
         self._loss_error = error
         self._session_lost.set()
 
     def fenced(self, revision: int, is_certain: bool) -> TremulaError:
-        """See `IntakeOwner`."""
+        """Return the error for a refused ack. Unless `is_certain`, it may have applied before."""
         if is_certain:
             return Fenced(self.group, revision)
         return RetryRefused("fenced", f"event {revision}")
 
     async def submit(self, name: str, arguments: list[Any]) -> tuple[Any, bool]:
-        """See `IntakeOwner`."""
+        """Repeat a request until it has a result or a permanent error.
+
+        Return that, and whether it is certain that no earlier attempt was applied.
+        """
         is_certain = True
         while True:
             try:
@@ -260,6 +263,7 @@ class Consumer:
                 self._requesting.consumers.pop(self, None)
 
     async def _run_sessions(self) -> None:
+        """Start the intake, and then join and send keepalives, again after each lost session."""
         settings = await self._describe()
         intake = self._intake = self._make_intake(settings)
         async with trio.open_nursery() as nursery:

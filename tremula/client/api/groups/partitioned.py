@@ -11,6 +11,10 @@ here, so one consumer never yields an event twice.
 
 A partition that must move to another member yields no more events. The checkpoint that settles its
 last delivery releases it.
+
+`Consumer` owns this *intake*, and is its `host`. The link passes events to `take_events`, the
+program gets them from `next_nowait` and acks them through `settle`, and `run` sends the
+checkpoints.
 """
 
 from __future__ import annotations
@@ -112,13 +116,13 @@ class PartitionedIntake:
     # --- Intake ---
 
     def start_fetching(self) -> None:
-        """See `Intake`."""
+        """Open the stream of events, after the member has joined."""
         if not self._is_subscribed:
             self._is_subscribed = True
             self._dispatcher.subscribe(self)
 
     def stop_fetching(self) -> None:
-        """See `Intake`."""
+        """Close the stream, and commit the remaining progress without delay."""
         if self._is_subscribed:
             self._is_subscribed = False
             self._dispatcher.unsubscribe(self)
@@ -130,14 +134,14 @@ class PartitionedIntake:
         self._work.set()
 
     def invalidate(self) -> None:
-        """See `Intake`."""
+        """Give up all partitions, because the member's session is lost."""
         self.stop_fetching()
         self._draining = False
         for number in list(self.cursors):
             self._lose_partition(number)
 
     def next_nowait(self) -> Delivery | None:
-        """See `Intake`. Hot path."""
+        """Return the next delivery that does not wait behind a nacked event, or None. Hot path."""
         while self.ready and self._settled < self._settled_max:
             delivery = self.ready.popleft()
             if self._redeliveries.keys and self._redeliveries.hold_if_blocked(delivery):
@@ -148,22 +152,22 @@ class PartitionedIntake:
 
     @property
     def is_full(self) -> bool:
-        """See `Intake`."""
+        """Whether no further event can be delivered until some are settled."""
         held = sum(len(cursor.open) for cursor in self.cursors.values())
         return not self.ready and held + self._credits_used >= self._prefetch
 
     @property
     def is_flushed(self) -> bool:
-        """See `Intake`; at the end this includes the floors."""
+        """Whether all settlements are committed, and after `stop_fetching` the floors too."""
         return not (self._settled or self._settling or (self._draining and self._floors_due()))
 
     def expedite(self) -> None:
-        """See `Intake`."""
+        """Send the pending settlements without waiting for more."""
         self._settled_at = -inf
         self._work.set()
 
     def abandon(self) -> None:
-        """See `Intake`."""
+        """Fail the callers that wait for a checkpoint, because the consumer has ended."""
         self.stop_fetching()
         for waiter in self._waiters.values():
             waiter.resolve(ConnectionLost(CLOSED) if self._settling else Closed())
@@ -188,11 +192,11 @@ class PartitionedIntake:
     # --- DeliveryOwner ---
 
     def is_valid(self, delivery: Delivery) -> bool:
-        """See `DeliveryOwner`."""
+        """Return whether this member still owns the delivery's partition."""
         return self.cursors.get(delivery.partition) is delivery.origin and self._host.is_alive
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
-        """See `DeliveryOwner`. Hot path."""
+        """Record an ack or a dead letter for the next checkpoint. Raises Fenced. Hot path."""
         cursor = self.cursors.get(delivery.partition)
         if cursor is not delivery.origin or delivery.is_settled or cursor is None:
             raise Fenced(self._host.group, delivery.revision)
@@ -223,7 +227,7 @@ class PartitionedIntake:
     def redeliver(
         self, delivery: Delivery, delay_ms: int | None, error: str | None, waiter: Waiter
     ) -> None:
-        """See `DeliveryOwner`. This member owns the partition, so it redelivers the event itself.
+        """Handle a nack. This member owns the partition, so it redelivers the event itself.
 
         Later events with the same key wait for that.
         """
@@ -252,7 +256,7 @@ class PartitionedIntake:
         )
 
     async def extend(self, delivery: Delivery, lease_ms: int | None) -> None:
-        """See `DeliveryOwner`."""
+        """Raise Fenced if the delivery is lost. A partitioned group has no leases to extend."""
         if not self.is_valid(delivery):
             raise Fenced(self._host.group, delivery.revision)
         await trio.lowlevel.checkpoint()
@@ -260,7 +264,7 @@ class PartitionedIntake:
     # --- Resumable ---
 
     def link_up(self, link: Link) -> None:
-        """See `Resumable`."""
+        """Open the stream on a new connection, with credits for the unused prefetch."""
         held = sum(len(cursor.open) for cursor in self.cursors.values())
         self._link = link
         self._next_number = 1
@@ -276,17 +280,17 @@ class PartitionedIntake:
         self._id = link.open_sink(self, arguments, "group.consume")
 
     def link_lost(self) -> None:
-        """See `Resumable`."""
+        """Keep the cursors, and wait for the next connection."""
         self._link = None
 
     def client_closed(self) -> None:
-        """See `Resumable`."""
+        """Forget the connection. No other will follow."""
         self._link = None
 
     # --- Sink ---
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`; an event is `[partition, token, event]`, unless they are packed. Hot path."""
+        """Queue the new events, each `[partition, token, event]` unless packed. Hot path."""
         if first_number != self._next_number and self._link is not None:
             self._link.session.close(f"event {self._next_number} of a group is missing")
             return
@@ -319,7 +323,11 @@ class PartitionedIntake:
         self._host.tell_news()
 
     def take_bookmark(self, revision: int) -> None:
-        """See `Sink`. The first bookmark of a link follows the assignment of all its partitions."""
+        """Note that the node has sent all events up to a revision.
+
+        A link first announces all of the member's partitions. So at its first bookmark, any other
+        partition is lost.
+        """
         if self._announced is not None:
             announced, self._announced = self._announced, None
             for number in list(self.cursors):
@@ -329,7 +337,7 @@ class PartitionedIntake:
             self._position = revision
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """See `Sink`."""
+        """Handle that a partition was assigned, must be released, or was lost."""
         self._advance_cursors()
         self._position = 0
         cursor = self.cursors.get(partition)
@@ -350,7 +358,7 @@ class PartitionedIntake:
         self._work.set()
 
     def take_end(self, error: list[Any] | None) -> None:
-        """See `Sink`."""
+        """Handle the end of the stream: try another node, or report that the session is lost."""
         link, self._link = self._link, None
         problem = Stopping() if error is None else from_wire(error)
         if isinstance(problem, (Stopping, NoLeader, NotLeader, Overloaded)):
@@ -437,6 +445,7 @@ class PartitionedIntake:
         )
 
     async def _checkpoint(self, now: float) -> None:
+        """Send a checkpoint for the partitions that have progress, and handle its result."""
         self._advance_cursors()
         floors_due = now >= self._floors_at or self._draining
         if floors_due:

@@ -3,7 +3,7 @@
     job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
     result = await job.wait(timeout="1h")
 
-docs/reference/job-options.md lists the options. consumer.py iterates over jobs, and worker.py
+docs/reference/job-options.md lists the options. consumer.py iterates over jobs, and work/worker.py
 runs functions for them.
 """
 

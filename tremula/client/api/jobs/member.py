@@ -74,7 +74,7 @@ class _JobIntake(CompetingIntake):
         self.reruns = Reruns()
 
     def next_nowait(self) -> Delivery | None:
-        """See `Intake`."""
+        """Return the next prefetched job that its function's concurrency allows, or None."""
         now = self._last_activity_at = trio.current_time()
         if self._jobs.is_idle:
             self._jobs.is_idle = False
@@ -88,16 +88,16 @@ class _JobIntake(CompetingIntake):
 
     @property
     def is_flushed(self) -> bool:
-        """See `Intake`."""
+        """Whether no outcome is queued or in flight, including those of reruns."""
         return super().is_flushed and not self.reruns.outcomes
 
     def abandon(self) -> None:
-        """See `Intake`."""
+        """Fail the callers that wait for an outcome's commit, because the worker has ended."""
         super().abandon()
         self.reruns.abandon()
 
     async def run(self) -> None:
-        """See `Intake`."""
+        """Run the background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
             nursery.start_soon(self._adapt_prefetch)
@@ -110,19 +110,22 @@ class _JobIntake(CompetingIntake):
 
     @property
     def lease_s(self) -> float:
-        """See `Leaseholder`."""
+        """The duration of a job's lease."""
         return self._jobs.lease_s
 
     def now(self) -> float:
-        """See `Leaseholder`."""
+        """Return the time on the client's clock, in any thread."""
         return self._worker.now()
 
     def was_busy(self, since: float) -> bool:
-        """See `Leaseholder`."""
+        """Return whether the worker has held a job at any time since then."""
         return self._jobs.in_flight > 0 or self._last_settled_at >= since
 
     async def renew_through(self, client: Requesting, blocked_s: float) -> None:
-        """See `Leaseholder`."""
+        """Renew the session and the leases from another thread, while the event loop is blocked.
+
+        A job whose timeout is shorter than the block is left to expire.
+        """
         worker, sent_at = self._worker, self.now()
         # The fencing token of each job by its id, also of those whose outcome is being sent.
         tokens = {item[0]: item[1] for item, _, _ in (*self._in_flight, *self.reruns.outcomes)}
@@ -180,16 +183,16 @@ class _JobIntake(CompetingIntake):
         self.reruns.add(self._jobs.take_newest())
 
     def on_conflicts(self, revisions: list[int]) -> None:
-        """See `CompetingIntake`."""
+        """Note the jobs whose transactions have conflicted, and which therefore run again."""
         self.reruns.record_conflicts(revisions)
 
     def on_extension_refused(self, revision: int, code: str) -> None:
-        """See `CompetingIntake`."""
+        """Stop a job whose lease was not extended because the job is cancelled."""
         if code == CANCELLED:
             self._cancel(revision)
 
     def on_outcome_refused(self, revision: int, code: str, detail: str) -> None:
-        """See `CompetingIntake`."""
+        """Log a refused outcome for which no caller waits."""
         queue = self._worker.queue
         if code in RETRIED:
             log.info("job %d of queue %s runs again: %s", revision, queue, detail)
@@ -240,7 +243,7 @@ class _JobIntake(CompetingIntake):
         super()._on_settled(delivery, is_due)
 
     def invalidate(self) -> None:
-        """See `Intake`."""
+        """Drop all leased jobs, because the session is lost."""
         self._jobs.suspect = None
         self._recall_waiting()
         super().invalidate()
@@ -328,7 +331,7 @@ class QueueMember(Consumer):
         verdict: Verdict | None,
         waiter: Waiter | None,
     ) -> None:
-        """See `JobHolder`. Hot path."""
+        """Free a job's slot, and queue its outcome. Raises Fenced. Hot path."""
         job.report_nowait(job.output.take_all())
         if job.delivery in self.in_flight:
             del self.in_flight[job.delivery]
@@ -353,11 +356,11 @@ class QueueMember(Consumer):
             self.large_results.unchecked[job.id, job.delivery.token] = job
 
     async def check_result(self, result: str | bytes, verdict: Verdict) -> None:
-        """See `JobHolder`."""
+        """Raise LimitExceeded unless the cluster takes this large result and its effects."""
         await self.large_results.check(result, verdict)
 
     def lease_deadline(self, job: Job) -> float:
-        """See `JobHolder`."""
+        """Return the time until which this worker certainly holds the job."""
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
         if not job.delivery.is_valid:
@@ -365,12 +368,12 @@ class QueueMember(Consumer):
         return min(lease.until, self.alive_until, self._cut_short.get(job.delivery, inf))
 
     def expedite(self) -> None:
-        """See `JobHolder`."""
+        """Send the queued outcomes without waiting for more."""
         if self._intake is not None:
             self._intake.expedite()
 
     def report_nowait(self, job: Job, progress: int | None, text: str) -> None:
-        """See `JobHolder`."""
+        """Send a job's progress and log text. A refusal is only logged."""
         args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
 
         def check(response: object) -> None:
@@ -380,7 +383,7 @@ class QueueMember(Consumer):
         self._requesting.request_nowait("job.note", args, check)
 
     async def report_progress(self, job: Job, progress: int | None, text: str) -> bool:
-        """See `JobHolder`."""
+        """Send a job's progress and log text. Return False if the job was cancelled."""
         args = [self.queue, self.member, job.id, job.delivery.token, progress, text]
         try:
             return bool(await self._requesting.request("job.note", args))
@@ -393,7 +396,7 @@ class QueueMember(Consumer):
             return not job.cancelling.is_set()
 
     async def request(self, name: str, args: list[Any]) -> Any:
-        """See `JobHolder`."""
+        """Send a request through the worker's client."""
         return await self._requesting.request(name, args)
 
     # --- other methods ---
@@ -452,12 +455,12 @@ class QueueMember(Consumer):
             self._intake.release()
 
     async def aclose(self) -> None:
-        """See `Consumer`. Jobs in flight fail, unless the worker itself was stopped."""
+        """Leave the group. Jobs in flight fail, unless the worker itself was stopped."""
         self.settle_all(self.ended_by, is_done=False)
         await super().aclose()
 
     async def _describe(self) -> dict[str, Any]:
-        """See `Consumer`. The first worker creates the queue."""
+        """Return the settings of the queue's group. The first worker creates the queue."""
         try:
             return await super()._describe()
         except Rejected as error:
@@ -483,7 +486,7 @@ class QueueMember(Consumer):
         self._lease.renew(sent_at)
 
     async def _join(self) -> TremulaError | None:
-        """See `Consumer`. A function may block the whole process for as long as the lease."""
+        """Join with a session as long as the lease, for which a function may block the process."""
         if self._requesting.open_another is not None and isinstance(self._intake, _JobIntake):
             lease_ms = round(self._intake.lease_s * 1000)
             self._set_ttl(min(max(lease_ms, MEMBER_TTL_MS), SESSION_TTL_MS_MAX))

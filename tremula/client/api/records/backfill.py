@@ -92,6 +92,10 @@ class Backfill:
         return after, violations, more
 
     async def _prepare_page(self, txn: Transaction) -> tuple[str, list[Violation], bool]:
+        """Add the missing entries of the next page of records to the transaction.
+
+        Return the last record's key, the violations of a unique index, and whether records remain.
+        """
         layout, after = self._layout, self._after
         for cursor in (await read_keys(txn.client, [self._cursor_key])).values():
             after = max(after, layout.record_key(cursor))

@@ -42,17 +42,17 @@ class AsyncioDriver:
 
     @staticmethod
     def is_usable() -> bool:
-        """See `CallerDriver`. The default loop of Windows cannot watch sockets."""
+        """Return whether the running loop can watch sockets. The default one of Windows cannot."""
         if sys.platform == "win32":
             return not isinstance(get_running_loop(), asyncio.ProactorEventLoop)
         return True
 
     async def request(self, request: Request) -> Any:
-        """See `Driver`."""
+        """Send a request, and return its result or its error."""
         return (await self.request_all((request,)))[0]
 
     async def request_all(self, requests: Sequence[Request]) -> list[Any]:
-        """See `Driver`. Hot path."""
+        """Send requests on this loop's connection. Return their results or errors. Hot path."""
         if forks.depth() != self._depth:
             raise Closed(forks.FORKED)
         loop = get_running_loop()
@@ -82,16 +82,16 @@ class AsyncioDriver:
             await asyncio.sleep(TIMER_RESOLUTION_S)
 
     async def sleep(self, seconds: float) -> None:
-        """See `Driver`."""
+        """Wait on the caller's loop, as for a backoff."""
         await asyncio.sleep(seconds)
 
     def send_oneway(self, name: str, args: list[Any]) -> None:
-        """See `Driver`."""
+        """Send a request if this loop is connected, and ignore the response."""
         if connection := self._connections.get(get_running_loop()):
             connection.run(connection.engine.dispatcher.send_oneway, name, args)
 
     def close(self) -> None:
-        """See `CallerDriver`."""
+        """Close all connections from any thread, each on its own loop if that is running."""
         with self._lock:
             self._is_closed = True
             connections, self._connections = self._connections, {}
@@ -183,6 +183,7 @@ class _Connection:
             raise
 
     def _watch(self) -> None:
+        """Register the sockets and the time that the engine now waits for with the loop."""
         wait = self.engine.wait()
         if wait is self._watched and wait.until >= self._timer_at:
             return

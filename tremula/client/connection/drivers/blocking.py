@@ -93,15 +93,15 @@ class BlockingDriver:
 
     @staticmethod
     def is_usable() -> bool:
-        """See `CallerDriver`."""
+        """Return True: any thread can block."""
         return True
 
     async def request(self, request: Request) -> Any:
-        """See `Driver`."""
+        """Send a request, and return its result or its error."""
         return (await self.request_all((request,)))[0]
 
     async def request_all(self, requests: Sequence[Request]) -> list[Any]:
-        """See `Driver`. Hot path."""
+        """Send requests, and block until each has a result or an error. Hot path."""
         if forks.depth() != self._depth:
             raise Closed(forks.FORKED)
         if self._is_closing:
@@ -130,16 +130,16 @@ class BlockingDriver:
         return exchange.results
 
     async def sleep(self, seconds: float) -> None:
-        """See `Driver`."""
+        """Block this thread, as for a backoff."""
         time.sleep(seconds)  # noqa: ASYNC251 - see `complete`
 
     def send_oneway(self, name: str, args: list[Any]) -> None:
-        """See `Driver`."""
+        """Send a request if there is a connection, and ignore the response."""
         if threading.get_ident() not in self._threads:
             self._run(self.dispatcher.send_oneway, name, args)
 
     def close(self) -> None:
-        """See `CallerDriver`."""
+        """Close the connection and fail the unfinished calls, from any thread."""
         self._is_closing = True
         if threading.get_ident() in self._threads:
             self._poller.interrupt()  # the call that a signal handler has interrupted does the rest
@@ -197,6 +197,7 @@ class BlockingDriver:
         self._take_role(exchange)
 
     def _resume(self, exchange: _Exchange) -> None:
+        """Continue after a wait. The reader steps the engine, as does a thread that timed out."""
         if self._reader is exchange:
             self._reader = None
             self._engine.step()
@@ -207,6 +208,7 @@ class BlockingDriver:
         self._take_role(exchange)
 
     def _take_role(self, exchange: _Exchange) -> None:
+        """Let a thread leave if it has all results, or else become the reader, or else sleep."""
         self._runnable.discard(exchange)
         if not exchange.missing:
             del self._exchanges[exchange]

@@ -53,7 +53,7 @@ class TrioDriver:
         )
 
     async def request(self, request: Request) -> Any:
-        """See `Driver`. Hot path."""
+        """Send a request, and return its result or its error. Hot path."""
         caller = trio.lowlevel.current_task()  # outside trio, this raises before anything is sent
         is_waiting = False
         results: list[Any] = []
@@ -82,7 +82,7 @@ class TrioDriver:
         return await trio.lowlevel.wait_task_rescheduled(abandon)
 
     async def request_all(self, requests: Sequence[Request]) -> list[Any]:
-        """See `Driver`."""
+        """Send requests concurrently, and return their results or errors in order."""
         if self._connector.redirection is not None:
             self.dispatcher.follow_redirection()
         results: list[CallbackResult[object]] = []
@@ -100,11 +100,11 @@ class TrioDriver:
             raise
 
     async def sleep(self, seconds: float) -> None:
-        """See `Driver`."""
+        """Wait on trio's clock, as for a backoff."""
         await trio.sleep(seconds)
 
     def send_oneway(self, name: str, args: list[Any]) -> None:
-        """See `Driver`."""
+        """Send a request if there is a connection, and ignore the response."""
         self.dispatcher.send_oneway(name, args)
 
     async def run(self) -> None:

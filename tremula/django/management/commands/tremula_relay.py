@@ -1,4 +1,8 @@
-"""`manage.py tremula_relay`."""
+"""`manage.py tremula_relay`: send the rows of the outbox table to the cluster.
+
+The outbox holds the writes that the application has committed with its own transactions. The relay
+opens its own connection, so this command converts Django's database settings to a URL.
+"""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,10 @@
-"""`manage.py tremula_worker`."""
+"""`manage.py tremula_worker`: run the project's tasks and hooks.
+
+`serve` builds a `Worker` for each selected backend and queue. Normally this process then becomes
+their supervisor. It starts child processes with the same command line, in which `take_role` never
+returns. With `--threads`, under `call_command` or without `fork`, the tasks run in threads of this
+process instead, and hooks do not run.
+"""
 
 import logging
 import os
@@ -121,6 +127,7 @@ class Command(ServiceCommand):
         _work_in_threads(workers, options)
 
     def _begin(self, workers: list[Worker], options: dict[str, Any]) -> None:
+        """Print the queues, and start to move the tasks that are stored under their other names."""
         names = ", ".join(worker.job_queue for worker in workers)
         self.stdout.write(f"Worker {workers[0].id} runs the tasks of: {names}")
         for alias in sorted(tremula_backends().keys() - _as_set(options["backend"] or "default")):
@@ -131,6 +138,7 @@ class Command(ServiceCommand):
 
 
 def _seems_to_need_threads() -> bool:
+    """Return whether the project's import has opened a port, which no child can open too."""
     if not project.guesses_preloading():
         return False
     from tremula.runtime.compat.import_state import has_listener
@@ -139,6 +147,7 @@ def _seems_to_need_threads() -> bool:
 
 
 def _needing_processes(options: dict[str, Any]) -> list[str]:
+    """Return the given options that have no meaning with threads."""
     return [*process_options(options), *(["hook"] if options["hook"] else [])]
 
 

@@ -1,4 +1,12 @@
-"""Run the start-up and shut-down callbacks around `client.work`."""
+"""Run the start-up and shut-down callbacks around `client.work`.
+
+These are the functions with `@on_startup` and `@on_shutdown`. A program may run several workers, so
+`_Workers` counts them. Callbacks may block, and are therefore called in a thread.
+
+An async callback is awaited on the loop that the jobs use, so that they can share its connections.
+`access` is None for a trio client. Otherwise `access.loop` is the program's asyncio loop, or None
+in a blocking program.
+"""
 
 import inspect
 import threading

@@ -52,6 +52,8 @@ class CallExecutor(Protocol):
 
 
 class _HookCall(SupervisedCall):
+    """One RUN, as the executor gets it. It reports the progress of a series to the node."""
+
     def __init__(self, session: HookSession, attempt_id: int, request: AttemptRequest) -> None:
         super().__init__(request, partial(session.end_attempt, attempt_id))
         self._session = session
@@ -148,6 +150,7 @@ class HookSession:
     # --- Resumable and Sink ---
 
     def link_up(self, link: Link) -> None:
+        """Send `hooks.attach` with the hooks' declarations, once there is a connection."""
         if not (self.is_over or link.session.closed):
             self.link = link
             self._opened_at = trio.current_time()
@@ -206,10 +209,10 @@ class HookSession:
         )
 
     def take_bookmark(self, revision: int) -> None:
-        """See `Sink`; the node keeps the positions."""
+        """Do nothing: the node keeps the hooks' positions in the log."""
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """See `Sink`; the node keeps the partitions."""
+        """Do nothing: the node keeps the hooks' partitions."""
 
     # --- attempts ---
 

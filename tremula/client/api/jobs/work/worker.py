@@ -92,7 +92,7 @@ class Work:
         return self._jobs.is_connected and self._stopped_at == inf
 
     def define(self, policies: Mapping[str | None, Policy], deployment: Deployment | None) -> None:
-        """See `Jobs`."""
+        """Register the options of the worker's functions with the cluster, by job name."""
         self._jobs.define(policies, deployment)
 
     async def run(
@@ -287,7 +287,7 @@ async def work(
     how: Working,
     asyncio_access: AsyncioAccess | None = None,
 ) -> None:
-    """See `tremula.client.Client.work`."""
+    """Implement `client.work`: run a queue's jobs in this process until `stop` is set."""
     policies = None
     if isinstance(functions, JobDispatcher):
         policies = functions.policies
