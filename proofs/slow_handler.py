@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import trio
 
 from tests.harness.cleanup import scratch_folder
+from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
@@ -80,7 +81,7 @@ async def prove(folder: Path, seconds: float) -> Measurements:
         during_s = trio.current_time() - began
         (folder / "hurry").touch()
         await _until_lag(client, 0)
-    lines = (line.split() for line in (folder / "runs").read_text().splitlines())
+    lines = (line.split() for line in complete_lines(folder / "runs"))
     return Measurements(
         len(before) / before_s,
         len(during) / during_s,

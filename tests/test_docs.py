@@ -22,6 +22,7 @@ from cluster import __version__
 from cluster.gateway.pages.manual import render
 from docs.tools import generate, python_reference
 from tests.harness.cli_node import run
+from tests.harness.growing_files import complete_lines
 from tests.harness.paths import ROOT
 from tests.harness.waiting import TIMEOUT_S
 from tests.runbooks.runbook import parse_steps
@@ -230,7 +231,7 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     output = _dev(tmp_path, commands[restart:], "--hooks", "hooks.toml")
     assert "42" in output.splitlines()
     assert "receipts/savings" in output
-    mirrored = (tmp_path / "totals.jsonl").read_text().splitlines()
+    mirrored = complete_lines(tmp_path / "totals.jsonl")
     keys = {json.loads(line)["subject"] for line in mirrored}
     assert "totals/bob" in keys
     assert "greeting" not in keys

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from proofs.real_data.packages import History, digest
 from proofs.reporting.outcome import Check
+from tests.harness.growing_files import complete_lines
 from tremula.events.event import Event
 
 WRITE: Final = "hooks.kv.write_committed"
@@ -63,7 +64,7 @@ def read_runs(folder: Path, handler: str) -> list[Run]:
     """Return the runs recorded by all processes of a handler, oldest first."""
     runs: list[Run] = []
     for file in sorted(folder.glob(f"{handler}-*.log")):
-        for line in file.read_text().splitlines():
+        for line in complete_lines(file):
             timestamp, revision, key = line.split(" ", 2)
             runs.append(Run(int(timestamp), int(revision), key))
     return sorted(runs)

@@ -26,6 +26,7 @@ from proofs.reporting.bars import Bars
 from proofs.reporting.command import run_proof
 from proofs.reporting.outcome import Check, Outcome
 from tests.harness.environments import Environment
+from tests.harness.growing_files import complete_lines
 from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
@@ -124,7 +125,7 @@ class _Team:
                 self.effects.append(event.content())
 
     def calls(self, *steps: str) -> list[_Call]:
-        rows = map(str.split, (self.folder / "calls").read_text().splitlines())
+        rows = map(str.split, complete_lines(self.folder / "calls"))
         calls = [_Call(int(number), int(version), float(delay)) for number, version, delay in rows]
         return [each for each in calls if self.steps[each.number] in steps]
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.growing_files import complete_lines
 from tests.harness.leaders import status_of
 from tests.harness.paths import ROOT
 from tests.harness.processes import RealCluster
@@ -76,7 +77,7 @@ async def leader_notified(cluster: RealCluster, outputs: dict[str, Path]) -> Non
 
     async def ask() -> list[str]:
         found = [path / "leaders.log" for path in outputs.values()]
-        lines = [line for path in found if path.exists() for line in path.read_text().splitlines()]
+        lines = [line for path in found for line in complete_lines(path)]
         lines = [line for line in lines if re.search(rf'"term": {term}\b', line)]
         return [line for line in lines if f'"new_leader": "{leader}"' in line]
 
@@ -169,9 +170,7 @@ async def everything_audited(client: Client, outputs: dict[str, Path]) -> None:
 
 
 def audited(output: Path) -> list[int]:
-    path = output / "audit.jsonl"
-    whole = path.read_text().rpartition("\n")[0] if path.exists() else ""
-    return [json.loads(line)["revision"] for line in whole.splitlines()]
+    return [json.loads(line)["revision"] for line in complete_lines(output / "audit.jsonl")]
 
 
 async def on_every_node(outputs: dict[str, Path], file: str, text: str, is_present: bool) -> None:

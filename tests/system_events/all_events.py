@@ -21,6 +21,7 @@ import pytest
 import trio
 
 from tests.harness import membership
+from tests.harness.growing_files import complete_lines
 from tests.harness.leaders import make_leader, slow_down_elections
 from tests.harness.processes import NAMES, RealCluster, RealNode
 from tests.harness.waiting import until
@@ -490,7 +491,7 @@ class EventScenario:
     def records(self, handler: str) -> list[Record]:
         """Return a handler's recorded deliveries on all nodes, oldest first."""
         path = self.cluster.folder / "records" / handler
-        lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+        lines = [line.split() for line in complete_lines(path)]
         return [
             Record(int(revision), topic, mark == "1", by) for revision, topic, mark, by in lines
         ]

@@ -13,6 +13,7 @@ import trio
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.tables import keys_of
+from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
@@ -87,7 +88,7 @@ class Application:
 
     def _calls(self) -> dict[str, list[Call]]:
         found: dict[str, list[Call]] = {name: [] for name in self.names}
-        for line in (self.folder / "calls").read_text().split("\n")[:-1]:
+        for line in complete_lines(self.folder / "calls"):
             call = Call(*json.loads(line))
             found[call.change].append(call)
         return found

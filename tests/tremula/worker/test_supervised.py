@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 from tests.harness.cli_node import running_node
+from tests.harness.growing_files import complete_lines
 from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.programs import harmful_jobs
@@ -446,7 +447,7 @@ def test_the_guides_middleware_reports_to_sentry(
     for each in failing:
         fails(each, "Error")
     assert worker.stop() == 0
-    events = [json.loads(line) for line in (tmp_path / "events").read_text().splitlines()]
+    events = [json.loads(line) for line in complete_lines(tmp_path / "events")]
     found = [
         (int(each["tags"]["job.id"]), each["exception"]["values"][-1]["type"]) for each in events
     ]

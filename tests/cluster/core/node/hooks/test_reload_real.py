@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.harness.growing_files import complete_lines
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client import Client
@@ -61,10 +62,7 @@ def write_module(folder: Path, edition: str, takes: float = 0.002) -> None:
 
 def runs(folder: Path) -> list[tuple[int, str]]:
     """Return the revision of each completed event, and the version of the code that handled it."""
-    file = folder / "runs"
-    if not file.exists():
-        return []
-    lines = [line.split() for line in file.read_text().splitlines()]
+    lines = [line.split() for line in complete_lines(folder / "runs")]
     return [(int(revision), edition) for revision, edition in lines]
 
 
