@@ -233,6 +233,37 @@ def test_a_key_waits_for_the_attempt_of_an_earlier_block(
 
 
 @pytest.mark.slow
+def test_a_reset_waits_for_the_attempt_of_an_earlier_block(
+    tmp_path: Any, gate: threading.Event, caplog: Any
+) -> None:
+    """Otherwise that attempt would write to the emptied mirror."""
+    began = threading.Event()
+    steps = []
+
+    def clear(context: HookContext) -> None:
+        steps.append("reset")
+
+    @hook(keys="late/", on_reset=clear)
+    def mirror(context: HookContext, change: Change[int]) -> None:
+        began.set()
+        gate.wait(TIMEOUT_S)
+        steps.append("write")
+
+    with running_node(tmp_path, SHORT_LEASE) as address, open_client(address) as client:
+        client.put("late/a", 1)
+        with client.hook_worker(mirror, grace="1ms"):
+            assert began.wait(TIMEOUT_S)
+        steps.clear()
+        client.hooks.resync("mirror")
+        with client.hook_worker(mirror):
+            until_sync(lambda: steps or "waits for an earlier attempt" in caplog.text)
+            assert not steps
+            gate.set()
+            until_sync(lambda: steps.count("write") >= 2)
+    assert steps[:2] == ["write", "reset"]
+
+
+@pytest.mark.slow
 def test_closing_the_client_ends_the_worker(tmp_path: Any, gate: threading.Event) -> None:
     """It does not wait for a function beyond the grace period."""
     began = threading.Event()

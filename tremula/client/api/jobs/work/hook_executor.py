@@ -62,6 +62,7 @@ class _Attempt:
         assert request.timeout_ms is not None, "every hook has one"
         self.call = call
         self.timeout_ms = request.timeout_ms
+        self.queued = trio.CancelScope()  # around the wait for abandoned attempts
         self.stopping = trio.CancelScope()  # around the wait for an async function
         self.ended = running_future()  # its code no longer runs
         self.code: Future[Any] | None = None  # the end of its latest call in a thread or a task
@@ -100,6 +101,11 @@ class _Attempt:
 
     def report(self, text: str, percent: int | None) -> None:
         self.call.report(keep_tail(text, self.call.output_max), percent)
+
+    def overlaps(self, other: _Attempt) -> bool:
+        """Return whether both work on the same key. `on_reset`, whose key is None, works on all."""
+        has_reset = None in self.keys or None in other.keys
+        return self.hook == other.hook and (has_reset or bool(self.keys & other.keys))
 
     def abandon(self) -> None:
         """Hold its keys in this process until its code has ended."""
@@ -145,6 +151,7 @@ class HookExecutor:
     def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
         """Cancel an async function. Nothing can be killed here."""
         call.is_stopped = True
+        self._unreported[call].queued.cancel()
         self._unreported[call].stopping.cancel()
         self._nursery.start_soon(self._abandon_after_lease, self._unreported[call])
 
@@ -167,8 +174,8 @@ class HookExecutor:
 
     async def _run(self, attempt: _Attempt) -> None:
         call = attempt.call
-        for earlier in _abandoned.copy():
-            if earlier.hook == attempt.hook and earlier.keys & attempt.keys:
+        with attempt.queued:
+            for earlier in filter(attempt.overlaps, _abandoned.copy()):
                 log.warning("%s waits for an earlier attempt that still runs", attempt)
                 await await_future(earlier.ended)
         outcome = None
