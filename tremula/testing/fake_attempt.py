@@ -86,7 +86,9 @@ class FakeAttempt(ABC, Generic[R]):
             return Failed("cancelled by its own cancel scope")
         token = ON_ASYNCIO.set(True)
         try:
-            return await _in_own_task(rest)
+            if self._context.delivery.is_call:
+                return await _in_own_task(rest)
+            return await rest  # in the test's task, which may own a database session
         finally:
             ON_ASYNCIO.reset(token)
 

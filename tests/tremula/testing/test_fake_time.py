@@ -199,8 +199,24 @@ def test_a_hook_runs_while_any_worker_has_it(fake_cluster: FakeCluster) -> None:
     assert client.call("answer") == "test"
 
 
-def test_a_hook_that_cancels_its_task_only_fails(fake_cluster: FakeCluster) -> None:
-    """Neither a call nor an async test is cancelled with it."""
+def test_a_hook_runs_in_the_task_of_an_async_test(fake_cluster: FakeCluster) -> None:
+    """Tests rely on that to share a database session that is scoped to the task."""
+    tasks = []
+
+    @hook("t")
+    async def record(context: HookContext) -> None:
+        tasks.append(asyncio.current_task())
+
+    async def run() -> None:
+        await fake_cluster.run_hooks_async(record)
+        assert tasks == [asyncio.current_task()]
+
+    fake_cluster.client.publish("t", "")
+    asyncio.run(run())
+
+
+def test_a_called_hook_that_cancels_its_task_only_fails(fake_cluster: FakeCluster) -> None:
+    """Its caller is not cancelled with it."""
 
     @hook("t", max_attempts=1)
     async def cancel(context: HookContext) -> None:
@@ -209,9 +225,7 @@ def test_a_hook_that_cancels_its_task_only_fails(fake_cluster: FakeCluster) -> N
         task.cancel()
         await asyncio.sleep(0)
 
-    fake_cluster.client.publish("t", "")
-    (run,) = asyncio.run(fake_cluster.run_hooks_async(cancel, raise_errors=False))
-    assert run.state == "dead"
+    fake_cluster.run_hooks(cancel)
     with pytest.raises(Rejected, match="CancelledError"):
         fake_cluster.client.call(cancel)
 
