@@ -64,7 +64,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--workloads", type=_workloads, metavar="A,B", help="run these together, on whole nodes"
     )
-    parser.add_argument("--nodes", type=int, nargs="+", choices=NODES, help="default: 3 5")
+    parser.add_argument(
+        "--nodes", type=int, nargs="+", choices=NODES, help="default: 3 5, or 3 with --seed"
+    )
     parser.add_argument("--events", type=int, default=EVENTS_SHOWN, help="number of events to show")
     sweep = parser.add_argument_group("many runs")
     sweep.add_argument(
@@ -79,7 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument(
         "--strikes", type=_numbers, metavar="N,N", help="inject only these faults of its schedule"
     )
-    one.add_argument("--html", type=Path, metavar="FILE", help="write an HTML timeline")
+    one.add_argument("--html", type=Path, metavar="FILE", help="only write an HTML timeline")
     one.add_argument(
         "--edn", type=Path, metavar="FILE", help="write the history in Jepsen's format"
     )

@@ -15,8 +15,17 @@ A retry therefore adds no event to the log; only a write does. A write cannot re
 whose retry may be running and may still commit. A row that is resumed or recovered is deleted once
 the group has passed it.
 
-The state machine makes these transitions with `hold`, `offer`, `hold_again` and `recover`. A node
-finds the retries that it should run with `list_offers` and `find_offer`.
+For example, the hook fails at a change from 1 to 2, and `hold` stores the old value 1. After the
+backoff, `offer` lets a node find the retry with `list_offers`. That retry ends with `recover` or
+`hold_again`. If the key is set to 3 while it is held, `key_events.resume` emits one change from 1
+to 3 instead.
+
+A held or offered row has the `resumed_at` NOT_RESUMED. An offered one also has the `due_ms` OFFERED
+and a `priority`. In the other two states, `resumed_at` is the revision from which the key's events
+count again, and a recovered row has no `failures`.
+
+Before entry version 14 (EXACT_SINCE, `feed.is_exact`) there were no offers, and each retry was a
+new event.
 """
 
 from collections.abc import Collection
@@ -78,7 +87,8 @@ def hold_at(apply: Apply, feed: Feed, event: Event, error: str) -> None:
         change = change.without_old()
     is_current = change.is_current(key_feeds.current_revision(apply.connection, key))
     if is_current and change.is_removal and feed.is_exact:
-        # The key may have existed again since, and a mirror that saw that refuses older revisions.
+        # The key may have been created and removed again. A mirror that has seen its newer revision
+        # would refuse a removal with the original one.
         change = change._replace(revision=apply.revision)
     failures = change.failures + 1
     held = HeldKey(

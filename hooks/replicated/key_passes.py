@@ -11,8 +11,14 @@ three steps:
 3. The keys are listed. The hook gets no `old` value from before the start.
 
 Step 1 is called *fencing*. `on_reset` is the hook's function that clears its results. A *held* key
-is one that waits for a retry. When a deploy gives the hook a new consumer group, the feed moves
-from the old groups (the *sources*) to the new one (the *heir*).
+is one that waits for a retry. `restart` only stores the start. The leader's timer then takes the
+steps, and lists the keys in batches, called *rounds* (cluster/features/handlers/key_rounds.py).
+Before entry version 14 (EXACT_SINCE), a pass only listed the keys.
+
+After a deploy, `follow_policy` compares the feed with the hook's new settings. It starts a pass, or
+reports that the results may be wrong until an operator resyncs the hook or dismisses the report. If
+the hook has got a new consumer group, as after a rename, the feed first moves from the old groups
+(the *sources*) to the new one (the *heir*).
 """
 
 from collections.abc import Iterable, Mapping
@@ -138,7 +144,7 @@ def is_restored(connection: apsw.Connection, feed: Feed) -> bool:
 
 
 def migrate(apply: Apply, old_version: int) -> None:
-    """Give the feeds of older entries their details. A pass that is running goes on as it is."""
+    """Fill in the fields that entry version 14 adds to a feed. A running pass goes on as it is."""
     if not old_version < EXACT_SINCE <= apply.version:
         return
     connection = apply.connection
@@ -240,12 +246,12 @@ def _inherit(apply: Apply, group: Group) -> Feed | None:
         for name in heirs_of(connection, source.name):
             heir = load_group(connection, name)
             assert heir is not None, "it was just listed"
-            _pass_feed(apply, feed, heir)
+            _copy_feed_to_heir(apply, feed, heir)
         key_feeds.delete(connection, source.id)
     return key_feeds.find(connection, group.name)
 
 
-def _pass_feed(apply: Apply, feed: Feed, heir: Group) -> None:
+def _copy_feed_to_heir(apply: Apply, feed: Feed, heir: Group) -> None:
     connection = apply.connection
     for table, columns in (
         (

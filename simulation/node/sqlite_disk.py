@@ -180,7 +180,7 @@ class NodeDisk:
 
     def __init__(self, root: str, random: Random, base: str) -> None:
         self.root = root
-        self.full = False  # files cannot grow, without warning, as with a quota
+        self.full = False  # all writes fail without warning, as with a quota
         self.left_bytes = DISK_BYTES  # the free space that the operating system reports
         self.files_max: int | None = None  # the process's limit on open files; reset on restart
         self.sync_fails: SyncFailure = "never"  # unsynced data waits for the next sync

@@ -43,7 +43,7 @@ def _referenced_by(callback: Any) -> list[object]:
 
 
 def is_failed_gather(future: asyncio.Future[Any]) -> bool:
-    """Check whether a waiter is a `gather` that has ended before all of its children."""
+    """Check whether the waiter of an unfinished task is a `gather` that has already ended."""
     return future.done() and hasattr(future, "_children")
 
 

@@ -162,7 +162,7 @@ def _job_function(declared: Definition) -> Any:
         main = partial(run_attempt, definition, _leased_run(definition, context))
         try:
             runtime = BlockingRuntime(_request_of(context))
-        except ClientUnavailable:  # there is one once this handler continues in the node's loop
+        except ClientUnavailable:  # the handler gets a client when it moves to the node's loop
             return take_turns(main, lambda name, args: _request_of(context)(name, args))
         return finish(main(runtime))
 

@@ -88,7 +88,7 @@ class MachinePlugin:
     on_key_detached: tuple[Callable[[ApplyContext, str, int, int, str], None], ...] = ()
     """`(apply, key, lease, size of the old value, reason)`, after the change's event."""
     detach_bytes: tuple[Callable[[Connection, Collection[str] | None], int], ...] = ()
-    """The cost of that hook for these keys, or for all, as an equivalent of replaced bytes."""
+    """Estimates the work of the callback above for these keys (None: all), in replaced bytes."""
 
     # --- operations ---
 

@@ -2,7 +2,7 @@
 
 This is not a general web server: it supports GET and HEAD without a body, and one request per
 connection. The size of a request and the time for the exchange are limited here, and the number of
-connections by the listener (cluster.net). With TLS, probes need no client certificate, because
+connections by the listener (cluster.core.net). With TLS, probes need no client certificate, because
 those of Kubernetes have none. The metrics require one, like the other ports.
 """
 

@@ -97,7 +97,8 @@ def _timeline(run: Row, request: Redacting) -> Row | Forbidden:
     if _may_read_origin(request.connection, request.grants, run["queue"], run["id"]):
         run = {**run, "entries": [_entry(entry, request) for entry in run["entries"]]}
     elif run["state"] == "running" and request.allows([Need("jobs.work", run["queue"])]):
-        # A worker of release 0.4 that has lost a grant since its fetch would replay the blanks.
+        # A worker may have lost a grant since it fetched the run. If it got the journal without its
+        # data, a worker of release 0.4 would take the empty values for the results of its steps.
         return Forbidden("the worker", "to read the event that started this run")
     else:
         run = _without_data(run)

@@ -84,7 +84,7 @@ def store(
 ) -> None:
     """Set a quota without changing how much is used, or remove it with 0.
 
-    Also delete unused quotas: those whose principal has no token and appears in none of `payers`.
+    Setting one also deletes the quotas whose principal has no token and is in none of `payers`.
     These are the `(table, column)` pairs that record in whose name the cluster writes.
     """
     if not quota_bytes:

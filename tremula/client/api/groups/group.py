@@ -159,7 +159,8 @@ class Group:
     ) -> Consumer:
         """Join the group as a consumer.
 
-        `member` names the process; a second one with the same name takes over from the first.
+        `member` names the process. After a restart it takes over from its predecessor, but two
+        running consumers with one name receive the same events.
         `prefetch` limits the unacknowledged events.
         """
         return Consumer(self._requesting, self.name, member, auto_ack=auto_ack, **how)
