@@ -74,8 +74,8 @@ IO_MODULES = {
     "tremula/jobs": "definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
-    "tremula/testing": "fake_attempt fake_cluster fake_driver fake_log fake_server fake_state"
-    " local_cluster node_program redirection worker_main",
+    "tremula/testing": "fake_attempt fake_cluster fake_driver fake_hooks fake_log fake_server"
+    " fake_state local_cluster node_program redirection worker_main",
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",

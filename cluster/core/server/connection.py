@@ -160,6 +160,8 @@ class Connection:
                     break
         return False
 
+    # A request is deferred if a name is unknown here, its permission check needs a current state,
+    # this node is still catching up, or its idempotency key is not new.
     def _start(self, requests: list[Any], now: float) -> list[Any]:
         """Start requests. Return those that have to wait because series used up the capacity."""
         caller, propose = self._caller, self._proposer.propose
@@ -167,8 +169,7 @@ class Connection:
         submit = self._proposer.submit_for(authorizer.admitted)
         is_limited = authorizer.admitted.grants is not None
         is_stopping = self._dispatcher.is_stopping or caller.is_leaving
-        # This meta is logged with each write that has no trace.
-        untraced = authorizer.meta_of(None)
+        untraced = authorizer.meta_of(None)  # logged with each write that has no trace
         is_behind = untraced is None and self._is_behind()
         has_backlog = self._proposer.has_backlog
         timeout_ms: int | None = None
@@ -209,8 +210,6 @@ class Connection:
                 if is_nested or caller.is_older_submitter:
                     self._prepare_arguments(name, args)
                 if (
-                    # Defer if a name is unknown here, the permission check needs a current state,
-                    # this node is still catching up, or the idempotency key is not new.
                     (name in self._resolvers and not self._resolve_name(name, args))
                     or (is_limited and not authorizer.may_start(name, args))
                     or (is_behind and name in _WRITES)

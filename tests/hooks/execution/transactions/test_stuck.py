@@ -120,9 +120,9 @@ def test_a_burst_of_reruns_does_not_overtake_other_keys() -> None:
         await cluster.settle()
         async with cluster.client() as client:
             await client.batch([publish("report", True, key=str(n)) for n in range(12)])
-            began = trio.current_time()
-            await client.call("contended", False, key="other", timeout="1m")
-            assert trio.current_time() - began < 8  # the first runs alone take 4.5 s
+            with trio.move_on_after(8) as wait:  # in virtual time; the first runs alone take 4.5 s
+                await client.call("contended", False, key="other", timeout="1m")
+            assert not wait.cancelled_caught
 
     SimulatedCluster(1).run(scenario, hooks=[contended], nodes=1)
 
