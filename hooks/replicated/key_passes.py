@@ -144,7 +144,7 @@ def is_restored(connection: apsw.Connection, feed: Feed) -> bool:
 
 
 def migrate(apply: Apply, old_version: int) -> None:
-    """Fill in the fields that entry version 14 adds to a feed. A running pass goes on as it is."""
+    """Fill in the fields that entry version 14 adds to a feed. A running pass continues."""
     if not old_version < EXACT_SINCE <= apply.version:
         return
     connection = apply.connection

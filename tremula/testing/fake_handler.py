@@ -275,7 +275,7 @@ class FakeHandler:
                 self._remove(firsts.pop(item.delivery.event.key))
 
     def _fail(self, item: FakeItem, failed: Failed, *, is_in_batch: bool) -> State:
-        """Record a failed attempt, and schedule its retry or give up. Return the item's state."""
+        """Record a failed attempt, and schedule a retry if one is left. Return the item's state."""
         item.is_alone = True
         if failed.never_blocks and self.policy.keys is None:  # its effects were rejected
             return self._give_up(item, failed.error, "dead")

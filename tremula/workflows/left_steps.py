@@ -3,7 +3,7 @@
 Such a step may yet take effect. So its run starts nothing and keeps its lease, until either the
 thread or its process has ended.
 
-A step first gets `GRACE_S` to end by itself. Then `thread.stop` raises an exception in its thread.
+A step first gets `GRACE_S` to finish. Then `thread.stop` raises an exception in its thread.
 If that fails too, because the thread is blocked in a call, the attempt reports that it is stuck. A
 supervised worker then kills the process.
 """

@@ -128,7 +128,7 @@ class HookPool(Pool):
         self.start(call)
 
     def _tend(self) -> bool:
-        """Do the periodic checks, and return whether more are needed.
+        """Run the periodic checks, and return whether more are needed.
 
         A missing process is restarted without waiting for an event, because the user's code may
         have background tasks.

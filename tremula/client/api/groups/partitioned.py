@@ -134,7 +134,7 @@ class PartitionedIntake:
         self._work.set()
 
     def invalidate(self) -> None:
-        """Give up all partitions, because the member's session is lost."""
+        """Release all partitions, because the member's session is lost."""
         self.stop_fetching()
         self._draining = False
         for number in list(self.cursors):
