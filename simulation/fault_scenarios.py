@@ -32,7 +32,7 @@ class Faults(Protocol):
 
 def late_answers(faults: Faults, random: Random, leader: str) -> Script:
     """Delay one follower's acknowledgements over two elections, until the same node leads again
-    (RAFT.md, defect G)."""
+    (docs/adr/0002, defect G)."""
     stage = faults.stage
     names = list(stage.names)
     others = random.sample(stage.others(leader), len(names) - 1)

@@ -1,4 +1,4 @@
-"""A total for each key as a virtual object of Restate, for compare_totals.py."""
+"""A total for each key as a virtual object of Restate, for benchmarks/totals.py."""
 
 import restate
 
