@@ -40,10 +40,10 @@ class SmallDisk:
         """Leave only `left_bytes` free."""
         if not self._mounted:
             assert node is not None, "without a file system, the limit is set on its process"
-            log = node.data_dir / "raft.db-wal"
-            size = log.stat().st_size + left_bytes
+            # The limit applies to the offset of each write. One above the current sizes would take
+            # long to reach, because the write-ahead files are reused instead of growing.
             _, hard = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
-            resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (size, hard))
+            resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (left_bytes, hard))
             return
         # A node stops if its next checkpoint does not fit, and this disk's reserve is small.
         if left_bytes > LEFT_BYTES:
