@@ -55,6 +55,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def npm_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Give npm a cache if the user has no home directory, because it fails without one."""
+    if not os.access(os.path.expanduser("~"), os.W_OK):
+        os.environ.setdefault("npm_config_cache", str(tmp_path_factory.mktemp("npm")))
+
+
 @pytest.fixture
 def only_dev_cluster() -> Iterator[None]:
     """Run one `cluster dev` at a time. It picks the first free ports and binds them a little
