@@ -56,10 +56,11 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def npm_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Give npm a cache if the user has no home directory, because it fails without one."""
+def tool_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Give Go and npm a cache if the user has no home directory, because they fail without one."""
     if not os.access(os.path.expanduser("~"), os.W_OK):
-        os.environ.setdefault("npm_config_cache", str(tmp_path_factory.mktemp("npm")))
+        for variable in ("XDG_CACHE_HOME", "npm_config_cache"):
+            os.environ.setdefault(variable, str(tmp_path_factory.mktemp("cache")))
 
 
 @pytest.fixture
