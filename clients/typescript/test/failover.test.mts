@@ -1,6 +1,7 @@
 // Against three nodes and two gateways. `PIDS` has the nodes and the first gateway.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync, readdirSync } from "node:fs";
 import * as net from "node:net";
 import { test } from "node:test";
 import { OutcomeUnknown, publish, put } from "tremula-client";
@@ -9,9 +10,22 @@ import { aborted, connect, definite, take, until } from "./support.mjs";
 const [first, second] = process.env.TREMULA_API!.split(",");
 const pids: Record<string, number> = JSON.parse(process.env.PIDS!);
 
+/** Return whether all threads of a process have stopped. */
+function isStopped(pid: number): boolean {
+  return readdirSync(`/proc/${pid}/task`).every((thread) => {
+    try {
+      return readFileSync(`/proc/${pid}/task/${thread}/status`, "utf8").includes("State:\tT");
+    } catch {
+      return false; // The thread has just exited, so the list is outdated.
+    }
+  });
+}
+
 /** The first gateway then accepts connections, and never responds. */
-function pauseGateway(): Disposable {
+async function pauseGateway(): Promise<Disposable> {
   process.kill(pids.gateway, "SIGSTOP");
+  // The thread that serves requests continues until the main thread has received the signal.
+  await until(() => isStopped(pids.gateway));
   return { [Symbol.dispose]: () => void process.kill(pids.gateway, "SIGCONT") };
 }
 
@@ -45,7 +59,7 @@ test("without a response, a write is unknown, a read fails, and a lease is lost"
   const hasty = connect({ endpoints: first, requestTimeoutMs: 1000 });
   let error;
   {
-    using _ = pauseGateway();
+    using _ = await pauseGateway();
     error = await hasty.put("unknown", "").catch((thrown) => thrown);
     await assert.rejects(hasty.get("unknown"), definite("timeout"));
     await aborted(lease.signal);
@@ -56,7 +70,7 @@ test("without a response, a write is unknown, a read fails, and a lease is lost"
 });
 
 test("the first call passes silent gateways, even if it cannot be repeated", async () => {
-  using _ = pauseGateway();
+  using _ = await pauseGateway();
   const client = connect({ endpoints: [first, first, second], attemptTimeoutMs: 3_600_000 });
   await client.request("POST /locks/{name}", { path: { name: "first" } });
 });
@@ -94,7 +108,7 @@ test("nothing is lost or repeated when the leader dies and a gateway is paused",
   const submitting = submit();
   process.kill(pids[leader!], "SIGKILL");
   jobs.push(...(await submitting));
-  using _ = pauseGateway();
+  using _ = await pauseGateway();
   jobs.push(...(await submit()));
 
   await Promise.all(jobs.map((job) => job.wait()));
