@@ -55,7 +55,7 @@ async def _send(
 
 
 async def _wait(cli: Cli, identity: RequestIdArgument, raw: Raw = False) -> None:
-    """Wait for the reply to a request that you sent, and print it. A reply can be read once."""
+    """Wait for the reply to your request, and print it. It is then deleted in the background."""
     async with cli.client() as client:
         try:
             reply = await client.reply(identity, timeout_ms=int(cli.timeout_s * 1000))

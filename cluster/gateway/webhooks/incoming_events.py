@@ -76,6 +76,6 @@ def _record_key(text: str) -> str:
 async def remember_reply(
     client: Client | AsyncioClient, published: Published, reply: bytes, *, timeout_ms: int
 ) -> None:
-    """Store a reply for later retries, because the cluster returns a reply only once."""
+    """Store a reply for later retries, because the cluster deletes a fetched reply."""
     value = _REPLIED + reply
     await client.put(published.record_key, value, ttl_ms=DEDUPLICATION_MS, timeout_ms=timeout_ms)

@@ -101,15 +101,17 @@ class RequestReply(Requesting):
     ) -> Reply | None:
         """Wait for the reply to one of this caller's requests.
 
-        A reply can be read once, or with `keep` for another 15 seconds. Return None if the request
-        expired without a reply. Raises Timeout if one may still arrive.
+        The reply is then deleted in the background, or with `keep` after 15 seconds. Return None if
+        it is gone, or if the request expired without a reply. Raises Timeout if one may still
+        arrive.
         """
         found = await wait_for(
             self, "reply.wait", [identity], lambda answer: answer is not None, wait
         )
         if not found:
             return None
-        # If this message is lost, the reply expires.
+        # Not awaited: a caller that was cancelled meanwhile would lose its reply. If this message
+        # is lost, the reply expires.
         self.driver.send_oneway("reply.forget", [identity, True] if keep else [identity])
         return Reply(identity, *found)
 
