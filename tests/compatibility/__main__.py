@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -37,12 +38,13 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="tremula-release-") as folder:
         root, current = Path(folder, "release"), Path(folder, "current")
         root.mkdir()
-        copy_in_released_layout(ROOT, current, find_moves(ROOT, options.release))
+        moves = find_moves(ROOT, options.release)
+        copy_in_released_layout(ROOT, current, moves)
         extract(root, options.release)
         if options.release == EXCEPTIONS["release"]:
             apply_edits(root)
             for commit in SCOPE["races"]:
-                apply_commit(root, commit)
+                apply_commit(root, commit, moves)
         prune_tests(root)
         install_current_code(root, current)
         if options.skip_unchanged:
@@ -70,19 +72,20 @@ def apply_edits(root: Path) -> None:
         (root / name).write_text(source.replace(old, new))
 
 
-def apply_commit(root: Path, commit: str) -> None:
+def apply_commit(root: Path, commit: str, moves: Mapping[str, str]) -> None:
     """Apply a later commit, except to files that the release lacks or that will be replaced."""
     show = ["git", "show", "--format=", commit]
     changed = subprocess.check_output(
         [*show, "--name-only", "--diff-filter=M"], cwd=ROOT, text=True
     )
     skipped = (*PRODUCT, *SCOPE["harness"], "docs", "CHANGELOG.md")
-    excluded = [
-        f"--exclude={name}"
-        for name in changed.splitlines()
-        if name.startswith(skipped) or not (root / name).exists()
-    ]
     patch = subprocess.check_output(show, cwd=ROOT)
+    excluded = []
+    for name in changed.splitlines():
+        released = moves.get(name, name)
+        patch = patch.replace(name.encode(), released.encode())
+        if released.startswith(skipped) or not (root / released).exists():
+            excluded.append(f"--exclude={released}")
     subprocess.run(["git", "apply", "-C1", *excluded], input=patch, cwd=root, check=True)
 
 
