@@ -35,6 +35,14 @@ async def stable_leader(cluster: RealCluster) -> AsyncIterator[RealCluster]:
     async with cluster:
         await make_leader(cluster, "b")
         await cluster.ready(*cluster.initial_members)
+        async with cluster.client("b") as client:
+
+            async def are_healthy() -> bool:
+                health = await client.request("member.health")
+                return all(member["state"] == "healthy" for member in health["members"])
+
+            # A slow follower may be ready because it still follows the previous leader.
+            await until(are_healthy, "all members have responded to b")
         yield cluster
 
 

@@ -49,6 +49,7 @@ async def test_explain_and_wait_work_on_every_node_after_a_kill(tmp_path: Path) 
         others = [name for name in ("a", "b", "c") if name != owner]
         for name in others:
             async with cluster.client(name) as node_client:
+                await node_client.get("k")  # a linearizable read, so that this node has the event
                 (row,) = (await node_client.hooks.explain(revision, handler="stuck"))["handlers"]
                 assert (row["stage"], row["owner"]) == ("elsewhere", owner)
         await cluster.kill(owner)

@@ -50,7 +50,7 @@ async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
     """Each command uses a different node. A request without a reply exits with an error."""
     async with RealCluster(tmp_path) as cluster:
         sent = await run_cli(
-            cluster, "request", "send", "prices.get", "apples", "--within", "1m", "--json", via="a"
+            cluster, "request", "send", "prices.get", "apples", "--within", "1h", "--json", via="a"
         )
         request_id = str(json.loads(sent.stdout)["id"])
         heard = await run_cli(
@@ -63,7 +63,14 @@ async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
         ]
         assert [answer.returncode for answer in answers] == [0, 1], answers
         assert "was not accepted" in answers[1].stderr
-        waited = [await run_cli(cluster, "request", "wait", request_id, via="b") for _ in range(2)]
+        waited = [await run_cli(cluster, "request", "wait", request_id, via="b")]
+
+        async def is_deleted() -> bool:
+            return await metric_value(cluster, "tremula_requests_waiting") == 0
+
+        # The command does not wait for the deletion. The metric is that of node a.
+        await until(is_deleted, "the fetched reply is deleted")
+        waited.append(await run_cli(cluster, "request", "wait", request_id, via="a"))
         assert [(each.returncode, each.stdout) for each in waited] == [(0, "1\n"), (1, "")]
         open_still = await run_cli(
             cluster, "request", "send", "prices.get", "pears", "--within", "1m", "--json", via="a"

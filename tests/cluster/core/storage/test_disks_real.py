@@ -269,6 +269,13 @@ async def test_a_full_disk_stops_one_node_and_loses_nothing(tmp_path: Path, role
                 node = cluster.nodes["a"]
                 before = await status_of(cluster, "b")
                 disk.fill(node)
+
+                async def has_stopped() -> bool:
+                    # The files have room for many of the load's small writes without growing.
+                    await client.put("large", bytes(200_000))
+                    return not node.running
+
+                await until(has_stopped, "the full disk stops its node")
                 assert await node.wait_for_exit() == 1
                 assert "cannot write" in " ".join(node.log().split()), node.tail()
                 await load.wait_for_writes(200)
