@@ -57,7 +57,8 @@ async def test_etcdctl(store: Store, tmp_path: Path) -> None:
             "PUT app/a 1 PUT app/b leased PUT app/a 2 PUT app/c 3 "
             "DELETE app/b DELETE app/a DELETE app/c"
         )
-    await compact(etcdctl, first)
+    # Another member would still start a watch until it has applied the compaction.
+    await compact(Etcdctl(store.urls[:1], tmp_path), first)
 
 
 async def has_keys(etcdctl: Etcdctl, prefix: str, count: int) -> bool:
