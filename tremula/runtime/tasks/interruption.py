@@ -13,23 +13,29 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from typing import Final, TypeVar
+from functools import cache
+from types import FunctionType
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
 _RETRY_S: Final = 0.002
-_LOCK_FUNCTIONS: Final = frozenset(
+_CLEANUP_FUNCTIONS: Final = frozenset(
     (
-        *("_acquireLock", "_releaseLock", "Handler.acquire", "Handler.release"),  # logging
-        *("Condition.__enter__", "Condition.__exit__", "Condition._is_owned"),  # also queues
-        *("Condition._release_save", "Condition._acquire_restore"),
+        *("_releaseLock", "Handler.release"),  # logging
+        *("Condition.__exit__", "Condition._acquire_restore"),  # also queues
         *("Condition.notify", "Condition.notify_all"),
         *("Semaphore.__exit__", "Semaphore.release", "BoundedSemaphore.release"),
-        *("_AcquireFutures.__enter__", "_AcquireFutures.__exit__"),  # concurrent.futures.wait
-        *("_ModuleLockManager.__enter__", "_ModuleLockManager.__exit__"),  # import
-        *("_ModuleLock.acquire", "_ModuleLock.release"),
+        "_AcquireFutures.__exit__",  # concurrent.futures.wait
+        *("_ModuleLockManager.__exit__", "_ModuleLock.release"),  # import
     )
 )
+"""Those of `_LOCK_FUNCTIONS` that must not be skipped as a whole either."""
+_LOCK_FUNCTIONS: Final = _CLEANUP_FUNCTIONS | {
+    *("_acquireLock", "Handler.acquire"),
+    *("Condition.__enter__", "Condition._is_owned", "Condition._release_save"),
+    *("_AcquireFutures.__enter__", "_ModuleLockManager.__enter__", "_ModuleLock.acquire"),
+}
 """The standard library's functions that take or release a lock for their caller. An exception in
 one of them would leave the lock held, and every other thread that needs it would hang."""
 
@@ -109,6 +115,8 @@ def _raise_if_safe(thread: int, error: type[BaseException]) -> bool:
     """Raise an exception in another thread, unless that is taking or releasing a lock."""
     import ctypes  # slow to import
 
+    if sys.version_info >= (3, 13):
+        error = _with_cleanup(error)
     set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
     target, exception = ctypes.c_ulong(thread), ctypes.py_object(error)
     # The thread must not move between the check and the exception. Python may switch threads after
@@ -119,6 +127,33 @@ def _raise_if_safe(thread: int, error: type[BaseException]) -> bool:
         set_exception(target, exception)
         return True
     return False
+
+
+@cache
+def _with_cleanup(error: type[BaseException]) -> type[BaseException]:
+    """Return a class that raises `error`, after running a cleanup function that it would skip.
+
+    Since Python 3.13, a thread that was preempted gets the exception not where it stands, but at
+    its next check for one, which may be the start of such a function. Python creates the exception
+    in that thread and at that place, so only the constructor can find out.
+    """
+    import inspect  # slow to import
+
+    class ErrorFactory(BaseException):
+        def __new__(cls) -> Any:
+            frame = sys._getframe(1)
+            code = frame.f_code
+            if (
+                code.co_qualname in _CLEANUP_FUNCTIONS
+                and frame.f_lineno == code.co_firstlineno  # nothing of it has run
+                and frame.f_globals.get("__name__", "").split(".")[0] in sys.stdlib_module_names
+            ):
+                names, rest, _, values = inspect.getargvalues(frame)
+                arguments = [*(values[name] for name in names), *(values[rest] if rest else ())]
+                FunctionType(code, frame.f_globals)(*arguments)
+            return error()
+
+    return ErrorFactory
 
 
 def _receive_pending_exception() -> None:

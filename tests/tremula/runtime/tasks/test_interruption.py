@@ -1,4 +1,4 @@
-"""`Stopped` never arrives while the standard library takes or releases a lock."""
+"""`Stopped` never leaves a lock held that the standard library takes or releases."""
 
 import logging
 import signal
@@ -13,6 +13,8 @@ import pytest
 from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula import Stopped
 from tremula.runtime.tasks.interruption import Interruption
+
+ROUNDS = 50
 
 
 def use_forever(function: Callable[[], object]) -> None:
@@ -31,6 +33,7 @@ def log_to(handler: logging.Handler) -> None:
 def enter(condition: threading.Condition) -> None:
     with condition:
         condition.notify()
+        threading.current_thread()  # any function that may be interrupted
 
 
 @pytest.fixture(params=["logging", "condition"])
@@ -66,6 +69,29 @@ def test_a_thread_that_waits_for_a_lock_does_not_keep_it(shared: Any) -> None:
     assert not thread.is_alive()
     assert lock.acquire(blocking=False)
     lock.release()
+
+
+def test_a_running_thread_does_not_keep_a_lock(shared: Any) -> None:
+    """The thread is preempted at a random place. That may be just before the release."""
+    lock, use = shared
+    stopped: list[type] = []
+
+    def run(interruption: Interruption, started: threading.Event) -> None:
+        started.set()
+        with pytest.raises(Stopped) as raised:
+            interruption.run(partial(use_forever, use))
+        stopped.append(raised.type)
+
+    for _ in range(ROUNDS):
+        interruption, started = Interruption(Stopped), threading.Event()
+        thread = threading.Thread(target=run, args=(interruption, started), daemon=True)
+        thread.start()
+        assert started.wait(TIMEOUT_S)
+        interruption.request()
+        thread.join(TIMEOUT_S)
+        assert lock.acquire(blocking=False)
+        lock.release()
+    assert stopped == [Stopped] * ROUNDS
 
 
 def test_a_signal_just_after_a_lock_is_repeated_later() -> None:
