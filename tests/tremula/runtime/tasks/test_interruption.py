@@ -1,4 +1,4 @@
-"""`Stopped` never leaves a lock held that the standard library takes or releases."""
+"""`Stopped` neither cuts short nor skips the lock functions of logging and `Condition`."""
 
 import logging
 import signal
