@@ -30,7 +30,7 @@ _CLEANUP_FUNCTIONS: Final = frozenset(
         *("_ModuleLockManager.__exit__", "_ModuleLock.release"),  # import
     )
 )
-"""Those of `_LOCK_FUNCTIONS` that must not be skipped as a whole either."""
+"""The lock functions that must always run: skipping one would leave other threads waiting."""
 _LOCK_FUNCTIONS: Final = _CLEANUP_FUNCTIONS | {
     *("_acquireLock", "Handler.acquire"),
     *("Condition.__enter__", "Condition._is_owned", "Condition._release_save"),
