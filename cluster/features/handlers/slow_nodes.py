@@ -23,10 +23,12 @@ from cluster.core.system.findings import Finding
 from hooks.execution.membership.lane import SLOW_NODE
 from hooks.execution.membership.slowness import SLOW_FROM_S, Slowness, latency_limit_s
 from tremula.errors import TremulaError
+from tremula.runtime.tasks.callback_result import await_callback
 
 PROBE_PAUSE_S: Final = 0.5
 ALL_SLOW_PAUSE_S: Final = 10.0  # probes must not add to the load of a slow cluster
 PROBE_TIMEOUT_S: Final = 10.0
+RETRY_PAUSE_S: Final = SLOW_FROM_S / 10
 REPORT_VALID_S: Final = 3 * PROBE_TIMEOUT_S  # a slow peer may have restarted
 # The write that is timed: a keepalive for no member, without a session. It changes nothing.
 _WRITE: Final = operations.pack(client_id=0, request_seq=0, name="group.keepalive", args=[""])
@@ -105,12 +107,23 @@ class SlowNodes:
         for peer in peers:
             message = {"type": "probe", "id": probe_id, "slow": self._slowness.is_slow}
             node.transport.send(peer, message)
-        self._time_write(lambda seconds: self._record(probe_id, node.name, seconds))
         deadline = began + PROBE_TIMEOUT_S
-        limit_s = latency_limit_s([await self._latency_of(peer, deadline) for peer in peers])
-        if limit_s > PROBE_TIMEOUT_S:
-            limit_s = inf
-        return await self._latency_of(node.name, min(deadline, began + limit_s)), limit_s
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._time_own_write, began)
+            limit_s = latency_limit_s([await self._latency_of(peer, deadline) for peer in peers])
+            if limit_s > PROBE_TIMEOUT_S:
+                limit_s = inf
+            own_s = await self._latency_of(node.name, min(deadline, began + limit_s))
+            nursery.cancel_scope.cancel()
+        return own_s, limit_s
+
+    async def _time_own_write(self, began: float) -> None:
+        """Retry until it succeeds: an election can fail this write and only delay a peer's."""
+        while True:
+            if await await_callback(self._time_write) != inf:
+                self._record(self._probe_id, self._node.name, trio.current_time() - began)
+                return
+            await trio.sleep(RETRY_PAUSE_S)
 
     async def _latency_of(self, name: str, deadline: float) -> float:
         with trio.move_on_at(deadline):

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from cluster.core.node.node import Node
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
@@ -40,13 +41,17 @@ def slow_disk(cluster: Cluster, node: str) -> None:
 
 
 def slow_cpu(cluster: Cluster, node: str) -> None:
-    machine = cluster._machine(node)
-    assert machine.node is not None
-    machine.node.on_applied.append(partial(machine.charge_time, 0.6))
+    node_of(cluster, node).on_applied.append(partial(cluster._machine(node).charge_time, 0.6))
 
 
 def a_follower(cluster: Cluster) -> str:
     return next(name for name in cluster.names if name != cluster.leader)
+
+
+def node_of(cluster: Cluster, name: str) -> Node:
+    node = cluster._machine(name).node
+    assert node is not None
+    return node
 
 
 async def owners(client: Client, group: str = "hook.somewhere") -> set[str]:
@@ -118,6 +123,37 @@ def test_equally_slow_nodes_keep_their_partitions() -> None:
             for number in range(15):
                 await client.publish("orders.placed", b"", key=str(number))
                 assert await owners(client) == set(cluster.names)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_probe_during_an_election_makes_no_node_slow(seed: int) -> None:
+    """The node that has long had no leader refuses its write, while its peer's write waits."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = node_of(cluster, "a")
+        cluster.crash("b", "c")
+        await cluster.sleep(30)
+        cluster.restart("b")
+        await cluster.eventually(lambda: node.hooks.is_connected("b"))
+        node.client.observe_write(1)  # starts a probe
+        await cluster.wait_leader()
+        await cluster.sleep(3)
+        assert node.hooks.slow_nodes() == set()
+
+    SimulatedCluster(seed).run(scenario, hooks=[sys.modules[__name__]])
+
+
+def test_a_follower_whose_writes_keep_failing_is_slow() -> None:
+    """It cannot reach the leader, but its peer can."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = node_of(cluster, a_follower(cluster))
+        cluster.partition(node.name, cluster.leader)
+        await cluster.sleep(3)
+        node.client.observe_write(1)  # starts a probe
+        await cluster.eventually(lambda: node.hooks.slow_nodes() == {node.name})
 
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
