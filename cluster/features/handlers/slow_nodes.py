@@ -73,11 +73,14 @@ class SlowNodes:
 
     async def run(self) -> None:
         """Probe for as long as this node is or may be slow."""
-        slowness = self._slowness
+        slowness, core = self._slowness, self._node.core
+        assert core is not None, "the node is serving"
         while True:
             await self._suspected.wait()
-            was_slow = slowness.is_slow
-            own_s, limit_s = await self._probe()
+            was_slow, term = slowness.is_slow, core.term
+            own_s, limit_s = await self._probe(election_s=2 * core.timing.election_max)
+            if core.term != term:
+                continue  # An election delays the nodes' writes unequally.
             slowness.record(own_s, limit_s, trio.current_time())
             if slowness.is_slow and not was_slow:
                 self._node.log.warning(SLOW_NODE, limit_ms=round(limit_s * 1000))
@@ -93,7 +96,7 @@ class SlowNodes:
                 await trio.sleep(PROBE_PAUSE_S if own_s < SLOW_FROM_S else ALL_SLOW_PAUSE_S)
                 self._suspected = trio.Event()
 
-    async def _probe(self) -> tuple[float, float]:
+    async def _probe(self, election_s: float) -> tuple[float, float]:
         """Return this node's write latency, and the latency from which it counts as slow.
 
         The first is infinite if the write took too long, and the second if the peers gave no usable
@@ -113,7 +116,9 @@ class SlowNodes:
             limit_s = latency_limit_s([await self._latency_of(peer, deadline) for peer in peers])
             if limit_s > PROBE_TIMEOUT_S:
                 limit_s = inf
-            own_s = await self._latency_of(node.name, min(deadline, began + limit_s))
+            # If the leader failed after the peers' writes, its successor needs time to be elected.
+            wait_s = limit_s + election_s if limit_s < inf else SLOW_FROM_S
+            own_s = await self._latency_of(node.name, began + wait_s)
             nursery.cancel_scope.cancel()
         return own_s, limit_s
 

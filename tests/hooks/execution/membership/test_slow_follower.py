@@ -145,6 +145,42 @@ def test_a_probe_during_an_election_makes_no_node_slow(seed: int) -> None:
     SimulatedCluster(seed).run(scenario, hooks=[sys.modules[__name__]])
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_leader_that_hangs_during_a_probe_makes_no_node_slow(seed: int) -> None:
+    """Both peers have timed their writes, but the write of the probing node is on its way."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.sleep(1)
+        node, leader = node_of(cluster, a_follower(cluster)), cluster.leader
+        cluster.slow_link(node.name, leader, 0.03)
+        cluster.slow_link(leader, node.name, 0.03)
+        node.client.observe_write(1)  # starts a probe
+        await cluster.sleep(0.05)
+        cluster.freeze(leader, 2)
+        await cluster.sleep(5)
+        assert node.name not in node.hooks.slow_nodes()
+
+    SimulatedCluster(seed).run(scenario, hooks=[sys.modules[__name__]])
+
+
+def test_a_probe_without_a_quorum_does_not_delay_the_next_one() -> None:
+    """With nothing to compare, the node stops retrying its write."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node = node_of(cluster, "a")
+        cluster.crash("b", "c")
+        await cluster.sleep(30)
+        node.client.observe_write(1)  # starts a probe
+        await cluster.sleep(9)
+        slow_link(cluster, "a")
+        cluster.restart("b", "c")
+        await cluster.sleep(4)
+        node.client.observe_write(1)
+        await cluster.eventually(lambda: node.hooks.slow_nodes() == {"a"}, within_s=5)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
 def test_a_follower_whose_writes_keep_failing_is_slow() -> None:
     """It cannot reach the leader, but its peer can."""
 
