@@ -170,14 +170,6 @@ class Scheduler(trio.abc.Instrument):
         """Charge virtual time to the current step."""
         self._ahead_s += seconds
 
-    def host_time(self) -> float:
-        """Return the latest time that the current task's host has seen.
-
-        A stall does not hold back the tasks that trio has already taken from the queue. Their
-        messages must not leave before this time, or they would carry timestamps of the future.
-        """
-        return max(self._now(), self._busy_until.get(_HOST.get(), 0.0))
-
     def run_as_thread(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run work as if in a thread. Return its result and the virtual time that it took."""
         before = self._ahead_s
@@ -224,10 +216,18 @@ class Scheduler(trio.abc.Instrument):
 
     # --- for trio ---
 
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        """Continue at the time that the task's host has reached, so that its clock never goes back.
+
+        A stall does not hold back the tasks that trio has already taken from the queue.
+        """
+        ahead_s = self._busy_until.get(task.context.get(_HOST, ""), 0.0) - self._clock._virtual_base
+        self._ahead_s = max(self._ahead_s, ahead_s)
+
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         host = task.context.get(_HOST, "") if self._ahead_s else ""
         if host:
-            self._busy_until[host] = max(self._now(), self._busy_until.get(host, 0.0))
+            self._busy_until[host] = self._now()
             ahead_s, self._ahead_s = self._ahead_s, 0.0
             self.stall(host, ahead_s)
 

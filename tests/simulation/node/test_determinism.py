@@ -1,0 +1,49 @@
+"""The virtual clock behaves like the monotonic clock of each host."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from simulation.node.determinism import Scheduler
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_blocking_calls_add_up_on_one_host_and_do_not_delay_another(seed: int) -> None:
+    """trio takes all these tasks from its queue before the first one blocks."""
+    scheduler = Scheduler()
+    times: dict[str, list[float]] = {"a": [], "b": []}
+
+    async def block(host: str) -> None:
+        times[host].append(trio.current_time())
+        scheduler.spend(1)
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            for host in "aaab":
+                with scheduler.on_host(host):
+                    nursery.start_soon(block, host)
+
+    scheduler.run(seed, main)
+    assert times == {"a": [0, 1, 2], "b": [0]}
+
+
+def test_the_clock_does_not_go_back_when_a_host_resumes_during_a_blocking_call() -> None:
+    """Healing a cluster resumes its hosts."""
+    scheduler = Scheduler()
+    times: list[float] = []
+
+    async def block() -> None:
+        scheduler.spend(2)
+        await trio.lowlevel.checkpoint()
+        times.append(trio.current_time())
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            with scheduler.on_host("a"):
+                nursery.start_soon(block)
+            await trio.sleep(1)
+            scheduler.resume("a")
+
+    scheduler.run(0, main)
+    assert times == [2]
