@@ -107,6 +107,7 @@ class Scheduler(trio.abc.Instrument):
 
     def __init__(self) -> None:
         self._ahead_s = 0.0  # virtual time spent in the current step
+        self._step_host = ""  # the host on which the current step began
         self._clock = MockClock(autojump_threshold=0)
         self._clock.current_time = self._now  # type: ignore[method-assign]
         self._clock._autojump = self._jump  # type: ignore[method-assign]
@@ -209,6 +210,10 @@ class Scheduler(trio.abc.Instrument):
         for task in self._queue.stalled.pop(host, []):
             self._queue.append(task)
 
+    def abort_blocking_call(self, host: str) -> None:
+        """Let a host whose process has died continue before its last step would have ended."""
+        self._busy_until.pop(host, None)
+
     def _wake(self, host: str) -> None:
         until = self._until.get(host)
         if until is not None and until <= self._now():
@@ -221,11 +226,12 @@ class Scheduler(trio.abc.Instrument):
 
         A stall does not hold back the tasks that trio has already taken from the queue.
         """
-        ahead_s = self._busy_until.get(task.context.get(_HOST, ""), 0.0) - self._clock._virtual_base
+        self._step_host = task.context.get(_HOST, "")
+        ahead_s = self._busy_until.get(self._step_host, 0.0) - self._clock._virtual_base
         self._ahead_s = max(self._ahead_s, ahead_s)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        host = task.context.get(_HOST, "") if self._ahead_s else ""
+        host = (task.context.get(_HOST) or self._step_host) if self._ahead_s else ""
         if host:
             self._busy_until[host] = self._now()
             ahead_s, self._ahead_s = self._ahead_s, 0.0

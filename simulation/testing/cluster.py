@@ -387,3 +387,4 @@ class Cluster:
                 process.crash(power=power)
             else:
                 self._run.stage.crash(process.name, power=power)
+                self._run.site.scheduler.abort_blocking_call(process.name)

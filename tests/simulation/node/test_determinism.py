@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from simulation.node.determinism import Scheduler
+from simulation.testing import Cluster, SimulatedCluster
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -47,3 +48,34 @@ def test_the_clock_does_not_go_back_when_a_host_resumes_during_a_blocking_call()
 
     scheduler.run(0, main)
     assert times == [2]
+
+
+def test_a_task_that_leaves_a_host_does_not_pass_its_time_on() -> None:
+    """`advance` awaits a write as the leader, and then continues without a host."""
+    scheduler = Scheduler()
+
+    async def main() -> float:
+        with scheduler.on_host("a"):
+            await trio.lowlevel.checkpoint()
+            scheduler.spend(1)
+        await trio.lowlevel.checkpoint()
+        return trio.current_time()
+
+    assert scheduler.run(0, main) == 0
+
+
+def test_a_node_that_a_test_crashes_restarts_without_waiting_for_its_fsync() -> None:
+    """Only the clock of one process has to be monotonic."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.put("fast", b"")
+            cluster.slow_disk("a", 40)
+            with trio.move_on_after(3):
+                await client.put("slow", b"")
+            cluster.crash("a")
+            cluster.heal()
+            await cluster.settle(within_s=5)
+            assert cluster.is_running("a")
+
+    SimulatedCluster(0).run(scenario, nodes=1)
