@@ -195,6 +195,10 @@ class Consensus:
         self.log.truncate(index)
         while self.members_index >= index and len(self._configurations) > 1:
             self._configurations.pop()
+            # Callers detect a change by identity. One that has not seen the removed configuration
+            # must still check its peers again, because it may have accepted a wiped node under it.
+            restored_index, restored = self._configurations[-1]
+            self._configurations[-1] = restored_index, Membership(restored.members)
             self._configuration_changed()
 
     def _jump_to(self, index: int, term: int, members: Membership) -> None:

@@ -40,6 +40,11 @@ def test_a_commit_is_checked_against_the_voters_of_its_time() -> None:
     World(1468951190, 3).run()
 
 
+def test_a_wiped_node_does_not_vote_after_its_removal_is_rolled_back() -> None:
+    """A leader appends the removal between two steps, and truncates it in the second."""
+    World(920239, 5).run()
+
+
 def test_the_same_seed_gives_the_same_trace_in_another_process() -> None:
     """Whatever order strings hash in: a seed that fails can be replayed."""
     one, other = fingerprints("simulation.core.world", 3)
