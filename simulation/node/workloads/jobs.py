@@ -34,7 +34,13 @@ KEYS = ("a", "b", "c")
 LEASE_MS = 1_000
 WAITED_SHARE = 0.15
 ENDS = {f"hooks.job.{state}": state for state in ("completed", "dead", "cancelled")}
-OPTIONS = {"lease_ms": LEASE_MS, "max_attempts": 40, "losses_max": 40, "backoff_ms": [0, 200]}
+OPTIONS = {
+    "lease_ms": LEASE_MS,
+    "max_attempts": 40,
+    "losses_max": 40,
+    "backoff_ms": [0, 200],
+    "keep_ms": 30 * 86_400_000,  # waiters need finished jobs, and machines may sleep for hours
+}
 """Enough attempts that the workers' constant random crashes and failures never exhaust them."""
 
 
