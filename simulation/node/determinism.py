@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, MutableSequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
-from typing import TypeVar
+from random import Random
+from typing import Any, TypeVar
 
 import trio
 import trio._core._run as trio_run
@@ -64,6 +65,18 @@ class _RunQueue(deque[trio.lowlevel.Task]):
         super().append(task)
 
 
+class _TaskShuffler(Random):
+    """The seeded task order, which also exposes the batch that trio has taken from the queue."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.batch: MutableSequence[trio.lowlevel.Task] = []  # trio pops each task as it runs it
+
+    def shuffle(self, batch: Any) -> None:
+        self.batch = batch
+        super().shuffle(batch)
+
+
 class _Deadlines(trio_run.Deadlines):
     """trio's deadlines, and one alarm that wakes its task without a cancellation.
 
@@ -107,11 +120,11 @@ class Scheduler(trio.abc.Instrument):
 
     def __init__(self) -> None:
         self._ahead_s = 0.0  # virtual time spent in the current step
-        self._step_host = ""  # the host on which the current step began
         self._clock = MockClock(autojump_threshold=0)
         self._clock.current_time = self._now  # type: ignore[method-assign]
         self._clock._autojump = self._jump  # type: ignore[method-assign]
         self._queue = _RunQueue()
+        self._shuffler = _TaskShuffler()
         self._until: dict[str, float] = {}  # host -> when its stall ends
         self._stalls: dict[str, tuple[float, float]] = {}  # host -> its last unbroken stall
         self._busy_until: dict[str, float] = {}  # host -> the time that its last step has reached
@@ -141,13 +154,14 @@ class Scheduler(trio.abc.Instrument):
             trio.lowlevel.spawn_system_task(self._run_timers)
             return await main()
 
-        was = trio_run._ALLOW_DETERMINISTIC_SCHEDULING
+        was = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, trio_run._r
         trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
-        trio_run._r.seed(seed)
+        trio_run._r = self._shuffler
+        self._shuffler.seed(seed)
         try:
             return trio.run(begin, clock=self._clock, instruments=[self])
         finally:
-            trio_run._ALLOW_DETERMINISTIC_SCHEDULING = was  # type: ignore[misc]
+            trio_run._ALLOW_DETERMINISTIC_SCHEDULING, trio_run._r = was  # type: ignore[misc]
 
     @contextmanager
     def on_host(self, host: str) -> Iterator[None]:
@@ -170,6 +184,14 @@ class Scheduler(trio.abc.Instrument):
     def spend(self, seconds: float) -> None:
         """Charge virtual time to the current step."""
         self._ahead_s += seconds
+
+    def host_time(self) -> float:
+        """Return the latest time that the current task's host has seen.
+
+        `resume` can end a stall before the time that a blocking call has reached. The host's
+        messages must not leave before that time, or they would carry timestamps of the future.
+        """
+        return max(self._now(), self._busy_until.get(_HOST.get(), 0.0))
 
     def run_as_thread(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run work as if in a thread. Return its result and the virtual time that it took."""
@@ -210,10 +232,6 @@ class Scheduler(trio.abc.Instrument):
         for task in self._queue.stalled.pop(host, []):
             self._queue.append(task)
 
-    def abort_blocking_call(self, host: str) -> None:
-        """Let a host whose process has died continue before its last step would have ended."""
-        self._busy_until.pop(host, None)
-
     def _wake(self, host: str) -> None:
         until = self._until.get(host)
         if until is not None and until <= self._now():
@@ -221,21 +239,20 @@ class Scheduler(trio.abc.Instrument):
 
     # --- for trio ---
 
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Continue at the time that the task's host has reached, so that its clock never goes back.
-
-        A stall does not hold back the tasks that trio has already taken from the queue.
-        """
-        self._step_host = task.context.get(_HOST, "")
-        ahead_s = self._busy_until.get(self._step_host, 0.0) - self._clock._virtual_base
-        self._ahead_s = max(self._ahead_s, ahead_s)
-
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        host = (task.context.get(_HOST) or self._step_host) if self._ahead_s else ""
+        host = task.context.get(_HOST, "") if self._ahead_s else ""
         if host:
-            self._busy_until[host] = self._now()
+            self._busy_until[host] = max(self._now(), self._busy_until.get(host, 0.0))
             ahead_s, self._ahead_s = self._ahead_s, 0.0
             self.stall(host, ahead_s)
+            self._hold_runnable_tasks(host)
+
+    def _hold_runnable_tasks(self, host: str) -> None:
+        """Include the tasks that are already scheduled in a stall, or their clock would go back."""
+        for runnable in (self._shuffler.batch, self._queue):
+            for task in [each for each in runnable if each.context.get(_HOST) == host]:
+                runnable.remove(task)
+                self._queue.stalled[host].append(task)
 
     async def _run_timers(self) -> None:
         while True:

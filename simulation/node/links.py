@@ -181,7 +181,6 @@ class SimulatedSession:
                     self._links.forget(self)
                 return data
             else:
-                self.wake_receiver()  # a sender whose clock is ahead may have woken it too early
                 await self._changed.wait()
                 self._changed = trio.Event()
         await trio.lowlevel.checkpoint()
@@ -246,7 +245,7 @@ class SimulatedSession:
         now = trio.current_time()
         if due <= now or self.closed:
             self._changed.set()
-        elif due < inf and (due < self._wake_at or self._wake_at <= now):
+        elif due < self._wake_at or self._wake_at <= now:
             self._wake_at = due
             self._links.scheduler.after(due - now, self.wake_receiver)
 
@@ -275,7 +274,7 @@ class SimulatedSession:
     def _put(self, data: bytes, latency_s: float) -> float:
         queue = self.other._incoming
         earliest_s = queue[-1][0] if queue else 0.0
-        arrival_s = max(earliest_s, trio.current_time() + latency_s)
+        arrival_s = max(earliest_s, self._links.scheduler.host_time() + latency_s)
         queue.append((arrival_s, data))
         self.other.wake_receiver()
         return arrival_s

@@ -387,4 +387,3 @@ class Cluster:
                 process.crash(power=power)
             else:
                 self._run.stage.crash(process.name, power=power)
-                self._run.site.scheduler.abort_blocking_call(process.name)

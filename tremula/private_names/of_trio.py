@@ -71,7 +71,7 @@ def check_for_simulator(mock_clock: trio.abc.Clock) -> None:
     names = (
         "_core._run.Deadlines.expire",
         "_core._run._ALLOW_DETERMINISTIC_SCHEDULING",
-        "_core._run._r.seed",
+        "_core._run._r.shuffle",
         "_core._run.sniffio_library",
     )
     require(_LIBRARY, trio, _RUN_LOOP + names)

@@ -25,6 +25,7 @@ def test_a_batch_of_tasks_is_ordered_by_one_generator() -> None:
     source = inspect.getsource(trio_run.unrolled_run)
     assert "if _ALLOW_DETERMINISTIC_SCHEDULING:" in source
     assert "_r.shuffle(batch)" in source
+    assert "task = batch.pop()" in source
 
 
 def test_every_runnable_task_passes_through_the_run_queue() -> None:

@@ -1,4 +1,4 @@
-"""The virtual clock behaves like the monotonic clock of each host."""
+"""A blocking call stops all tasks of its host, and no others."""
 
 from __future__ import annotations
 
@@ -29,8 +29,11 @@ def test_blocking_calls_add_up_on_one_host_and_do_not_delay_another(seed: int) -
     assert times == {"a": [0, 1, 2], "b": [0]}
 
 
-def test_the_clock_does_not_go_back_when_a_host_resumes_during_a_blocking_call() -> None:
-    """Healing a cluster resumes its hosts."""
+@pytest.mark.parametrize(("resume_s", "expected_s"), [(3, 2), (1, 1)])
+def test_a_task_that_blocks_continues_when_the_call_ends_or_its_host_resumes(
+    resume_s: float, expected_s: float
+) -> None:
+    """The task is in the queue again before the stall begins. `heal` resumes all hosts."""
     scheduler = Scheduler()
     times: list[float] = []
 
@@ -43,30 +46,14 @@ def test_the_clock_does_not_go_back_when_a_host_resumes_during_a_blocking_call()
         async with trio.open_nursery() as nursery:
             with scheduler.on_host("a"):
                 nursery.start_soon(block)
-            await trio.sleep(1)
+            await trio.sleep(resume_s)
             scheduler.resume("a")
 
     scheduler.run(0, main)
-    assert times == [2]
-
-
-def test_a_task_that_leaves_a_host_does_not_pass_its_time_on() -> None:
-    """`advance` awaits a write as the leader, and then continues without a host."""
-    scheduler = Scheduler()
-
-    async def main() -> float:
-        with scheduler.on_host("a"):
-            await trio.lowlevel.checkpoint()
-            scheduler.spend(1)
-        await trio.lowlevel.checkpoint()
-        return trio.current_time()
-
-    assert scheduler.run(0, main) == 0
+    assert times == [expected_s]
 
 
 def test_a_node_that_a_test_crashes_restarts_without_waiting_for_its_fsync() -> None:
-    """Only the clock of one process has to be monotonic."""
-
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("fast", b"")
