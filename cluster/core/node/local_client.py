@@ -49,30 +49,37 @@ class _Session:
 
 
 class _Attempts:
-    """The attempts at one request. A late success counts, or a slow cluster would complete none."""
+    """The attempts at one request. A late success counts, or a slow cluster would complete none.
+
+    A late rejection does not count, because a newer attempt may still succeed. Instead, the next
+    attempt waits long enough for its own response.
+    """
 
     def __init__(
         self, start: Callable[[bytes, Done], None], observe: Callable[[float], None]
     ) -> None:
         self._start = start
         self._observe = observe
+        self._timeout_s = ATTEMPT_TIMEOUT_S
         self._successes: list[object] = []
         self._finish_newest: Done = lambda result: None
 
     async def make(self, operation: bytes) -> object:
         if self._successes:
             return self._successes[0]
-        began = trio.current_time()
-        with trio.move_on_after(ATTEMPT_TIMEOUT_S) as scope:
-            result = await await_callback(partial(self._begin, operation))
+        began, timeout_s = trio.current_time(), self._timeout_s
+        with trio.move_on_after(timeout_s) as scope:
+            result = await await_callback(partial(self._begin, operation, began))
         self._observe(trio.current_time() - began)
-        return Timeout(int(ATTEMPT_TIMEOUT_S * 1000)) if scope.cancelled_caught else result
+        return Timeout(int(timeout_s * 1000)) if scope.cancelled_caught else result
 
-    def _begin(self, operation: bytes, finish: Done) -> None:
+    def _begin(self, operation: bytes, began: float, finish: Done) -> None:
         self._finish_newest = finish
-        self._start(operation, partial(self._on_result, finish))
+        self._start(operation, partial(self._on_result, began, finish))
 
-    def _on_result(self, finish: Done, result: object) -> None:
+    def _on_result(self, began: float, finish: Done, result: object) -> None:
+        if isinstance(result, Rejection):
+            self._timeout_s = max(self._timeout_s, 2 * (trio.current_time() - began))
         if isinstance(result, Rejection | TremulaError):
             finish(result)
         else:
