@@ -40,7 +40,7 @@ class Hosts(ABC):
         self.machines: dict[str, Machine] = {}
         self.preferred_node: str | None = None  # most clients use this node while it is alive
         self.is_changing_members = False  # a membership change is in progress
-        self.observer = Observer(founders, note=self.record)
+        self.observer = Observer(founders, self.record, lambda: self.site.scheduler.host_time())
         self.stage = NodeStage(self)
 
     def fork_random(self) -> Random:

@@ -106,7 +106,9 @@ class ObservedProcess:
 class Observer:
     """Watches all machines of a run."""
 
-    def __init__(self, founders: list[str], note: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, founders: list[str], note: Callable[[str, str], None], host_time: Callable[[], float]
+    ) -> None:
         self.violation: Violation | None = None  # the first
         self._disks: dict[str, LogDisk] = {}  # by uid
         self._persisted: dict[str, PersistedState] = {}  # by uid
@@ -118,7 +120,7 @@ class Observer:
         self.identity: DirectoryIdentity | None = None  # of the first node that opened its state
         self._founders = dict.fromkeys(founders, "")  # the uid of each one's first directory
         self.invariants = Invariants(
-            self._disks, self._founders, trio.current_time, EPOCH_MS, note, self.true_time
+            self._disks, self._founders, host_time, EPOCH_MS, note, self.true_time
         )
         self.responses = Responses(self.invariants)
 

@@ -54,6 +54,8 @@ def test_a_task_that_blocks_continues_when_the_call_ends_or_its_host_resumes(
 
 
 def test_a_node_that_a_test_crashes_restarts_without_waiting_for_its_fsync() -> None:
+    """A crash ends the stall of its host."""
+
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("fast", b"")
@@ -66,3 +68,21 @@ def test_a_node_that_a_test_crashes_restarts_without_waiting_for_its_fsync() -> 
             assert cluster.is_running("a")
 
     SimulatedCluster(0).run(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_healing_during_an_fsync_breaks_no_clock_invariant(seed: int) -> None:
+    """The node may have stamped an entry with the time at which the fsync would have ended."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.put("fast", b"")
+            cluster.slow_disk("a", 20)
+            with trio.move_on_after(3):
+                await client.put("slow", b"")
+            cluster.heal()
+            await cluster.sleep(20)  # its messages wait for that time
+            await client.put("healed", b"")
+        assert cluster.events("hooks.kv.>")[-1].key == "healed"
+
+    SimulatedCluster(seed).run(scenario, nodes=1)
