@@ -119,6 +119,7 @@ class Observer:
         self.archive = Archive(lambda: trio.current_time() + self.true_time.slept_ms / 1000)
         self.identity: DirectoryIdentity | None = None  # of the first node that opened its state
         self._founders = dict.fromkeys(founders, "")  # the uid of each one's first directory
+        # An fsync that `heal` or a crash cuts short may have left entries with its end time.
         self.invariants = Invariants(
             self._disks, self._founders, host_time, EPOCH_MS, note, self.true_time
         )
