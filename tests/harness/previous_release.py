@@ -12,8 +12,15 @@ import pytest
 
 from tests.harness.paths import ROOT
 
-COMMITS: Final = {9: "eb56743", 10: "90c8bb6", 11: "b4a616d0", 12: "44ef1fb9", 13: "72d1a3fe"}
-"""Releases 0.2.0 to 0.6.0, by their entry version."""
+COMMITS: Final = {
+    9: "eb56743",
+    10: "90c8bb6",
+    11: "b4a616d0",
+    12: "44ef1fb9",
+    13: "72d1a3fe",
+    14: "408c1f2f",
+}
+"""Releases 0.2.0 to 0.7.0, by their entry version."""
 ENTRY_VERSION: Final = max(COMMITS)
 CACHE: Final = ROOT / ".pytest_cache" / "releases"
 """All tests share one copy of a release, so that its bytecode is compiled once."""

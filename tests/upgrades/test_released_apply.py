@@ -21,7 +21,7 @@ from cluster.core.storage.contents import hash_slice
 from tests.fuzz.examples import EXAMPLES, Id
 from tests.fuzz.values import damage, encode
 from tests.harness.entries import Driver
-from tests.harness.previous_release import previous_release
+from tests.harness.previous_release import COMMITS, previous_release
 from tests.upgrades.invalid_effects import EFFECTS
 from tremula.limits.keys import SESSION_BYTES_MAX
 from tremula.requests import REQUESTS
@@ -93,7 +93,7 @@ def test_a_full_session_is_trimmed_at_the_same_entry(version: int, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [9, 10, 11, 12])
+@pytest.mark.parametrize("version", COMMITS)
 def test_every_operation_stores_what_its_release_does(version: int, tmp_path: Path) -> None:
     """Up to version 10, that includes the message of each rejection."""
     driver = Driver(version=version)

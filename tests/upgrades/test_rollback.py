@@ -29,7 +29,9 @@ NEVER_LEADS = {
     "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
     "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
 }
-OLDER_VERSIONS = [pytest.param(version, marks=pytest.mark.full) for version in (9, 10, 11, 12)]
+OLDER_VERSIONS = [
+    pytest.param(version, marks=pytest.mark.full) for version in range(9, ENTRY_VERSION)
+]
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove", "certificate_role.set")
 
