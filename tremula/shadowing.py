@@ -33,6 +33,7 @@ def find(location: str) -> object:
     """Import our "module:name" or "module:". If a user's file prevents that, name the file."""
     user_files = [file for file in map(_share_with_program, _PACKAGES) if file]
     module_name, _, attribute = location.partition(":")
+    modules_before = len(sys.modules)
     was_collecting = gc.isenabled()
     gc.disable()  # imported objects live until exit, so collections would only cost time
     try:
@@ -52,7 +53,8 @@ def find(location: str) -> object:
     finally:
         if was_collecting:
             # Move them to the oldest generation unscanned, unless the program has frozen its own.
-            if not gc.get_freeze_count():
+            # Counting the frozen objects visits each of them, so it is done only after an import.
+            if len(sys.modules) > modules_before and not gc.get_freeze_count():
                 gc.freeze()
                 gc.unfreeze()
             gc.enable()

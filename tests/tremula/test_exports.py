@@ -44,6 +44,17 @@ def test_importing_an_effect_does_not_load_the_client(tmp_path: Path) -> None:
     assert (result.stdout, result.stderr) == ("False\n", "")
 
 
+def test_a_loaded_name_costs_no_count_of_frozen_objects(tmp_path: Path) -> None:
+    """The count takes time for each object, and the fake cluster looks up names in every test."""
+    program = (
+        "import gc, tremula.testing\n"
+        "tremula.testing.HookRun\n"
+        "gc.get_freeze_count = lambda: print('counted')\n"
+        "print(tremula.testing.HookRun.__name__)"
+    )
+    assert run(tmp_path, program).stdout == "HookRun\n"
+
+
 def test_loading_a_name_keeps_the_collector_as_it_was(tmp_path: Path) -> None:
     """A server that freezes its objects before it forks relies on that."""
     program = (
