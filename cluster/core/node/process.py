@@ -11,12 +11,14 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
-from cluster.core.config.models import Scheduling
 from cluster.core.net import descriptors
+
+if TYPE_CHECKING:
+    from cluster.core.config.models import Scheduling  # a gateway would import much of the node
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 50, 100)
 COLLECT_EVERY_S: Final = 60.0

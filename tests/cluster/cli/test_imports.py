@@ -46,3 +46,10 @@ def test_the_version_needs_no_command_line() -> None:
 def test_help_does_not_import_the_commands_that_it_lists(arguments: tuple[str, ...]) -> None:
     """Completion reads the same lists."""
     assert "cluster.cli.import_export.transfer" not in _imported(*arguments)
+
+
+def test_the_gateway_of_a_node_imports_no_state_machine() -> None:
+    """It is a client of its node."""
+    code = "import sys, cluster.gateway.__main__, cluster.gateway.server; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"apsw", "pubsub"}.isdisjoint(imported)
