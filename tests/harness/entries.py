@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -158,6 +159,20 @@ CHANGED = "hooks.audit.changed"
 Entry = tuple[int, int, bytes]
 
 
+@cache
+def _empty_state() -> apsw.Connection:
+    return state.open_state(state.MEMORY)
+
+
+def _new_state() -> apsw.Connection:
+    """Copy an empty state in memory, which is several times faster than creating its tables."""
+    connection = state.connect(state.MEMORY)
+    connection.pragma("page_size", state.PAGE_BYTES)
+    with connection.backup("main", _empty_state(), "main") as copy:
+        copy.step()
+    return connection
+
+
 class Driver:
     """A state machine, its leader's clocks, and all entries applied so far.
 
@@ -174,7 +189,7 @@ class Driver:
         self.version = version  # of the entries that contain operations
         self.commits_each = commits_each
         self.path = path
-        self.machine = Machine(state.open_state(path))
+        self.machine = Machine(_new_state() if path == state.MEMORY else state.open_state(path))
         self.wall_ms = 1_000_000
         self.elapsed_ms = 1_000
         self.term = 1
