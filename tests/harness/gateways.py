@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import subprocess
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -11,7 +11,8 @@ from http.client import HTTPConnection
 from typing import IO, Final
 
 from cluster.gateway.requests.route_call import PREFIX
-from tests.harness.cleanup import kill_at_exit
+from tests.harness.forking import Process, start_process
+from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 
 TIMEOUT_S: Final = 30
@@ -38,20 +39,22 @@ def gateway_process(
     *options: str,
     stderr: IO[bytes] | None = None,
     program: Sequence[str] = ("cluster.cli",),
-) -> Iterator[subprocess.Popen[bytes]]:
+) -> Iterator[Process]:
     """Run `cluster gateway`, yield it once it is serving, and check that it exits with 0."""
-    command = [
-        sys.executable, "-m", *program, "gateway", "--listen", listen,
-        "--endpoints", endpoints, "--json", *options,
-    ]  # fmt: skip
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
-    ) as process:
-        kill_at_exit(process.pid)
+    reader, writer = os.pipe()
+    with open(reader, "rb") as output:
+        with open(writer, "wb"):  # closed here, so that the output ends with the process
+            process = start_process(
+                [sys.executable, "-m", *program],
+                ["gateway", "--listen", listen, "--endpoints", endpoints, "--json", *options],
+                environment={"PYTHONPATH": str(ROOT), **os.environ},
+                stdout=writer,
+                stderr=(stderr or sys.__stderr__).fileno(),
+            )
         try:
-            assert process.stdout is not None
-            assert json.loads(process.stdout.readline())["url"].endswith(PREFIX)
+            assert json.loads(output.readline())["url"].endswith(PREFIX)
             yield process
         finally:
             process.terminate()
-        assert process.wait(TIMEOUT_S) == 0
+            exit_code = process.wait(TIMEOUT_S)
+        assert exit_code == 0

@@ -48,14 +48,13 @@ def _reserved_ports() -> Iterator[int]:
     blocks = PORTS[::BLOCK_PORTS]
     for first in random.sample(blocks, len(blocks)):
         try:
-            _CLAIMS.append(socket.create_server((HOST, first)))
+            socket.create_server((HOST, first)).detach()  # stays open until this process exits
         except OSError:
             continue
         yield from range(first + 1, first + BLOCK_PORTS)
     raise AssertionError(f"all ports from {PORTS.start} to {PORTS.stop} are taken by other tests")
 
 
-_CLAIMS: Final[list[socket.socket]] = []
 _RESERVED_PORTS: Final = _reserved_ports()
 
 

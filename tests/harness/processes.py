@@ -26,8 +26,7 @@ import trio
 
 from cluster.cli.dev.nodes import is_ready
 from cluster.core.security.certs import create_ca, issue
-from tests.harness.cleanup import kill_at_exit
-from tests.harness.forking import ForkedNode, can_fork
+from tests.harness.forking import Process, cluster_command, start_process
 from tests.harness.paths import ROOT
 from tests.harness.ports import HOST, Ports, free_ports
 from tests.harness.waiting import TIMEOUT_S, until
@@ -63,7 +62,7 @@ class RealNode:
     program: tuple[str, ...] = PROGRAM
     wrapper: tuple[str, ...] = ()  # a command that replaces itself with the node's
     hosts: Mapping[str, str] = field(default_factory=dict)  # of nodes off loopback, by name
-    process: trio.Process | ForkedNode | None = None
+    process: Process | None = None
     paused: bool = False
     may_exit: bool = False  # the test has stopped it, or expects it to exit
 
@@ -102,35 +101,31 @@ class RealNode:
         assert not self.running, f"{self.label} is already running"
         self.file.write_text(self.config_text())
         self.paused = self.may_exit = False
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("TREMULA_")}
-        environment |= {"PYTHONPATH": str(ROOT), **self.environment}
-        if self.program == PROGRAM and not self.wrapper and can_fork(environment):
-            # The first call waits for the imports, and the test's other tasks must keep running.
-            arguments = self.name, self.file, self.log_file, environment
-            self.process = await trio.to_thread.run_sync(ForkedNode, *arguments)
-        else:
-            self.process = await self._spawn(environment)
-        kill_at_exit(self.process.pid)
+        # The test's other tasks must keep running while a fork server starts.
+        self.process = await trio.to_thread.run_sync(self._start_process)
 
-    async def _spawn(self, environment: Mapping[str, str]) -> trio.Process:
-        program = [*self.wrapper, sys.executable, "-m", *self.program]
+    def _start_process(self) -> Process:
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("TREMULA_")}
         with self.log_file.open("ab") as log:
-            return await trio.lowlevel.open_process(
-                [*program, "node", "start", "--config", str(self.file)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=environment,
-                start_new_session=True,  # Ctrl-C goes to the tests, which then stop their nodes
+            return start_process(
+                [*self.wrapper, sys.executable, "-m", *self.program],
+                ["node", "start", "--config", str(self.file)],
+                environment={**environment, "PYTHONPATH": str(ROOT), **self.environment},
+                stdout=log.fileno(),
+                stderr=log.fileno(),
+                node=self.name,
             )
 
     async def wait_for_exit(self, timeout_s: float = TIMEOUT_S) -> int:
         """Wait for the process to exit, and return its exit code."""
         assert self.process is not None, f"{self.label} was never started"
         self.may_exit = True
-        with trio.move_on_after(timeout_s):
-            return await self.process.wait()
-        raise AssertionError(f"{self.label} did not exit within {timeout_s:.0f} s\n{self.tail()}")
+        await until(
+            lambda: not self.running,
+            lambda: f"{self.label} exits\n{self.tail()}",
+            timeout_s=timeout_s,
+        )
+        return self.process.wait()
 
     def send_signal(self, number: signal.Signals) -> None:
         """Signal the process, if it still runs."""
@@ -232,7 +227,7 @@ class RealCluster:
                 node.send_signal(signal.SIGKILL)
             for node in nodes:
                 if node.process is not None:
-                    await node.process.wait()
+                    await node.wait_for_exit()
         if error is not None:
             print("\n".join(node.tail() for node in nodes), file=sys.stderr)
             return
@@ -373,10 +368,11 @@ class RealCluster:
         self, *arguments: str, via: Iterable[str] = ()
     ) -> subprocess.CompletedProcess[str]:
         """Run `cluster ARGUMENTS` as a user would, against these nodes or all."""
+        environment = self.cli_environment(via)
         with trio.fail_after(TIMEOUT_S):
             done = await trio.run_process(
-                [sys.executable, "-m", "cluster.cli", *arguments],
-                env=self.cli_environment(via),
+                [*cluster_command(environment), *arguments],
+                env=environment,
                 capture_stdout=True,
                 capture_stderr=True,
                 check=False,

@@ -11,12 +11,11 @@ import shlex
 import signal
 import struct
 import subprocess
-import sys
 import termios
 from pathlib import Path
 from typing import Final
 
-from tests.harness.forking import ForkedNode, can_fork
+from tests.harness.forking import CLUSTER, Process, cluster_command, start_process
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until_sync
 from tests.runbooks.runbook import Step, matches, read_steps
@@ -26,7 +25,6 @@ SYSTEM_FOLDERS: Final = ("/etc", "/var/lib", "/var/backups", "/opt")
 
 _SYSTEM_PATH: Final = re.compile(rf"(?<![\w/.])(?:([a-d]):)?((?:{'|'.join(SYSTEM_FOLDERS)})/)")
 _SYSTEMCTL: Final = re.compile(r"systemctl (start|enable --now|stop|restart|reload) tremula")
-_PROGRAM: Final = (sys.executable, "-m", "cluster.cli")
 _ESCAPE: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
@@ -38,16 +36,17 @@ class Site:
         self.network = f"127.{random.randrange(2, 255)}.{random.randrange(256)}"
         self.environment: dict[str, dict[str, str]] = {name: {} for name in MACHINES}
         """Additional variables for each machine's node."""
-        self.programs = dict.fromkeys(MACHINES, _PROGRAM)
+        self.programs = dict.fromkeys(MACHINES, CLUSTER)
         """The `cluster` command of each machine's node."""
-        self.nodes: dict[str, subprocess.Popen[bytes] | ForkedNode] = {}
+        self.nodes: dict[str, Process] = {}
         self._folder = folder
         for name in MACHINES:
             for each in SYSTEM_FOLDERS:
                 self.path(name, each).mkdir(parents=True)
         self.workstation.mkdir()
         (folder / "bin").mkdir()
-        self.install_command("cluster", f'exec {sys.executable} -m cluster.cli "$@"')
+        cluster = shlex.join(cluster_command(self._variables("")))
+        self.install_command("cluster", f'exec {cluster} "$@"')
         self.install_command("sudo", '[ "$1" != -u ] || shift 2\nexec "$@"')
         self.install_command("scp", 'exec cp "$@"')
 
@@ -81,16 +80,16 @@ class Site:
         """Start the nodes of some machines, as their units would."""
         for name in machines:
             config = self.path(name, "/etc/tremula/node.toml")
-            home, variables = self.path(name, ""), self._variables(name)
-            if self.programs[name] == _PROGRAM and can_fork(variables):
-                self.nodes[name] = ForkedNode(name, config, home / "node.log", variables, home)
-                continue
-            with (home / "node.log").open("ab") as log:
-                self.nodes[name] = subprocess.Popen(
-                    [*self.programs[name], "node", "start", "--config", config],
-                    stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                    cwd=home, env=variables,
-                )  # fmt: skip
+            with self.path(name, "node.log").open("ab") as log:
+                self.nodes[name] = start_process(
+                    self.programs[name],
+                    ["node", "start", "--config", str(config)],
+                    environment=self._variables(name),
+                    stdout=log.fileno(),
+                    stderr=log.fileno(),
+                    cwd=self.path(name, ""),
+                    node=name,
+                )
 
     def wait_until_ready(self, machines: str) -> None:
         """Wait until each node serves a linearizable read."""
