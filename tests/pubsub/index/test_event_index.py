@@ -166,6 +166,8 @@ filters = st.builds(
     actor=st.sampled_from([None, None, "ann", "nobody"]),
     correlation_id=identifiers,
     causation_id=st.none() | st.just(5),
+    # Hypothesis would invent a function that gives the query and the scan different results.
+    accepts=st.sampled_from([None, None, lambda event: event.revision % 3 != 0]),
 )
 steps = st.one_of(
     st.tuples(st.just("append"), entries),
