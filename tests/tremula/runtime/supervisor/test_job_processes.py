@@ -184,7 +184,7 @@ async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path)
         outcomes[job_id] = await run_job(host, "quick", job_id)
 
     files = write(tmp_path, app=MOSTLY_QUICK)
-    async with running(files=files) as host, trio.open_nursery() as nursery:
+    async with running(files=files, grace_ms=KILL_SOON_MS) as host, trio.open_nursery() as nursery:
         for job_id in range(1, 44):
             if job_id < 18 or 22 < job_id < 37:
                 await note(job_id)
