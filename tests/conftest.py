@@ -1,9 +1,8 @@
-"""Plugins, Hypothesis profiles and fixtures for all tests."""
+"""Plugins and fixtures for all tests."""
 
 from __future__ import annotations
 
 import fcntl
-import gc
 import os
 import signal
 import tempfile
@@ -11,26 +10,20 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
     "tests.assertions",
     "tests.clocks",
+    "tests.costs",
+    "tests.garbage",
     "tests.harness.forking",
     "tests.harness.node_fixtures",
     "tests.harness.servers.databases",
+    "tests.properties",
     "tests.quick",
+    "tests.slices",
     "tests.timeouts",
 ]
-
-# The duration of an example depends on the machine's load, so it must not fail a test.
-settings.register_profile("tremula", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("tremula")
-settings.register_profile("quick", max_examples=20)  # for ./dev test --quick
-settings.register_profile("full", max_examples=1_000)  # for ./dev test --full
-
-# At the default thresholds, tests that build many objects would scan them again and again.
-gc.set_threshold(50_000, 10, 10)
 
 # A shell starts background jobs with SIGINT ignored. Children would inherit that, and miss Ctrl-C.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -46,13 +39,6 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if os.environ.get("CI") and hasattr(config, "workerinput"):
         os.setsid()
-
-
-def pytest_collection_finish() -> None:
-    """Exempt the collected modules and tests from garbage collection. Every full collection would
-    otherwise scan them, and pause the running test."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -17,7 +17,7 @@ import msgpack
 import pytest
 import tomli
 from cronsim import CronSim
-from hypothesis import example, given, seed, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cluster.cli.console import quantities
@@ -59,8 +59,8 @@ ZONES = ["UTC", "Europe/Riga", "Africa/Cairo", "Australia/Lord_Howe", "Pacific/A
 
 
 def fuzz(*strategies: st.SearchStrategy[Any]) -> Callable[[Any], Any]:
-    """Run a test on the same examples every time."""
-    return lambda test: seed(30)(settings(max_examples=EXAMPLES)(given(*strategies)(test)))
+    """Run a test on `EXAMPLES` examples."""
+    return lambda test: settings(max_examples=EXAMPLES)(given(*strategies)(test))
 
 
 def joined(*tokens: str, size: int = 8) -> st.SearchStrategy[str]:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import tomli
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hooks.crontabs.crontab import CronJob, read_crontab
@@ -40,7 +40,6 @@ def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Impo
     return plan
 
 
-@seed(30)
 @given(st.lists(st.lists(st.sampled_from(LINES), max_size=7), min_size=2, max_size=5))
 def test_job_name_never_maps_to_two_commands(versions: list[list[str]]) -> None:
     """No job name is reused for another command, even after an import that used the positional job

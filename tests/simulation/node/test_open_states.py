@@ -20,7 +20,7 @@ def test_only_a_referenced_state_is_refused(tmp_path: Path) -> None:
     gc.freeze()
     del machine
     _refuse_open_states()
-    gc.freeze()  # as in conftest.py
+    gc.freeze()  # as in tests/garbage.py
 
 
 def test_a_run_leaves_no_file_open() -> None:

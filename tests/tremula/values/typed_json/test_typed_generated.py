@@ -18,9 +18,7 @@ from tremula.values.typed_json import decode, encode_as
 
 pytestmark = pytest.mark.slow
 
-EXAMPLES = settings(
-    max_examples=200, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck)
-)
+EXAMPLES = settings(max_examples=200, suppress_health_check=list(HealthCheck))
 ZONES = st.sampled_from([None, UTC, PARIS])
 LEAVES = {
     int: st.integers(),

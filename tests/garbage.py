@@ -1,0 +1,34 @@
+"""A pytest plugin that keeps garbage collections short.
+
+A test worker holds millions of objects until it exits: modules, tests and their reports. Scanning
+them takes longer than most tests, and each simulated run begins with a full collection.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Generator, Iterator
+
+import pytest
+
+# At the default thresholds, tests that build many objects would scan them again and again.
+gc.set_threshold(50_000, 10, 10)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exempt the collected modules and tests from garbage collection."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def freeze_survivors() -> Iterator[None]:
+    """Exempt the objects that outlive the tests of a module."""
+    yield
+    gc.collect()
+    gc.freeze()

@@ -1,0 +1,32 @@
+"""A pytest plugin with the profiles of Hypothesis. Only `full` explores new examples."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
+
+# The duration of an example depends on the machine's load, so it must not fail a test.
+settings.register_profile(
+    "tremula",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=True,
+    database=None,
+    print_blob=True,
+)
+settings.load_profile("tremula")
+settings.register_profile("quick", max_examples=20)
+settings.register_profile("full", max_examples=1_000, derandomize=False)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Make seeded examples independent of the other tests in the run.
+
+    Hypothesis also draws from the literals of all project modules that have been imported so far,
+    and has no setting for that.
+    """
+    if settings().derandomize:
+        patch = pytest.MonkeyPatch()
+        patch.setattr(providers, "is_local_module_file", lambda path: False)
+        session.config.add_cleanup(patch.undo)
