@@ -76,6 +76,8 @@ def selected(root: Path, current: Path) -> set[str]:
         ("tests/a/project/settings.toml", "true", "false", "project"),
         ("tests/a/test_files.py", '"docs"', '"pages"', "page manual"),
         ("tests/a/test_files.py", "\nD", "pytestmark = skip\nD", "project program page manual"),
+        ("tests/a/test_files.py", "def test_page", "@pytest.mark.slow\ndef test_page", ""),
+        ("tests/a/test_files.py", "def test_page", "@pytest.mark.full\ndef test_page", "page"),
         ("docs/first.md", "code", "other", "page manual"),
         ("docs/second.md", "code", "other", "manual"),
         ("docs/first.md", "Prose", "Text", ""),

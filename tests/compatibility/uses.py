@@ -14,6 +14,8 @@ from tests.compatibility.pruning import FUNCTIONS, defined_names
 
 APPLIES_TO_ALL: Final = re.compile(r"pytestmark|autouse|^(def )?pytest_", re.MULTILINE)
 LOADS_OWN_MODULE: Final = re.compile(r"(?<!\.)__name__(?! ==)|__file__(?!\)\.(parent|with_name))")
+SLOW_MARKER: Final = re.compile(r"^(@|pytestmark = )pytest\.mark\.slow$", re.MULTILINE)
+"""CI runs a test with or without it."""
 TEST_MODULE: Final = re.compile(r"\btests(?:\.\w+)+")
 PATH: Final = re.compile(r"(?: / f?'\w[\w./-]*(?:'|/(?=\{)))+")  # as in `ROOT / 'docs' / 'a.md'`
 WORD: Final = re.compile(r"[\w-]++(?!://)")
@@ -25,7 +27,7 @@ class Statement:
 
     file: Path
     node: ast.stmt
-    source: str  # without comments and docstrings
+    source: str  # without comments, docstrings and `SLOW_MARKER`
     names: set[str]  # that it defines
     strings: str  # its string literals, one on each line
 
@@ -51,7 +53,7 @@ def statements(file: Path) -> list[Statement]:
     """Return the statements of a module, or none if it does not exist."""
     if not file.is_file():
         return []
-    module = ast.parse(file.read_text())
+    module = ast.parse(SLOW_MARKER.sub("", file.read_text()))
     for node in ast.walk(module):
         if isinstance(node, (*FUNCTIONS, ast.ClassDef, ast.Module)):
             node.body = [each for each in node.body if not _is_docstring(each)]
