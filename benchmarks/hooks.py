@@ -1,4 +1,4 @@
-"""Compare the rates of Python hooks with the last release, and those of a worker with the nodes'.
+"""Compare the rates of Python hooks with release 0.6, and those of a worker with the nodes'.
 
     ./dev bench hooks
 
@@ -180,7 +180,7 @@ async def compare_traced(label: str, client: TrioClient, rounds: int) -> None:
 
 
 async def measure(folder: Path, rounds: int, only: str) -> None:
-    release = previous_release(folder / "release")
+    release = previous_release(folder / "release", 13)
     workloads = {name: each for name, each in WORKLOADS.items() if only in name}
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
