@@ -31,21 +31,37 @@ def previous_release(folder: Path, entry_version: int = ENTRY_VERSION) -> dict[s
 
     The conditions of 0.2.0 do not work, because their library is no longer installed.
     """
-    release = CACHE / COMMITS[entry_version]
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not release.exists():
-            _extract(release.name).rename(release)
-    folder.symlink_to(release)
+    try:
+        folder.symlink_to(packages_of(COMMITS[entry_version]))
+    except UnknownCommit as error:
+        pytest.skip(str(error))
     return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
 
 
+class UnknownCommit(Exception):
+    """The repository has no such commit, or the commit lacks a package."""
+
+
+def packages_of(revision: str) -> Path:
+    """Return a folder with the packages of any git revision. Its name is the commit's hash."""
+    command = ["git", "rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}"]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    if found.returncode:
+        raise UnknownCommit(f'this copy of the repository has no commit "{revision}"')
+    folder = CACHE / found.stdout.strip()
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            _extract(folder.name).rename(folder)
+    return folder
+
+
 def _extract(commit: str) -> Path:
-    packages = ["cluster", "hooks", "pubsub", "tremula"]
+    packages = ["cluster", "hooks", "pubsub", "simulation", "tremula"]
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this copy of the repository lacks commit {commit}")
+        raise UnknownCommit(f"commit {commit[:8]} lacks one of {', '.join(packages)}")
     folder = Path(tempfile.mkdtemp(dir=CACHE))
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
     return folder
