@@ -543,10 +543,9 @@ class HookService:
     def expedite(self, name: str, revision: int) -> None:
         """Checkpoint an event as soon as it has finished, because a client waits for it."""
         for service in (self, *self.worker_services):
-            if (lane := service.lane_of(name)) and lane.progress.awaited_to < revision:
-                lane.progress.awaited_to = revision
-                if lane.work.finished:
-                    service.visit(name)
+            lane = service.lane_of(name)
+            if lane and lane.progress.expedite(revision) and lane.work.finished:
+                service.visit(name)
 
     def _on_checkpointed(self, name: str) -> None:
         self.visit(name)

@@ -63,11 +63,12 @@ class HandlerProgress:
         self.in_flight: Checkpoint | None = None
         self.work = work
         self.delay_ms = limits.checkpoint_ms  # for finished events that nothing waits for
-        self.awaited_to = 0  # the newest event that a client has waited for
         # Whether a separate task (`idle_floors.py`) moves the floors past events that do not match
         # the handler. Such events then need no checkpoint.
         self.idles = False
         self._limits = limits
+        self._awaited_to = 0  # the newest event that a client has waited for
+        self._unawaited: Item | None = None  # nothing waits for the finished events up to this one
         self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
         self._costly_max = inf  # events per checkpoint; finite after one that was too costly
 
@@ -75,6 +76,14 @@ class HandlerProgress:
     def is_settled(self) -> bool:
         """Whether every finished event has been checkpointed."""
         return self.in_flight is None and not self.work.finished
+
+    def expedite(self, revision: int) -> bool:
+        """Note that a client waits for the events up to `revision`. Return whether that is new."""
+        if revision <= self._awaited_to:
+            return False
+        self._awaited_to = revision
+        self._unawaited = None
+        return True
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next checkpoint is due, given the current state, or None."""
@@ -220,13 +229,16 @@ class HandlerProgress:
 
     def _is_awaited(self) -> bool:
         """Return whether a client or another handler may be waiting for a finished event."""
-        work = self.work
-        if work.is_awaited:
-            return bool(work.finished)
-        return any(
-            _is_costly(item) or item.retry or item.revision <= self.awaited_to
-            for item in work.finished
-        )
+        finished = self.work.finished
+        if self.work.is_awaited or not finished:
+            return bool(finished)
+        for item in reversed(finished):
+            if item is self._unawaited:
+                break
+            if _is_costly(item) or item.retry or item.revision <= self._awaited_to:
+                return True
+        self._unawaited = finished[-1]
+        return False
 
     def _folding(self) -> list[PartitionWork]:
         return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
@@ -243,6 +255,7 @@ class HandlerProgress:
         sent = self.in_flight
         assert sent is not None
         self.in_flight = None
+        self._unawaited = None  # after a conflict, it may finish again
         return sent
 
     def _select_records(self) -> tuple[dict[int, list[object]], set[int]]:

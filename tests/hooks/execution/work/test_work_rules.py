@@ -131,6 +131,23 @@ def test_a_checkpoint_is_due_by_count_or_by_time() -> None:
     assert progress.build(110) is None, "one at a time"
 
 
+@pytest.mark.parametrize("has_waiter", [True, False])
+def test_a_delayed_checkpoint_becomes_due_when_it_is_awaited(has_waiter: bool) -> None:
+    """A client begins to wait for a finished event, or a later event has effects."""
+    work = one_partition(concurrency=8)
+    progress = HandlerProgress(work, LIMITS, 0)
+    offer(work, (1, "a"), (2, "b"))
+    work.end(work.take(100), Succeeded(), 100, 0.0)
+    assert progress.due_ms(100) == 100 + LIMITS.checkpoint_ms
+    if has_waiter:
+        assert progress.expedite(1)
+        assert not progress.expedite(1)
+    else:
+        work.end(work.take(100), Succeeded((put("k", b""),)), 100, 0.0)
+    assert progress.due_ms(100) == 100
+    assert progress.build(100) is not None
+
+
 def test_large_effects_are_spread_over_checkpoints() -> None:
     """A checkpoint stays within its byte limit, and its floor passes only its own events."""
     work = one_partition(concurrency=8)
