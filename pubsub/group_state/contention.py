@@ -67,11 +67,11 @@ def validate(apply: Apply, events: Sequence[int], check: Any, writes: Any) -> Re
     overtaken: set[reservations.Holder] = set()
     if is_contended:
         for key in read_sets.written_keys(writes) or ():
-            holders = reservations.holders(apply.connection, key, apply.elapsed_ms)
-            if any(holder.revision < revision for holder in holders):
-                detail = f'the key "{key}" is reserved for an older transaction'
-                return Rejection(read_sets.RESERVED, detail)
-            overtaken.update(holders)
+            for holder in reservations.holders(apply.connection, key, apply.elapsed_ms):
+                if holder.revision < revision:
+                    detail = f'the key "{key}" is reserved for an older transaction'
+                    return Rejection(read_sets.RESERVED, detail)
+                overtaken.add(holder)
     result: Rejection | None = apply.run(*check)
     if result is not None and result.code == read_sets.CONFLICT:
         _on_conflict(apply, revision, *check[1])
