@@ -11,6 +11,8 @@ from cluster.core.machine.state import open_state
 from simulation.testing import Cluster, SimulatedCluster
 from simulation.testing.simulated import _refuse_open_states
 
+pytestmark = pytest.mark.slow
+
 
 def test_only_a_referenced_state_is_refused(tmp_path: Path) -> None:
     """A machine has reference cycles, which are never collected while they are frozen."""
@@ -20,7 +22,7 @@ def test_only_a_referenced_state_is_refused(tmp_path: Path) -> None:
     gc.freeze()
     del machine
     _refuse_open_states()
-    gc.freeze()  # as in tests/garbage.py
+    gc.freeze()  # as in tests/memory.py
 
 
 def test_a_run_leaves_no_file_open() -> None:

@@ -1,4 +1,4 @@
-"""A pytest plugin that keeps garbage collections short.
+"""A pytest plugin that tunes the memory of a test worker, as a node does for itself.
 
 A test worker holds millions of objects until it exits: modules, tests and their reports. Scanning
 them takes longer than most tests, and each simulated run begins with a full collection.
@@ -10,6 +10,8 @@ import gc
 from collections.abc import Generator, Iterator
 
 import pytest
+
+from cluster.core.node.process import use_huge_pages
 
 # At the default thresholds, tests that build many objects would scan them again and again.
 gc.set_threshold(50_000, 10, 10)
@@ -32,3 +34,4 @@ def freeze_survivors() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+    use_huge_pages()
