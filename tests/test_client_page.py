@@ -20,6 +20,7 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("[a-z]*.md"))]
 BOUND_S = 120.0
 
 
+@pytest.mark.slow
 def test_the_programs_run(tmp_path: Path) -> None:
     """They run against a node, in the order of the page."""
     output = ""

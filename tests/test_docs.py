@@ -159,6 +159,7 @@ def _methods(source: str) -> Iterator[tuple[str, str]]:
                     yield node.name, item.name
 
 
+@pytest.mark.slow
 def test_the_raft_readme_names_tests_and_methods_that_exist() -> None:
     """The Raft README refers only to existing code."""
     text = RAFT_README.read_text()
@@ -206,6 +207,7 @@ def _write_example(page: Path, folder: Path) -> None:
     command.chmod(0o755)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
     """Every `cluster` command succeeds on three real nodes. The hook, job and workflow all run."""

@@ -1,5 +1,6 @@
 """Check the rules of tests/README.md: where a test belongs, and what may import what."""
 
+import ast
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ import pytest
 
 from tests.assertions import MODULES
 from tests.harness.paths import ROOT
+from tremula.requests.features import FEATURES
 
 TESTS = ROOT / "tests"
 FILES_MAX = 25
@@ -24,6 +26,7 @@ SUBJECT_FOLDERS = {
     "simulation/mutants",
 }
 
+_TIER = r"mark\.(slow|full)"
 _REFERENCE = re.compile(r"(tests(?<![\w.]tests)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
 
 
@@ -57,6 +60,22 @@ def test_folders_mirror_the_source() -> None:
         if not (ROOT / folder).is_dir() and folder.parts[0] not in suites
     }
     assert without_source == SUBJECT_FOLDERS
+
+
+def _has_default_test(module: Path) -> bool:
+    """Return whether a module has a test function without a tier's marker."""
+    source = module.read_text()
+    if re.search(f"^pytestmark.*{_TIER}", source, re.MULTILINE):
+        return False
+    tests = [n for n in ast.parse(source).body if getattr(n, "name", "").startswith("test_")]
+    return any(not re.search(_TIER, ast.unparse(test)) for test in tests)
+
+
+@pytest.mark.parametrize("package", [each.package for each in FEATURES if each.package])
+def test_the_default_tier_covers_every_feature(package: str) -> None:
+    """A feature keeps its cheapest tests there, even if they cost more than others may."""
+    folder = TESTS.joinpath(*package.split("."))
+    assert any(map(_has_default_test, folder.rglob("test_*.py")))
 
 
 def test_no_folder_is_crowded() -> None:

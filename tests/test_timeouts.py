@@ -40,6 +40,7 @@ def test_every_test_has_a_timeout(request: pytest.FixtureRequest) -> None:
         assert all(item.get_closest_marker("timeout") for item in request.session.items)
 
 
+@pytest.mark.slow
 def test_hung_tests_fail_and_later_tests_pass(tmp_path: Path) -> None:
     """The report shows where the trio task was waiting."""
     (tmp_path / "test_hung.py").write_text(HUNG_TESTS)

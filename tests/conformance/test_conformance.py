@@ -85,6 +85,7 @@ def run_case(client: Client, place: str, case: Case, trace: Path) -> object:
     return client.group(f"hook.{case.name}").dead_letters(result - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_case(client: Client, place: str, case: Case, tmp_path: Path) -> None:
     """The function and the middleware leave the expected trace."""
@@ -210,6 +211,7 @@ def test_a_stuck_hook_repeats_no_job(client: Client, place: str, tmp_path: Path)
     assert trace.read_text() == "began\n"
 
 
+@pytest.mark.slow
 def test_waiting_jobs_of_a_limited_function_take_no_slots(client: Client, tmp_path: Path) -> None:
     """They stay in the cluster, and later run in order."""
     gate = tmp_path / "gate"
@@ -247,6 +249,7 @@ def test_effects_are_no_result(client: Client) -> None:
     assert client.submit(jobs.marks).wait(timeout=LONG) is None
 
 
+@pytest.mark.slow
 def test_the_decorators_limits_cover_jobs_submitted_by_name(client: Client) -> None:
     """The job's own options take precedence."""
     assert failure_of(client.submit("typed", "never_ends"))["attempt"] == 2
@@ -280,6 +283,7 @@ def test_a_result_that_cannot_be_stored_is_reported(client: Client, how: str, ca
     assert "the result is not kept" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("explicit", [False, True])
 def test_a_result_may_be_as_large_as_a_payload(client: Client, explicit: bool) -> None:
     """With a larger one, the job still completes with its effects."""
@@ -290,6 +294,7 @@ def test_a_result_may_be_as_large_as_a_payload(client: Client, explicit: bool) -
     assert client.get(f"repeated/{info['id']}").value == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flow", [jobs.repeats_in_steps, jobs.repeats_in_children])
 def test_workflows_have_large_results(client: Client, flow: Any) -> None:
     """A run cannot continue without one."""
@@ -388,6 +393,7 @@ def test_released_functions_run_everywhere(client: Client) -> None:
     assert client.get("completed").value == str(handle.id).encode()
 
 
+@pytest.mark.slow
 def test_workflows_have_typed_jobs_as_children(client: Client) -> None:
     """An event starts one of them."""
     receipt = jobs.Receipt(ORDER, date(2027, 1, 2), "none")
@@ -455,6 +461,7 @@ def test_removing_an_option_that_the_worker_applies_is_reported(caplog: Any) -> 
     assert "timeout=None has no effect" in caplog.text
 
 
+@pytest.mark.slow
 def test_defining_and_submitting_imports_no_trio() -> None:
     """A web process imports its jobs, also under gevent."""
     program = (

@@ -38,6 +38,7 @@ def test_a_case_in_the_fake_cluster(fake_cluster: FakeCluster, case: Case, tmp_p
     case.check(trace, [job for job in fake_cluster.jobs() if job.state != "completed"])
 
 
+@pytest.mark.slow
 def test_the_cases_in_the_simulator(tmp_path: Path) -> None:
     """They share one cluster."""
     trace = tmp_path / "trace"

@@ -121,6 +121,7 @@ def test_a_shown_quantity_parses_back(number: int) -> None:
     assert quantities.parse_size(str(quantities.show_size(number))) == number
 
 
+@pytest.mark.slow
 @fuzz(
     st.fixed_dictionaries(
         {"when": WHENS},
@@ -147,6 +148,7 @@ def test_a_timing_can_be_stored_and_fired(fields: dict[str, Any], after_ms: int)
     assert slots == sorted(set(slots))
 
 
+@pytest.mark.slow
 @fuzz(CRONS, st.sampled_from(ZONES), st.integers(10**9, 2 * 10**9))
 def test_a_cached_expression_iterates_like_a_new_one(cron: str, zone: str, after_s: int) -> None:
     """The cache sets attributes of cronsim's iterator, so compare it with the plain library."""
@@ -160,6 +162,7 @@ def test_a_cached_expression_iterates_like_a_new_one(cron: str, zone: str, after
     assert timing.next_slot(parsed, after_s * 1000) == expected * 1000
 
 
+@pytest.mark.slow
 @fuzz(
     st.lists(
         st.tuples(
@@ -194,6 +197,7 @@ TEMPLATES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @fuzz(
     TEMPLATES.map(json.dumps) | joined("[", "]", '"', "{", "}", ":", "[" * 900, "1"),
     st.binary(max_size=8) | TEMPLATES.map(lambda value: json.dumps({"a": value}).encode()),
@@ -224,6 +228,7 @@ SEGMENTS = st.lists(st.sampled_from(["a", "b", "*", ">", "é+"]), min_size=1, ma
 PATTERNS = SEGMENTS.map(".".join) | joined("a", ".", "*", ">", "\ud800", "a." * 20)
 
 
+@pytest.mark.slow
 @fuzz(PATTERNS, PATTERNS, PATTERNS)
 def test_matching_covering_and_overlap_agree(wide: str, narrow: str, topic: str) -> None:
     """A topic is a pattern that matches only itself."""

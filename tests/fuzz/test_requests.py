@@ -23,6 +23,7 @@ async def test_no_request_crashes_a_node_or_changes_it_when_refused(
     assert report.accepted > 50, "the examples reach the code behind the checks"
 
 
+@pytest.mark.slow
 async def test_the_examples_are_well_formed(tmp_path: Path) -> None:
     """Otherwise the fuzzer would never get past the first check of a request."""
     async with open_session(tmp_path) as session:

@@ -12,6 +12,7 @@ from tests.golden.make_backup import PASSPHRASE
 BACKUPS = sorted(Path(__file__).parent.glob("backup-*/*.backup"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backup", BACKUPS, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_a_golden_backup_is_restored(backup: Path, tmp_path: Path) -> None:
     """The restored state is intact, and has the keys of the golden data directories."""

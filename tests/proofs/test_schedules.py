@@ -22,6 +22,7 @@ async def test_killed_leaders_lose_and_repeat_no_slot(tmp_path: Path) -> None:
     assert outcome.passed, outcome.checks
 
 
+@pytest.mark.slow
 async def test_a_node_logs_what_a_schedule_does_not_run(tmp_path: Path) -> None:
     """The warnings of the state machine reach the log."""
     async with RealCluster(tmp_path, "a") as cluster, cluster.client() as client:

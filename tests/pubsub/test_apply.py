@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 import apsw
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ events = st.tuples(st.sampled_from(["t", 7]), st.sampled_from([None, "k"]), st.b
 steps = st.tuples(st.lists(events, min_size=1, max_size=3), metas, st.booleans(), st.booleans())
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=4))
 def test_alike_is_set_only_for_uniform_events(script: list[Any]) -> None:
     """`alike` is set only if all events share those fields, even after a rollback."""

@@ -68,6 +68,7 @@ def fitting(events: list[Event], events_max: int, bytes_max: int) -> int:
     return len(events)
 
 
+@pytest.mark.slow
 @example([[0], [0, 0]], 1, 3, 33)
 @given(sizes_of_batches, st.integers(1, 100), st.integers(1, 40), st.integers(1, 500))
 def test_reads_like_a_list(
@@ -84,6 +85,7 @@ def test_reads_like_a_list(
     assert from_disk == log.read_events(tail, lambda: connection, start, events_max, bytes_max)
 
 
+@pytest.mark.slow
 @given(sizes_of_batches, st.integers(0, 100))
 def test_finds_a_time_like_a_linear_search(batches: list[list[int]], wall_ms: int) -> None:
     """The first revision at or after a time is found by binary search, or the end of the log."""
@@ -111,6 +113,7 @@ def test_a_reader_past_the_end_gets_nothing() -> None:
     assert log.read(connection, 9, 10, MANY) == tail.read(9, 10, MANY) == []
 
 
+@pytest.mark.slow
 @example([[0], [0, 20, 60, 60, 60]], set(), 1, 6, 266, 0)
 @example([[0] * 9, [0]], {1}, 1, 4, 500, 0)
 @given(

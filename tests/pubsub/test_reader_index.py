@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ wants = st.tuples(patterns, keys)
 events = st.lists(st.tuples(topics, st.none() | keys), min_size=1, max_size=8)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(wants, st.booleans()), max_size=12), events)
 def test_each_reader_is_found_once(
     readers: list[tuple[tuple[str, str], bool]], events: list[tuple[str, str | None]]

@@ -123,6 +123,7 @@ steps = st.lists(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(steps, st.none() | st.tuples(st.integers(1, 12), size))
 def test_retention_matches_a_naive_model(
     steps: list[Any], cap: tuple[int, int | None] | None
@@ -214,6 +215,7 @@ def _check_compaction_notice(machine: SmallMachine, model: Model, pattern: str, 
         assert compacted is None
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.from_regex(r"([ab*]\.){0,3}[ab*>]", fullmatch=True), unique=True, max_size=12),
     st.from_regex(r"([abc]\.){0,4}[abc]", fullmatch=True),

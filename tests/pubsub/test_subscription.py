@@ -1,5 +1,6 @@
 """Subscriptions: order, credits, numbers, bookmarks."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ class ListSource:
             self.trimmed_to = revision
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from(["a", "b", "a.b"]), max_size=30),
     st.lists(st.tuples(st.integers(0, 5), st.integers(1, 7), st.integers(1, 60)), max_size=15),

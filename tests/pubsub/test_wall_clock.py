@@ -62,6 +62,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps, st.integers(1, 60))
 def test_corrections_do_not_expire_events_early(
     script: list[tuple[str, int]], max_age_ms: int

@@ -37,6 +37,7 @@ def outcome(recipe: RunSpec, problem: str = "") -> SeedOutcome:
     return SeedOutcome(recipe, 1.0, 1, 1, "", problem, problem)
 
 
+@pytest.mark.slow
 def test_a_replay_shows_what_was_drawn_and_what_happened(simulation: Simulation) -> None:
     """The options, the schedule, the last moments, and the same trace each time."""
     first, again = (simulation("--seed", "3", "--nodes", "3", "--events", "7") for _ in range(2))
@@ -46,6 +47,7 @@ def test_a_replay_shows_what_was_drawn_and_what_happened(simulation: Simulation)
         assert word in first.stdout
 
 
+@pytest.mark.slow
 def test_only_some_of_the_faults_are_played(simulation: Simulation) -> None:
     """As a smaller schedule is replayed; none at all is another run than all of them."""
     arguments = ("--seed", "3", "--nodes", "3", "--events", "0")
@@ -68,6 +70,7 @@ def test_fresh_seeds_for_some_time() -> None:
     assert " 0 failed" in swept.stdout
 
 
+@pytest.mark.slow
 def test_the_printed_command_replays_a_run_of_selected_workloads(simulation: Simulation) -> None:
     """Also if shrinking has left no fault."""
     recipe = RunSpec("node", 1, 1, faults=(), workloads=("ttl",))
@@ -76,6 +79,7 @@ def test_the_printed_command_replays_a_run_of_selected_workloads(simulation: Sim
     assert run(recipe, events=0).fingerprint in replayed.stdout
 
 
+@pytest.mark.slow
 def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation) -> None:
     """A page that stands alone, and Jepsen's EDN."""
     page, history = tmp_path / "run.html", tmp_path / "run.edn"

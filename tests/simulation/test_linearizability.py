@@ -372,6 +372,7 @@ def complete(script: Script, draw: Draw, operation: Operation, written: list[str
         script.ok(operation, draw(2) == 1 if operation.kind is Kind.CAS else None)
 
 
+@pytest.mark.slow
 @given(st.data(), st.booleans())
 def test_agrees_with_brute_force(data: st.DataObject, unique: bool) -> None:
     """The checkers agree on any small history, whether or not its values are unique."""
@@ -379,6 +380,7 @@ def test_agrees_with_brute_force(data: st.DataObject, unique: bool) -> None:
     assert brute_force(history) == is_linearizable(history), to_edn(history)
 
 
+@pytest.mark.slow
 def test_both_verdicts_agree_with_brute_force() -> None:
     """The checkers agree on random histories, among which both verdicts are common."""
     verdicts = {True: 0, False: 0}
@@ -478,6 +480,7 @@ def test_a_true_register_passes(seed: int) -> None:
         assert is_linearizable(true_history(seed, mix))
 
 
+@pytest.mark.slow
 def test_two_thousand_operations_are_checked_quickly() -> None:
     """Histories with five keys, ten clients and 5% unknown outcomes are checked quickly."""
     histories = [true_history(seed, Mix(2000)) for seed in range(5)]
@@ -487,6 +490,7 @@ def test_two_thousand_operations_are_checked_quickly() -> None:
     assert time.process_time() - began < 5.0
 
 
+@pytest.mark.slow
 def test_unknown_deletes_do_not_double_the_search() -> None:
     """With 40% unknown outcomes, unknown deletes and unseen writes do not blow up the search."""
     for seed in range(5):

@@ -12,6 +12,7 @@ from tests.surface.entries import Surface, find_breaks
 FOLDER = Path(__file__).parent
 
 
+@pytest.mark.slow
 def test_the_public_surface_has_only_grown() -> None:
     """The collector reports everything that it reported for the release."""
     command = [sys.executable, FOLDER, *map(str, free_port_numbers(4))]

@@ -34,6 +34,7 @@ def annotated_names(path: Path) -> Iterator[dict[str, str]]:
                 yield {each.arg: ast.unparse(each.annotation) for each in typed}
 
 
+@pytest.mark.slow
 def test_no_duration_is_annotated_as_only_a_string() -> None:
     """Given the annotation, mypy checks that the code handles a timedelta."""
     paths = {*ROOT.glob("tremula/**/*.py"), *ROOT.glob("simulation/testing/*.py")}

@@ -44,6 +44,7 @@ def test_importing_an_effect_does_not_load_the_client(tmp_path: Path) -> None:
     assert (result.stdout, result.stderr) == ("False\n", "")
 
 
+@pytest.mark.slow
 def test_a_loaded_name_costs_no_count_of_frozen_objects(tmp_path: Path) -> None:
     """The count takes time for each object, and the fake cluster looks up names in every test."""
     program = (
@@ -69,6 +70,7 @@ def test_loading_a_name_keeps_the_collector_as_it_was(tmp_path: Path) -> None:
     assert run(tmp_path, program).stdout == "True True\nTrue\n"
 
 
+@pytest.mark.slow
 def test_files_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) -> None:
     """Both the user's modules and ours are importable, and a same-named script is not run."""
     (tmp_path / "hooks").mkdir()
@@ -85,6 +87,7 @@ def test_files_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) ->
     assert (result.stdout, result.stderr) == ("5 True\n", "")
 
 
+@pytest.mark.slow
 def test_unresolvable_name_clash_is_reported(tmp_path: Path) -> None:
     """If the user's same-named module is imported first, the error names the user's package."""
     (tmp_path / "hooks").mkdir()
@@ -95,6 +98,7 @@ def test_unresolvable_name_clash_is_reported(tmp_path: Path) -> None:
     assert last.startswith(f"ImportError: {tmp_path}/hooks/__init__.py shadows a Tremula")
 
 
+@pytest.mark.slow
 def test_a_file_called_like_a_module_of_python_is_named(tmp_path: Path) -> None:
     """A `queue.py` next to the program breaks trio, and the error names that file."""
     (tmp_path / "queue.py").write_text("WAITING = []")
@@ -105,6 +109,7 @@ def test_a_file_called_like_a_module_of_python_is_named(tmp_path: Path) -> None:
     assert last.startswith(f"ImportError: {tmp_path}/queue.py shadows a standard library module")
 
 
+@pytest.mark.slow
 def test_testing_module_is_lazy(tmp_path: Path) -> None:
     """`tremula.testing` exports the simulator and loads it lazily."""
     result = run(

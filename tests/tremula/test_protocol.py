@@ -23,6 +23,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(VALUES, max_size=8), st.integers(1, 40))
 def test_values_survive_any_chunking(values: list[Any], size: int) -> None:
     """Values decode unchanged and in order, however the bytes are split into chunks."""

@@ -25,6 +25,7 @@ from tremula.errors import (
 )
 
 
+@pytest.mark.slow
 def test_every_command_has_help_and_json() -> None:
     """Every command has a help text, and every command with a result has --json."""
     for name, command in all_commands().items():
@@ -137,6 +138,7 @@ def test_config_check_lists_all_problems(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_config_check_validates_the_hooks_directory(tmp_path: Path) -> None:
     """With --files, handlers and modules in hooks.d that would not load are reported."""
     file, folder = tmp_path / "node.toml", tmp_path / "hooks.d"
@@ -261,6 +263,7 @@ def test_metrics_of_handlers_are_summed_over_nodes() -> None:
     assert (total["completed"], total["attempts"], total["average_ms"]) == (7, 7, 10.0)
 
 
+@pytest.mark.slow
 def test_an_output_is_utf_8_in_any_locale(tmp_path: Path) -> None:
     """An export can be read on a machine with another locale."""
     file = tmp_path / "Zoë.toml"
@@ -274,6 +277,7 @@ def test_an_output_is_utf_8_in_any_locale(tmp_path: Path) -> None:
     assert str(file) in ran.stdout.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no device that is full")
 def test_a_full_output_device_is_reported_without_a_traceback() -> None:
     """The request may have succeeded although its result could not be written."""

@@ -25,6 +25,7 @@ def _imported(*arguments: str) -> set[str]:
     return set(ran.stderr.splitlines()[-1].split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("kv", "get", "k"), ("kv", "put", "k", "v"), ("pub", "a.b", "1")]
 )
@@ -42,12 +43,14 @@ def test_the_version_needs_no_command_line() -> None:
     assert "typer" not in _imported("--version")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--help",), ("kv", "--help")])
 def test_help_does_not_import_the_commands_that_it_lists(arguments: tuple[str, ...]) -> None:
     """Completion reads the same lists."""
     assert "cluster.cli.import_export.transfer" not in _imported(*arguments)
 
 
+@pytest.mark.slow
 def test_the_gateway_of_a_node_imports_no_state_machine() -> None:
     """It is a client of its node."""
     code = "import sys, cluster.gateway.__main__, cluster.gateway.server; print(*sys.modules)"

@@ -306,6 +306,7 @@ def test_bench_has_members_take_every_event_once(endpoint: str, workload: str) -
     assert (result["requests"], result["errors"]) == (700, {})
 
 
+@pytest.mark.slow
 def test_bench_of_jobs_completes_all_of_them(endpoint: str) -> None:
     """Each workload ends when its jobs have finished, and leaves no queue behind."""
     options = ("--events", "1200", "--connections", "2", "--seconds", "0.3", "--warm-up", "0.05")

@@ -5,11 +5,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.harness.processes import RealCluster
 
 SCHEDULE = '[[hooks.schedules]]\nname = "tick"\nwhen = "1s"\npublish = "timed.tick"\n'
 
 
+@pytest.mark.slow
 async def test_timed_events_reach_a_group_and_a_job_completes(tmp_path: Path) -> None:
     """All nodes have the same state afterwards."""
     async with RealCluster(tmp_path, settings=SCHEDULE) as cluster, cluster.client() as client:

@@ -72,6 +72,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     ]
 
 
+@pytest.mark.slow
 def test_a_ticket_allows_only_its_stream(site: Site) -> None:
     """A ticket allows less than its token, and works regardless of who issued it."""
     token = site.token("narrow", "topics.read:shop.>", "keys.read:")
@@ -93,6 +94,7 @@ def test_a_ticket_allows_only_its_stream(site: Site) -> None:
         assert site.status(wrong, "shop.a") == 401
 
 
+@pytest.mark.slow
 def test_a_ticket_ends_with_its_token(site: Site) -> None:
     """Expiry, fewer grants, rotation and revocation all apply to it."""
     tokens = site.admin.tokens

@@ -85,13 +85,10 @@ CLIENTS: dict[str, Callable[[list[Request]], Responses]] = {
     "requests": partial(with_library, requests.Session, "data"),
     "httpx": partial(with_library, httpx.Client, "content"),
 }
-COMPILED = ("java", "go")
 
 
-@pytest.mark.parametrize(
-    "client",
-    [pytest.param(name, marks=pytest.mark.slow if name in COMPILED else ()) for name in CLIENTS],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("client", CLIENTS)
 def test_request_bodies_are_stored_unchanged(live: LiveGateway, client: str) -> None:
     """Covers sized and chunked bodies, bytes and JSON, and reusing a connection after an error."""
     api = f"http://127.0.0.1:{live.api.port}{PREFIX}"

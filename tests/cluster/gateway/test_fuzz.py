@@ -238,6 +238,7 @@ def test_hostile_requests_are_refused_without_harm(tmp_path: Path, seed: int) ->
         assert live.api("GET", "/health", Authorization=bearer).json["gateway"] == {"faults": 0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_hostile_incoming_webhooks(live: LiveGateway, seed: int) -> None:
     """The requests are signed, so that they get past the signature check."""

@@ -94,6 +94,7 @@ def _chains() -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_the_longest_chains_need_little_stack() -> None:
     """The longest allowed conditions are parsed and evaluated with an eighth of the usual stack."""
     program = (

@@ -37,6 +37,7 @@ def uses_fast_path(text: str) -> bool:
     return comparison(clause, str) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "texts",
     [

@@ -123,6 +123,7 @@ async def running_evaluator() -> AsyncIterator[tuple[WorkerEvaluator, list[trio.
     assert all(process.returncode is not None for process in processes)
 
 
+@pytest.mark.slow
 async def test_the_worker_gives_the_same_results() -> None:
     """The worker agrees with in-process evaluation, and is restarted if it is killed."""
     cases = [(FOLDED, b"a"), (FOLDED, b"a b"), ("json.x", {}), ({"type": "string"}, 1), ({}, 1)]
@@ -137,6 +138,7 @@ async def test_the_worker_gives_the_same_results() -> None:
         assert (again.result, len(processes)) == (True, 2)
 
 
+@pytest.mark.slow
 async def test_an_evaluation_that_exceeds_its_time_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """An evaluation that exceeds the CPU time limit fails, and the next one gets a new worker."""
     endless = evaluation({"items": {"enum": [n + 0.5 for n in range(1_000)] + [0]}}, [0] * 30_000)

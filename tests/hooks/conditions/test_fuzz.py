@@ -149,6 +149,7 @@ def test_corrupted_conditions_are_rejected_or_evaluated(seed: int) -> None:
             assert isinstance(found, bool) or len(found.text.encode()) <= CONDITION_ERROR_BYTES_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_shortcuts_agree_with_the_library(seed: int) -> None:
     """Comparisons in Python and corrected functions give the library's results and failures."""

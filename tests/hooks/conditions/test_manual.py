@@ -236,6 +236,7 @@ def test_the_readme_mirrors_its_totals(tmp_path: Path, monkeypatch: pytest.Monke
         assert dict(database.execute("SELECT * FROM totals")) == {"totals/a": 12, "totals/b": 0}
 
 
+@pytest.mark.slow
 def test_the_hooks_on_keys_follow_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -410,6 +411,7 @@ def test_a_job_sees_the_cache_that_a_hook_clears(tmp_path: Path) -> None:
             assert client.submit("quotes", "quote", {"article": "tea"}).wait(timeout="1m") == cents
 
 
+@pytest.mark.slow
 def test_the_veto_rules_reject_what_the_guide_says(tmp_path: Path) -> None:
     """They run on a node, with the settings of the guide."""
     guide = (ROOT / "docs/guides/veto.md").read_text()

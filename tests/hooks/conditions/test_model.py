@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -130,6 +131,7 @@ EXPRESSIONS = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(EXPRESSIONS, VARIABLES)
 def test_conditions_agree_with_the_model(expression: Expression, facts: Variables) -> None:
     """Nested expressions are true, false or an error exactly when they are in the model."""
@@ -146,6 +148,7 @@ def test_conditions_agree_with_the_model(expression: Expression, facts: Variable
         assert found is expected
 
 
+@pytest.mark.slow
 @given(st.lists(EXPRESSIONS, min_size=1, max_size=4), VARIABLES)
 def test_splitting_into_clauses_preserves_the_result(
     parts: list[Expression], facts: Variables
@@ -170,6 +173,7 @@ def test_any_string_is_rejected_or_evaluated(text: str) -> None:
         assert isinstance(Condition(text).decide(written()), bool | ConditionFailed)
 
 
+@pytest.mark.slow
 @given(st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner),

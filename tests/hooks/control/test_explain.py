@@ -261,6 +261,7 @@ async def replay_first_event(fleet: Fleet) -> int:
     return fleet.cluster.revision
 
 
+@pytest.mark.slow
 async def test_a_replay_targets_only_one_group(clock: MockClock) -> None:
     """The target handler gets the original event. The others see an ordinary replay event."""
     async with running_fleet() as fleet:

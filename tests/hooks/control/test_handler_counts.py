@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from cluster.features.support.diagnosis import state_findings
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.control import counted_hooks
@@ -28,6 +30,7 @@ async def scrape(cluster: Cluster) -> list[str]:
     return (await node.metrics.render()).decode().splitlines()
 
 
+@pytest.mark.slow
 def test_dead_jobs_are_dead_letters_of_their_handler() -> None:
     """A retried job counts once it completes. A discarded one never does."""
 
@@ -60,6 +63,7 @@ def test_dead_jobs_are_dead_letters_of_their_handler() -> None:
     SimulatedCluster(0).run(scenario, hooks=[counted_hooks], nodes=1)
 
 
+@pytest.mark.slow
 def test_waiting_jobs_are_lag() -> None:
     """A cancelled job is neither waiting nor completed."""
 

@@ -40,6 +40,7 @@ def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Impo
     return plan
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from(LINES), max_size=7), min_size=2, max_size=5))
 def test_job_name_never_maps_to_two_commands(versions: list[list[str]]) -> None:
     """No job name is reused for another command, even after an import that used the positional job

@@ -102,6 +102,7 @@ async def test_the_backlog_of_a_removed_function_becomes_dead_letters(
         assert (len(fleet.ended), dead(fleet)) == (4, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [[group("wxyz")], hooks("xy", renamed_from="g")])
 async def test_a_function_continues_where_it_was_removed(clock: MockClock, last: Code) -> None:
     """Other deploys come in between, and no other function goes back with it."""
@@ -167,6 +168,7 @@ VERSIONS: dict[str, tuple[Code, Code]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", VERSIONS)
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.full) for n in range(2, 5))]

@@ -31,6 +31,7 @@ def delay_of(node: Node) -> str:
     return node.service.lanes[0].delay or ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [
@@ -110,6 +111,7 @@ async def test_a_new_node_does_not_hide_the_backlog(clock: MockClock) -> None:
         assert fleet.revisions("h") == [revision]
 
 
+@pytest.mark.slow
 async def test_a_rename_keeps_redrives_and_the_disabled_state(clock: MockClock) -> None:
     """The new name gets a dead letter of the old one, once it is enabled."""
 

@@ -102,6 +102,7 @@ async def wait_for_a_hook_on_keys(client: Client, key: str) -> None:
     await client.wait_handled("mirror", await client.put(f"source/{key}", b"1"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

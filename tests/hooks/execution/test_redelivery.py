@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from trio.testing import MockClock
 
 from tests.hooks.fleet import returns_immediately, running_fleet
@@ -16,6 +17,7 @@ def event(revision: int, topic: str, data: tuple[Any, ...], key: str | None = "k
     return Event(revision, topic, key, data, "ann", None, None, 0, None, 0, 1, 0, 10)
 
 
+@pytest.mark.slow
 async def test_a_redriven_event_runs_its_handler_again_and_no_other(clock: MockClock) -> None:
     """A redrive removes the dead letter and delivers the original event, marked as replayed."""
     seen: list[tuple[int, str, bool, int]] = []
@@ -43,6 +45,7 @@ async def test_a_redriven_event_runs_its_handler_again_and_no_other(clock: MockC
         assert fleet.cluster.dead_letters("h") == []
 
 
+@pytest.mark.slow
 async def test_a_replay_runs_a_handler_again_in_order(clock: MockClock) -> None:
     """A replay delivers each event in its range once more, and only to the target handler."""
     async with running_fleet() as fleet:
@@ -84,6 +87,7 @@ async def test_handler_of_replay_events_gets_the_replay_event(clock: MockClock) 
         assert seen == {"h": ["hooks.kv.write_committed"] * 2, "watcher": [REPLAYED]}
 
 
+@pytest.mark.slow
 async def test_effects_of_a_replay_are_caused_by_it(clock: MockClock) -> None:
     """A replayed event's effects are applied once more, with the replay event as their cause."""
 

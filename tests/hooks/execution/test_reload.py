@@ -57,6 +57,7 @@ async def test_every_event_runs_once_over_reloads_under_load(clock: MockClock) -
         assert {run.boot for run in fleet.ended} == {1, 2, 3, 4}
 
 
+@pytest.mark.slow
 async def test_reload_lets_running_attempts_finish_without_repeating_them(clock: MockClock) -> None:
     """A running attempt finishes in the old service while the new one handles other keys."""
     async with running_fleet() as fleet:
@@ -97,6 +98,7 @@ async def test_nothing_moves_between_nodes_when_one_reloads(clock: MockClock) ->
         assert [member["member"] for member in members] == ["a/2", "b/1"]
 
 
+@pytest.mark.slow
 async def test_changed_pattern_applies_after_the_reload(clock: MockClock) -> None:
     """A new pattern applies to every event after the reload, and to no earlier event."""
     async with running_fleet() as fleet:
@@ -121,6 +123,7 @@ async def test_changed_pattern_applies_after_the_reload(clock: MockClock) -> Non
         assert registered(fleet, "h").nodes["b"].same
 
 
+@pytest.mark.slow
 async def test_changed_filter_applies_on_every_node(clock: MockClock) -> None:
     """The active policy is cluster-wide, so a node with an older file leaves the group."""
     async with running_fleet() as fleet:
@@ -248,6 +251,7 @@ async def test_stop_during_a_reload_repeats_no_events(
         assert [m["member"] for m in fleet.cluster.describe_group("h")["members"]] == ["b/1"]
 
 
+@pytest.mark.slow
 async def test_crash_during_a_reload_repeats_a_bounded_number_of_events(
     clock: MockClock,
 ) -> None:
@@ -272,6 +276,7 @@ async def test_crash_during_a_reload_repeats_a_bounded_number_of_events(
         assert_in_order(fleet, "h")
 
 
+@pytest.mark.slow
 async def test_the_history_and_the_counters_outlive_a_reload(clock: MockClock) -> None:
     """Attempt history and metrics include attempts from before the reload."""
     async with running_fleet() as fleet:

@@ -38,6 +38,7 @@ def floor(cluster: FakeCluster, handler: str) -> int:
     return int(cluster.describe_group(handler)["floor"])
 
 
+@pytest.mark.slow
 async def test_both_kinds_of_handlers_see_real_events(tmp_path: Path) -> None:
     """Python and shell handlers get every event; stopping saves progress and ends the host."""
     cluster = FakeCluster()
@@ -78,6 +79,7 @@ def _samples_without_pattern() -> list[str]:
     return [function.handler_id for function in found if function.pattern is None]
 
 
+@pytest.mark.slow
 async def test_missing_required_handler_or_module_fails_startup() -> None:
     """Startup fails if a required handler has no function or a required module does not load."""
     handler = {"name": "h", "pattern": ">", "type": "in_process", "handler_id": "lonley"}
@@ -92,6 +94,7 @@ async def test_missing_required_handler_or_module_fails_startup() -> None:
         await runtime(FakeCluster(), {"modules": ["no_such_module"], "required": True}).run()
 
 
+@pytest.mark.slow
 async def test_node_starts_despite_broken_optional_handlers(tmp_path: Path) -> None:
     """A missing function, a broken module and a broken file are reported, and the rest runs."""
     (tmp_path / "good.toml").write_text(

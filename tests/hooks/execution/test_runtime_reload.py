@@ -99,6 +99,7 @@ async def test_reload_replaces_the_host_only_if_modules_load(tmp_path: Path) -> 
     assert members == []
 
 
+@pytest.mark.slow
 async def test_hooks_resume_after_being_disabled_and_enabled(tmp_path: Path) -> None:
     """With enabled = false hooks stop gracefully, and with true they resume at their position."""
     cluster = FakeCluster()
@@ -121,6 +122,7 @@ async def test_hooks_resume_after_being_disabled_and_enabled(tmp_path: Path) -> 
             await hooks.stop()
 
 
+@pytest.mark.slow
 async def test_a_stop_does_not_wait_for_a_reload(tmp_path: Path) -> None:
     """A node can stop while a module is still loading."""
     cluster = FakeCluster()
@@ -163,6 +165,7 @@ def test_changes_are_detected_by_stamp_and_confirmed_by_contents(tmp_path: Path)
     assert gone[str(first)] == file_watch.Stamp()
 
 
+@pytest.mark.slow
 async def test_a_failing_start_up_blocks_no_other_deploy(tmp_path: Path) -> None:
     """Refusing the reload would not help the module whose callback is failing already."""
     cluster = FakeCluster()

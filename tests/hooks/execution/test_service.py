@@ -1,5 +1,6 @@
 """Delivery guarantees of the hook service, on a fake cluster with virtual time."""
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -10,6 +11,7 @@ from tremula.events.topics import Pattern
 from tremula.runtime.api.context import HookContext
 
 
+@pytest.mark.slow
 async def test_every_event_runs_once_in_the_cluster_in_order_per_key(clock: MockClock) -> None:
     """Three nodes share the partitions; nothing runs twice, no key runs out of order."""
     async with running_fleet() as fleet:
@@ -41,6 +43,7 @@ async def test_handler_receives_only_matching_events(clock: MockClock) -> None:
         assert fleet.revisions("orders") == [2]
 
 
+@pytest.mark.slow
 async def test_saturated_handler_does_not_reread_events(clock: MockClock) -> None:
     """A handler that is slower than the log reads each event about once."""
     async with running_fleet() as fleet:
@@ -52,6 +55,7 @@ async def test_saturated_handler_does_not_reread_events(clock: MockClock) -> Non
         assert a.port.events_read < 1.5 * 3000
 
 
+@pytest.mark.slow
 async def test_a_slow_handler_delays_no_other(clock: MockClock) -> None:
     """Handlers read at their own pace, and a saturated node keeps a slot for each."""
 
@@ -142,6 +146,7 @@ async def test_many_handlers_catch_up_in_long_slices(clock: MockClock) -> None:
         assert a.port.reads < 16
 
 
+@pytest.mark.slow
 async def test_nodes_that_start_together_join_different_groups_first(clock: MockClock) -> None:
     """No handler waits for its first member until the nodes have joined nearly all groups."""
     async with running_fleet() as fleet:
@@ -192,6 +197,7 @@ async def test_triggered_events_bypass_publish_topics(clock: MockClock) -> None:
         assert fleet.revisions("h") == [triggered]
 
 
+@pytest.mark.slow
 async def test_handlers_keep_up_with_a_bulk_load_of_other_events(clock: MockClock) -> None:
     """The log grows by more than `read_events_max` between any two turns of the service."""
     async with running_fleet(read_events_max=2) as fleet:

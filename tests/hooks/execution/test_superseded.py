@@ -67,6 +67,7 @@ async def mirroring(version: int = failed_changes.SINCE, **keys: object) -> Asyn
         yield mirror
 
 
+@pytest.mark.slow
 async def test_a_superseded_change_is_sent_only_by_force(clock: MockClock) -> None:
     """The dead letter stays, and is listed as superseded."""
     async with mirroring() as mirror:
@@ -78,6 +79,7 @@ async def test_a_superseded_change_is_sent_only_by_force(clock: MockClock) -> No
         assert (mirror.copied, mirror.tracked) == ([b"new", b"old"], 0)
 
 
+@pytest.mark.slow
 async def test_only_changes_before_the_last_handled_one_are_left(clock: MockClock) -> None:
     """Dead letters do not supersede each other, so the others arrive in order."""
     async with mirroring() as mirror:
@@ -107,6 +109,7 @@ async def test_a_change_is_superseded_within_one_checkpoint(
         assert mirror.letters("superseded") == [True]
 
 
+@pytest.mark.slow
 async def test_unhandled_changes_supersede_nothing(clock: MockClock) -> None:
     """One does not pass the filter, one has rejected effects, and one is of another key."""
     async with mirroring(filter='data.value != "ignored"') as mirror:

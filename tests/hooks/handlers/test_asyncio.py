@@ -74,6 +74,7 @@ def uses_pool(context): return put("calls", " ".join(calls))
 """
 
 
+@pytest.mark.slow
 async def test_an_asyncio_handler_fails_alone(tmp_path: Path) -> None:
     """Timeouts, exits and a wrong loop fail one attempt. Only a blocked loop restarts the host."""
     async with running(files=write(tmp_path, handlers=HANDLERS)) as host:
@@ -148,6 +149,7 @@ async def declared(context): return put("loop", current_async_library())
 """
 
 
+@pytest.mark.slow
 async def test_the_projects_loop_replaces_the_guess(tmp_path: Path) -> None:
     """A function's own `loop=` overrides it."""
     async with running(files=write(tmp_path, handlers=NAMES_ITS_LOOP), loop="asyncio") as host:

@@ -136,6 +136,7 @@ async def test_handlers_share_a_pool_until_a_reload_or_stop(
             assert notes() == [*expected, "close"]
 
 
+@pytest.mark.slow
 def test_a_blocking_worker_runs_asyncio_and_trio_functions(tmp_path: Path) -> None:
     """A function that times out has cleaned up before its attempt fails."""
     cleaned: list[str] = []

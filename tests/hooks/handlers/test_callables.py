@@ -34,6 +34,7 @@ async def _run(runner: Runner, name: str, value: bytes = b"", timeout_ms: int = 
     return await runner.execute(attempt(handler, write_event(value=value)))
 
 
+@pytest.mark.slow
 async def test_the_outcome_is_that_of_the_wrapped_work(runner: Runner) -> None:
     """Effects and exceptions pass through every wrapper, and deferred work fails the attempt."""
     for name in RUNNABLE:
@@ -47,6 +48,7 @@ async def test_the_outcome_is_that_of_the_wrapped_work(runner: Runner) -> None:
         assert ("has not run" in outcome.error, outcome.did_not_run) == (True, True), name
 
 
+@pytest.mark.slow
 async def test_a_returned_coroutine_is_cancelled_at_the_timeout(runner: Runner) -> None:
     """A coroutine that a handler returns gets only the remainder of the attempt's timeout."""
     outcome = await _run(runner, "lambda", b"hang", timeout_ms=200)

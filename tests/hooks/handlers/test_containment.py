@@ -23,6 +23,8 @@ from tremula.client import Client
 from tremula.errors import Rejected
 from tremula.limits.events import EFFECT_HOPS_MAX
 
+pytestmark = pytest.mark.slow
+
 DAEMON = Path(__file__).with_name("daemon.py")
 SETTINGS = """
 [limits.hooks]
@@ -149,7 +151,6 @@ HARM = {  # topic: (handler, text in its dead letter)
 }
 
 
-@pytest.mark.slow
 async def test_every_failure_is_reported_and_contained(tmp_path: Path) -> None:
     """A crash, exit, hang, invalid result, memory overrun or ignored SIGTERM becomes a dead letter
     that names the cause. The node stays leader, good handlers continue, and no process is left."""
@@ -169,7 +170,6 @@ async def test_every_failure_is_reported_and_contained(tmp_path: Path) -> None:
         await only_hosts_are_left(cluster)
 
 
-@pytest.mark.slow
 async def test_a_flood_of_output_is_drained_and_kept_short(tmp_path: Path) -> None:
     """100 MB from a function and from a command: both succeed, the node's log stays small."""
     async with make_cluster(tmp_path) as cluster, cluster.client() as client:
@@ -182,7 +182,6 @@ async def test_a_flood_of_output_is_drained_and_kept_short(tmp_path: Path) -> No
         await check_good_handler(client, "after")
 
 
-@pytest.mark.slow
 async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
     """A daemon started by a command or a function is killed, even in a new process group and
     session."""

@@ -130,6 +130,7 @@ async def test_an_unchanged_file_is_not_written(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["made"]
 
 
+@pytest.mark.slow
 async def test_a_reader_never_sees_half_a_file(tmp_path: Path) -> None:
     """Every read during repeated rewrites returns a complete version of the file."""
     bench = Bench(tmp_path, source="hosts/")

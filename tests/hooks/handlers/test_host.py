@@ -30,6 +30,8 @@ from tests.hooks.workbench import ListLog, attempt, definition, write_event
 from tremula.effects import put
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Succeeded
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = "tests.hooks.sample_handlers"
 
 
@@ -114,7 +116,6 @@ async def test_attempts_run_concurrently_after_a_cancellation() -> None:
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["ignores_its_stop", "blocks_its_loop", "ignores_cancellation", "holds_the_interpreter"]
 )
@@ -321,7 +322,6 @@ async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Pat
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_finished_attempts_are_not_repeated_when_another_blocks(tmp_path: Path) -> None:
     """Results are sent in batches, but those that finished before the loop was blocked are sent
     before the host is killed. Each handler runs once."""

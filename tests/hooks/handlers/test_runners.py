@@ -63,6 +63,7 @@ def text_of(outcome: Outcome) -> str:
     return value.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["gives_up", "gives_up_in_a_nursery"])
 async def test_give_up_is_a_final_failure(kind: str, name: str) -> None:
@@ -77,6 +78,7 @@ async def test_give_up_is_a_final_failure(kind: str, name: str) -> None:
         assert not outcome.final
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["counts_a_batch", "counts_a_batch_async"])
 async def test_a_batch_comes_as_a_whole(kind: str, name: str) -> None:
@@ -87,6 +89,7 @@ async def test_a_batch_comes_as_a_whole(kind: str, name: str) -> None:
         assert text_of(await runner.execute(request)) == "3,4,6 newest 6 values 3,4,6 coalesced 2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_an_async_handler_has_its_scope(kind: str) -> None:
     """An async handler sees the attempt's deadline and can cancel itself, but cannot extend it."""
@@ -101,6 +104,7 @@ async def test_an_async_handler_has_its_scope(kind: str) -> None:
         assert outcome.kind is FailureKind.TIMEOUT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_sync_handler_has_no_cancel_scope(kind: str) -> None:
     """Accessing the cancel scope of a sync handler raises a clear error."""
@@ -110,6 +114,7 @@ async def test_a_sync_handler_has_no_cancel_scope(kind: str) -> None:
         assert "no cancel scope" in outcome.error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("name", "how"), [("asks", "sync"), ("asks_async", "async")])
 async def test_a_handlers_client_carries_its_cause(kind: str, name: str, how: str) -> None:
@@ -123,6 +128,7 @@ async def test_a_handlers_client_carries_its_cause(kind: str, name: str, how: st
         assert text_of(await runner.execute(request)) == f"hello {how} {name} 8 8 1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_both_runners_report_the_same_errors(kind: str) -> None:
     """Both runners report invalid results and exceptions in the same way."""
@@ -147,6 +153,7 @@ async def test_both_runners_report_the_same_errors(kind: str) -> None:
         )
 
 
+@pytest.mark.slow
 async def test_async_handlers_start_in_the_order_of_their_attempts() -> None:
     """Priority determines the start order, so the host must preserve the order of requests."""
     order: list[int] = []
@@ -161,6 +168,7 @@ async def test_async_handlers_start_in_the_order_of_their_attempts() -> None:
     assert sorted(order) == list(range(50)), "each saw how many had started before it"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_context_variables_go_with_their_attempt(kind: str) -> None:
     """A variable set by one attempt is not visible to the next, even in the same task."""

@@ -214,6 +214,7 @@ async def test_a_command_that_is_not_allowed_never_starts(tmp_path: Path) -> Non
     assert not made.exists()
 
 
+@pytest.mark.slow
 async def test_a_command_runs_within_its_limits(tmp_path: Path) -> None:
     """The handler's limits on memory, CPU time, open files and file size are enforced."""
     allocate = "x = bytearray(400 * 1024 * 1024)"

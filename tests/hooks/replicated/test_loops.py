@@ -97,6 +97,7 @@ def run(
     return written, errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "named"), [(by_effects, '"a", "b"'), (by_job, '"a", "b"'), (by_request, "handlers")]
 )
@@ -121,6 +122,7 @@ def test_the_hop_limit_names_a_loop_through_two_keys(version: int) -> None:
     assert error.endswith('a loop of "ping", "pong" on key "x"')
 
 
+@pytest.mark.slow
 def test_countdowns_reach_zero() -> None:
     """Each change that starts one has its own count, even on one key and in one chain."""
 
@@ -158,6 +160,7 @@ def test_fan_out_may_return_to_its_key() -> None:
     assert run({"h": step}, {"order": b"new"}) == (1 + 4 + 2 * 300, [])
 
 
+@pytest.mark.slow
 def test_older_entries_have_only_the_hop_limit() -> None:
     """They must apply as they do on the nodes that are not upgraded yet."""
     handlers: dict[str, Handler] = {"a": rewrite, "b": rewrite}
@@ -176,6 +179,7 @@ def test_two_handlers_that_rewrite_a_key_stop_early(write: Any) -> None:
     assert all(error.startswith('a loop of "a", "b" on key "k"') for error in errors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rewritten", [False, True])
 def test_progress_updates_are_no_loop(is_rewritten: bool) -> None:
     """A record passes four states, and gets 400 updates, which a handler may rewrite once."""
@@ -192,6 +196,7 @@ def test_progress_updates_are_no_loop(is_rewritten: bool) -> None:
     assert run({"h": step}, {"k": b"0"}) == (5 + 400 * (2 + is_rewritten), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "limit"), [(by_effects, 300), (by_job, 30), (by_request, 30)])
 def test_a_declared_limit_holds_exactly(write: Any, limit: int) -> None:
     """A handler that copies each step needs no declaration."""
@@ -216,6 +221,7 @@ def test_a_loop_does_not_inherit_the_limit_of_its_cause() -> None:
     assert error.endswith('a loop of "tight" on key "k"')
 
 
+@pytest.mark.slow
 def test_doubling_ends_early_however_deep_it_begins() -> None:
     """The first change of the key is then no longer among the causes that apply reads."""
     handlers: dict[str, Handler] = {
@@ -227,6 +233,7 @@ def test_doubling_ends_early_however_deep_it_begins() -> None:
     assert errors[0].startswith('a loop of "a", "b" on key "k"')
 
 
+@pytest.mark.slow
 def test_a_raised_limit_ignores_writes_that_cause_nothing() -> None:
     """Each page of an import has rows, and each row makes two writes."""
 
@@ -240,6 +247,7 @@ def test_a_raised_limit_ignores_writes_that_cause_nothing() -> None:
     assert run({"h": step}, {"page/0": b""}, max_hops={"h": 100}) == (17 + 16 * 50 * 3, [])
 
 
+@pytest.mark.slow
 def test_doubling_on_new_keys_ends_despite_a_raised_limit() -> None:
     """The hop limit alone would never end it. Rejecting a later write of the same effects must
     not undo the count."""

@@ -485,6 +485,7 @@ def test_malformed_registration_changes_nothing(arguments: list[Any]) -> None:
     assert driver.rows() == before
 
 
+@pytest.mark.slow
 def test_registration_over_a_limit_changes_nothing() -> None:
     """A registration is rejected if a policy is too large or the cluster has too many handlers."""
     driver = Driver()

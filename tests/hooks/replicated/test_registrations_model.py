@@ -195,6 +195,7 @@ def test_state_matches_the_model(script: list[tuple[Any, ...]]) -> None:
     assert registrations.load(again.connection) == registrations.load(driver.connection)
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=30))
 def test_state_can_be_rebuilt_from_events(script: list[tuple[Any, ...]]) -> None:
     """The events alone determine each handler's active version and whether it is removed or

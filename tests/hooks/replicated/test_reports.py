@@ -112,6 +112,7 @@ any_value = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.tuples(*[any_value] * 5), st.tuples(*[any_value] * 3))
 def test_arbitrary_arguments_never_raise(report: tuple[Any, ...], health: tuple[Any, ...]) -> None:
     """Arbitrary arguments produce a revision or a rejection, never an exception."""

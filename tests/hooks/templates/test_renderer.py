@@ -11,6 +11,8 @@ from hooks.limits import DEFAULT_LIMITS
 from hooks.templates.renderer import TemplateRenderer
 from hooks.templates.store import KEY, Query, RenderError, Store, View
 
+pytestmark = pytest.mark.slow
+
 
 class BusyStore(Store):
     """A store in which every key changes between any two reads."""

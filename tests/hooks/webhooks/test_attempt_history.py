@@ -80,6 +80,7 @@ async def test_an_event_is_not_completed_before_its_row(
     assert max(missing) == 0
 
 
+@pytest.mark.slow
 async def test_a_partition_is_handed_over_after_all_its_rows(
     port: FakePort, clock: MockClock
 ) -> None:
@@ -95,6 +96,7 @@ async def test_a_partition_is_handed_over_after_all_its_rows(
         await until(lambda: len(history(port)) == 200)
 
 
+@pytest.mark.slow
 async def test_a_success_is_recorded_after_any_number_of_failures(
     port: FakePort, clock: MockClock
 ) -> None:

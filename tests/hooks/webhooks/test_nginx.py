@@ -67,6 +67,7 @@ def serving(folder: Path) -> Iterator[str]:
             process.wait(10)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(NGINX is None, reason="there is no nginx")
 async def test_nginx_error_responses_are_classified(tmp_path: Path) -> None:
     """No nginx error is final, and those that indicate overload pause all deliveries."""

@@ -36,6 +36,7 @@ SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+
 EXAMPLES = ROOT / "configs" / "webhooks"
 
 
+@pytest.mark.slow
 async def test_an_event_is_a_signed_request(tmp_path: Path) -> None:
     """During a rotation, the signature can be verified with either secret."""
     (tmp_path / "secrets").write_text("\n".join(SECRETS) + "\n")
@@ -61,6 +62,7 @@ async def test_an_event_is_a_signed_request(tmp_path: Path) -> None:
         assert signing.verify([secret], request.headers, int(time.time()), request.body)
 
 
+@pytest.mark.slow
 async def test_retry_keeps_the_message_id(tmp_path: Path) -> None:
     """A retry keeps its id so that receivers can deduplicate, also in CloudEvents format."""
     with running_receiver() as receiver:
@@ -74,6 +76,7 @@ async def test_retry_keeps_the_message_id(tmp_path: Path) -> None:
     assert first.headers["user-agent"] == "shop"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "headers", "pause_ms", "holds_ms"),
     [
@@ -132,6 +135,7 @@ def test_final_statuses_are_configurable(
     assert is_final(status, finals) is expected
 
 
+@pytest.mark.slow
 async def test_final_status_is_not_retried() -> None:
     """410 is final by default, and other statuses are final if configured."""
     with running_receiver(responding(410), responding(400)) as receiver:
@@ -144,6 +148,7 @@ async def test_final_status_is_not_retried() -> None:
     assert refused.final
 
 
+@pytest.mark.slow
 async def test_endless_or_silent_response_is_bounded() -> None:
     """Only the start of an endless response is read, and a silent receiver times out."""
 
@@ -221,6 +226,7 @@ async def test_misbehaving_receiver_takes_bounded_time(
     assert isinstance(outcome, Succeeded) or error in outcome.error
 
 
+@pytest.mark.slow
 async def test_hanging_receivers_do_not_block_others() -> None:
     """A request gets a connection even while many others are waiting for responses."""
     with (
@@ -241,6 +247,7 @@ async def test_hanging_receivers_do_not_block_others() -> None:
         assert len(receiver.received) == 1
 
 
+@pytest.mark.slow
 async def test_token_placeholders_and_basic_auth(tmp_path: Path) -> None:
     """The token is substituted into a header, the body or the URL, and never appears in errors."""
     (tmp_path / "token").write_text("T1/t0ken\n")
@@ -269,6 +276,7 @@ async def test_token_placeholders_and_basic_auth(tmp_path: Path) -> None:
     assert "t0ken" not in outcome.error
 
 
+@pytest.mark.slow
 async def test_batch_is_one_request_and_body_size_is_limited() -> None:
     """A batch is sent in log order, and an oversized body is a final failure."""
     with running_receiver() as receiver:
@@ -285,6 +293,7 @@ async def test_batch_is_one_request_and_body_size_is_limited() -> None:
     assert outcome.error.startswith("the body has ")
 
 
+@pytest.mark.slow
 async def test_receiver_can_abort_retries() -> None:
     """The header `webhook-delivery: abort-message` makes a failure final."""
     with running_receiver(responding(500, webhook_delivery="abort-message")) as receiver:
@@ -294,6 +303,7 @@ async def test_receiver_can_abort_retries() -> None:
     assert outcome.final
 
 
+@pytest.mark.slow
 async def test_private_addresses_require_open_networks() -> None:
     """A private address is refused before anything is sent.
 
@@ -308,6 +318,7 @@ async def test_private_addresses_require_open_networks() -> None:
     assert "127.0.0.1 is not a public address" in outcome.error
 
 
+@pytest.mark.slow
 async def test_invalid_secret_error_names_the_file(tmp_path: Path) -> None:
     """The error names the file and the problem, but never the secret."""
     (tmp_path / "secrets").write_text("whsec_c2VjcmV0")
@@ -321,6 +332,7 @@ async def test_invalid_secret_error_names_the_file(tmp_path: Path) -> None:
     assert "c2VjcmV0" not in outcome.error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "content", "reason"),
     [
@@ -387,6 +399,7 @@ def test_webhook_registers_as_in_process_for_older_nodes() -> None:
     assert handler.with_policy(handler.policy()) == handler
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tables",
     [tomli.loads(file.read_text())["handlers"] for file in sorted(EXAMPLES.glob("*.toml"))],

@@ -87,6 +87,7 @@ async def test_a_change_behind_refused_effects_does_not_count(teams: Teams) -> N
     assert await result(teams) == (500, None)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_resync_and_other_keys_rebuild_the_total(teams: Teams) -> None:
     """Writes continue during a failing reset, and the lag includes the whole pass."""
@@ -109,6 +110,7 @@ async def test_a_resync_and_other_keys_rebuild_the_total(teams: Teams) -> None:
         await admin.request("group.seek", ["hook.total", "earliest"])
 
 
+@pytest.mark.slow
 def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptureFixture) -> None:
     """A failing delete outlasts a change of the prefix."""
 
@@ -135,6 +137,7 @@ def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptu
     simulated()(scenario)()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 30])
 def test_adding_on_reset_restarts_only_an_unfinished_pass(keys: int) -> None:
     """A single key is already listed at the deploy, but not yet handled."""
@@ -155,6 +158,7 @@ def test_adding_on_reset_restarts_only_an_unfinished_pass(keys: int) -> None:
     simulated()(scenario)()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_resync_names_the_member_that_it_waits_for(teams: Teams) -> None:
     """A short wait is no problem."""
@@ -177,6 +181,7 @@ async def test_a_resync_names_the_member_that_it_waits_for(teams: Teams) -> None
     await info_once(teams, lambda info: not info["problem"] and not info["lag"])
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_filter_sees_the_previous_value_at_a_delete(teams: Teams) -> None:
     """It gets a warning, and changing it is reported."""
@@ -192,6 +197,7 @@ async def test_a_filter_sees_the_previous_value_at_a_delete(teams: Teams) -> Non
     assert await result(teams) == (32, None)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_retries_add_no_events_and_are_named(teams: Teams) -> None:
     """Only a reader of the keys sees them and their errors, and erasure removes those."""
@@ -220,6 +226,7 @@ async def test_retries_add_no_events_and_are_named(teams: Teams) -> None:
     assert "'done'" in repr(await admin.hooks.story("shop/001"))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_hook_does_not_use_the_quota_of_a_writer(teams: Teams) -> None:
     """Its own token has none."""
@@ -263,6 +270,7 @@ async def add_balances(context: HookContext, change: Change[Account]) -> None:
     context.store.increment("sum", change.new.balance - (change.old.balance if change.old else 0))
 
 
+@pytest.mark.slow
 @simulated(hooks=[add_balances])
 async def test_reading_an_unknown_old_is_reported(teams: Teams) -> None:
     """One resync repairs the total."""
@@ -275,6 +283,7 @@ async def test_reading_an_unknown_old_is_reported(teams: Teams) -> None:
     assert await result(teams) == (6, None)
 
 
+@pytest.mark.slow
 @simulated(hooks=[add_balances])
 async def test_keys_that_wait_hold_no_pass(teams: Teams) -> None:
     """They are in its first round."""

@@ -18,6 +18,7 @@ GROUP: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_group_needs_a_grant_for_each_pattern_and_former_hook(teams: Teams) -> None:
     """With those, its owner can see which function gets an event."""
@@ -58,6 +59,7 @@ VERSIONS: dict[str, tuple[list[Any], list[Any]]] = {
 TOPICS = ("shop.orders", "shop.refunds")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", VERSIONS)
 def test_deploys_and_rollbacks_handle_each_event_once(change: str) -> None:
     """Switch between two versions, first after a stop and then beside the previous worker."""
@@ -83,6 +85,7 @@ def test_deploys_and_rollbacks_handle_each_event_once(change: str) -> None:
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["merge unlisted", "absorb", "split", "split off a group"])
 def test_waiting_calls_and_timers_follow_their_topic(change: str) -> None:
     """No other handler fails them."""
@@ -118,6 +121,7 @@ def test_waiting_calls_and_timers_follow_their_topic(change: str) -> None:
 RENAME = [PACK, REFUND], [PACK, REFUND | {"name": "shop.repay", "renamed_from": "shop.refund"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versions", [VERSIONS["merge"], VERSIONS["absorb"], RENAME])
 def test_no_timer_is_lost_in_a_rolling_deploy(versions: tuple[list[Any], list[Any]]) -> None:
     """They go to the new handler from its deploy on, so the old one must not read past that."""
@@ -144,6 +148,7 @@ def test_no_timer_is_lost_in_a_rolling_deploy(versions: tuple[list[Any], list[An
     scenario()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_group_leaves_the_hooks_of_other_owners_and_modules_alone(teams: Teams) -> None:
     """They only share their names and patterns with its functions."""

@@ -74,6 +74,7 @@ async def fill(teams: Teams, count: int, value: bytes = b"1") -> dict[str, bytes
     return values
 
 
+@pytest.mark.slow
 @simulated()
 async def test_existing_keys_come_first_and_then_every_kind_of_change(teams: Teams) -> None:
     """The worker can read only its prefix, and a batch keeps its consecutive revisions."""
@@ -109,6 +110,7 @@ def small_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_rounds, "KEY_ROUND_KEYS_MAX", 10)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_rounds")
 @simulated()
 async def test_a_pass_shows_its_progress_resumes_and_can_be_repeated(teams: Teams) -> None:
@@ -140,6 +142,7 @@ async def test_a_pass_shows_its_progress_resumes_and_can_be_repeated(teams: Team
     await mirror.has(values)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_bad_value_holds_only_its_key_until_a_newer_one_exists(teams: Teams) -> None:
     """Far more events pass it than a partition can complete above a blocked one."""
@@ -168,6 +171,7 @@ async def test_a_bad_value_holds_only_its_key_until_a_newer_one_exists(teams: Te
     assert (await mirror.progress())["failing"] == 0
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_chosen_delay_is_kept_and_the_team_sees_the_wait(teams: Teams) -> None:
     """The cluster's own backoff would retry within a second."""
@@ -188,6 +192,7 @@ async def test_a_chosen_delay_is_kept_and_the_team_sees_the_wait(teams: Teams) -
     assert calls[1] - calls[0] > 39
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_outage_loses_nothing_and_spares_the_log(teams: Teams) -> None:
     """Each key then gets one change, from the value that was handled last."""
@@ -206,6 +211,7 @@ async def test_an_outage_loses_nothing_and_spares_the_log(teams: Teams) -> None:
     mirror.check_chains()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_changes_that_retention_removes_are_sent_again(teams: Teams) -> None:
     """That includes a delete, which no pass over the keys could find."""
@@ -227,6 +233,7 @@ async def test_changes_that_retention_removes_are_sent_again(teams: Teams) -> No
     mirror.check_chains()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_erasure_and_capture_rules_cover_previous_values(teams: Teams) -> None:
     """The hook still ends with the current values, which it reads from the store."""
@@ -306,6 +313,7 @@ async def again(context: HookContext, change: Change[int]) -> Effect:
     return effects.put(change.key, (change.new or 0) + 1)
 
 
+@pytest.mark.slow
 def test_a_loop_stays_stopped_although_its_key_is_retried() -> None:
     """A retry does not reset the hop count."""
 
@@ -319,6 +327,7 @@ def test_a_loop_stays_stopped_although_its_key_is_retried() -> None:
     SimulatedCluster(1).run(scenario, hooks=[again], nodes=1)
 
 
+@pytest.mark.slow
 def test_a_conflict_before_a_failure_loses_no_change() -> None:
     """The failed event runs again and succeeds, so the one that it had dropped is needed."""
     failing = {2}
@@ -348,6 +357,7 @@ async def patient(context: HookContext) -> None:
     raise ConnectionError
 
 
+@pytest.mark.slow
 def test_retry_for_replaces_the_number_of_attempts() -> None:
     """The event becomes a dead letter only after that time."""
 
@@ -361,6 +371,7 @@ def test_retry_for_replaces_the_number_of_attempts() -> None:
     SimulatedCluster(1).run(scenario, hooks=[patient], nodes=1)
 
 
+@pytest.mark.slow
 def test_retry_for_continues_when_the_partition_moves() -> None:
     """Here it moves to the next process of its node, after a crash."""
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed
 from tremula.runtime.runner.protocol import AttemptRequest
+
+pytestmark = pytest.mark.slow
 
 ONCE = PACK | {"retry_count": 0, "start": "earliest"}
 

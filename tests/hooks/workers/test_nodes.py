@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from hooks.configuration.handlers import parse_handler
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
@@ -21,6 +23,7 @@ async def reload_node(teams: Teams, *, with_handler: bool) -> None:
     await hooks.replace(replace(hooks.runtime.config, handlers=(handler,) if with_handler else ()))
 
 
+@pytest.mark.slow
 @simulated(hooks=[function])
 async def test_a_granted_name_moves_to_the_nodes_only_when_it_is_released(teams: Teams) -> None:
     """Until then the node reports the conflict, and its reload does not disturb the worker."""
@@ -60,6 +63,7 @@ async def ship(context: HookContext) -> None:
     pass
 
 
+@pytest.mark.slow
 @simulated(hooks=[ship])
 async def test_a_handler_on_the_nodes_waits_for_a_worker(teams: Teams) -> None:
     """It waits before the hook's first deploy, and while the hook has no worker."""

@@ -40,6 +40,7 @@ def test_a_batch_without_effects_runs_again_if_a_change_was_obsolete() -> None:
     assert total_after(total, lambda client: client.batch(puts)) == 150
 
 
+@pytest.mark.slow
 def test_the_failure_of_an_obsolete_change_drops_no_valid_one() -> None:
     """The change that has resumed the key is filtered, so it is not between them."""
 
@@ -58,6 +59,7 @@ def test_the_failure_of_an_obsolete_change_drops_no_valid_one() -> None:
     assert total_after(copy, write) == 4
 
 
+@pytest.mark.slow
 def test_a_reset_may_have_any_number_of_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     """The floor does not move meanwhile, and only so many completions fit above it."""
     monkeypatch.setattr(checkpoint, "COMPLETIONS_MAX", 4)
@@ -87,6 +89,7 @@ def test_a_snoozing_key_does_not_hold_its_batch() -> None:
     assert total_after(total, lambda client: client.batch(puts)) == 2
 
 
+@pytest.mark.slow
 def test_a_retried_delete_is_newer_than_the_values_that_followed_it() -> None:
     """Otherwise a mirror that refuses older revisions would keep such a value."""
     seen: list[Change[int]] = []

@@ -6,6 +6,7 @@ from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula.errors import Forbidden
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_team_replays_only_what_it_may_read(teams: Teams) -> None:
     """The count of a replay would reveal the changes of other keys."""

@@ -56,6 +56,7 @@ async def test_each_hook_is_accepted_or_refused_with_its_reason(teams: Teams) ->
     assert names == ["shop.on_nodes", "shop.pack", "shop.taken", "shop.twice"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_name_stays_with_its_owner_until_it_is_released_or_revoked(teams: Teams) -> None:
     """Each new owner continues at the position, if it may read the events that wait there."""
@@ -80,6 +81,7 @@ async def test_a_name_stays_with_its_owner_until_it_is_released_or_revoked(teams
     assert (await teams.start(first, PACK)).is_ready
 
 
+@pytest.mark.slow
 @simulated()
 async def test_effects_have_the_rights_of_the_worker(teams: Teams) -> None:
     """Grants and veto rules refuse only their own event. Nothing commits after a revocation."""
@@ -112,6 +114,7 @@ async def test_effects_have_the_rights_of_the_worker(teams: Teams) -> None:
     assert [(each.key, each.actor) for each in writes] == [("shop/a", "token:shop")]
 
 
+@pytest.mark.slow
 @simulated(hooks=[on_nodes])
 async def test_neither_a_worker_nor_its_filters_see_data_outside_its_grants(teams: Teams) -> None:
     """Other keys are skipped, quoted errors are redacted, and foreign replays are not sent."""
@@ -143,6 +146,7 @@ async def test_neither_a_worker_nor_its_filters_see_data_outside_its_grants(team
             assert SECRET not in str(raised.value)
 
 
+@pytest.mark.slow
 @simulated(hooks=[on_nodes])
 async def test_nothing_that_depends_on_a_filter_confirms_a_guess(teams: Teams) -> None:
     """Lags, waits and `after` are those of the redacted event, unless the owner may read it."""
@@ -176,6 +180,7 @@ async def fail_at_first(request: AttemptRequest, delivery: Delivery) -> Outcome:
     return DONE if delivery.redrives else Failed(f"no {delivery.order_key}", final=True)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_narrowed_token_no_longer_gets_its_earlier_events(teams: Teams) -> None:
     """Neither a redrive, the dead letters nor the history show them."""
@@ -193,6 +198,7 @@ async def test_a_narrowed_token_no_longer_gets_its_earlier_events(teams: Teams) 
     assert worker.requests == []
 
 
+@pytest.mark.slow
 @simulated(hooks=[on_nodes])
 async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> None:
     """A handler on the nodes is not its own, even if the grant covers the name."""
@@ -226,6 +232,7 @@ async def test_a_team_operates_its_own_handlers_and_no_others(teams: Teams) -> N
     assert await team.hooks.list() == []
 
 
+@pytest.mark.slow
 @simulated()
 async def test_effects_use_the_quota_of_the_token(teams: Teams) -> None:
     """Those that exceed it wait, and the worker is told why."""

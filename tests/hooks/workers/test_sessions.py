@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
@@ -21,6 +22,7 @@ async def store_slowly(request: AttemptRequest, delivery: Delivery) -> Outcome:
     return Succeeded((put(f"shop/{delivery.revision}", b""),))
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_workers_share_the_events_and_repeat_nothing_when_they_leave(teams: Teams) -> None:
     """One drains, and the node of another stops while a veto rule checks its last effects."""
@@ -39,6 +41,7 @@ async def test_workers_share_the_events_and_repeat_nothing_when_they_leave(teams
     assert isinstance(workers[2].error, Stopping)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_silent_worker_stops_before_its_successor_starts(teams: Teams) -> None:
     """The successor has a higher fencing token, although both use the same node."""
@@ -68,6 +71,7 @@ async def test_a_silent_worker_stops_before_its_successor_starts(teams: Teams) -
     assert isinstance(first.error, Timeout)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_events_wait_for_a_worker_and_for_its_successors(teams: Teams) -> None:
     """`after` holds across workers, also while the predecessor has none."""
@@ -84,6 +88,7 @@ async def test_events_wait_for_a_worker_and_for_its_successors(teams: Teams) -> 
     assert shipper.revisions == [revision]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_superseded_worker_resumes_when_the_newer_one_is_gone(teams: Teams) -> None:
     """It gets nothing under the newer policy, and does not undo the deploy by reconnecting."""
@@ -104,6 +109,7 @@ async def test_a_superseded_worker_resumes_when_the_newer_one_is_gone(teams: Tea
         old.revisions.clear()
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_a_rollback_takes_over_after_the_last_clean_stop(teams: Teams) -> None:
     """It does not wait for `member_ttl`, whichever nodes the workers use."""
@@ -121,6 +127,7 @@ async def test_a_rollback_takes_over_after_the_last_clean_stop(teams: Teams) -> 
         await teams.drain(rollback)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_restart_or_reconnection_does_not_undo_a_deploy(teams: Teams) -> None:
     """Neither a worker that was there first nor an earlier clean stop shortens the wait."""
@@ -137,6 +144,7 @@ async def test_a_restart_or_reconnection_does_not_undo_a_deploy(teams: Teams) ->
     assert rollback.standby["shop.pack"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_one_team_cannot_use_up_the_slots_of_another(teams: Teams) -> None:
     """Its attempts hang, and it opens as many sessions as it may."""

@@ -233,6 +233,7 @@ def test_a_new_dead_letter_replaces_the_old_one(machine: SmallMachine) -> None:
     assert counters(machine) == (0, 2, 1)
 
 
+@pytest.mark.slow
 def test_a_full_list_of_dead_letters_stops_the_group(machine: SmallMachine) -> None:
     """Checkpoints that add dead letters are rejected while the dead-letter list is full."""
     most = limits.DEAD_LETTERS_MAX

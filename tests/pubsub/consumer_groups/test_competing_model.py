@@ -21,6 +21,8 @@ from pubsub.group_state import competing_tables
 from tests.pubsub.small_machine import SmallMachine
 from tremula.values.rejection import Rejection
 
+pytestmark = pytest.mark.slow
+
 TTL = 3_000
 LEASE = 600
 IN_FLIGHT, DELIVERIES, BACKOFF = 4, 3, (100, 300)

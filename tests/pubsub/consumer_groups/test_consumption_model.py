@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -22,6 +23,8 @@ from tests.pubsub.small_machine import SmallMachine
 from tremula.groups.assignment import ASSIGNED, RELEASING
 from tremula.groups.cursor import CheckpointBudget, Cursor
 from tremula.values.rejection import Rejection
+
+pytestmark = pytest.mark.slow
 
 MEMBERS = st.sampled_from(["a", "b", "c"])
 TTL = 10_000

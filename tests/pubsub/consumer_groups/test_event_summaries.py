@@ -23,6 +23,7 @@ def packed(topic: Any, key: str | None, data: Any) -> bytes:
     return bytes(msgpack.packb((topic, key, data, None)))
 
 
+@pytest.mark.slow
 @given(st.lists(st.none() | st.builds(packed, topics, st.none() | st.text(), st.lists(values))))
 def test_summaries_match_the_decoded_events(events: list[bytes | None]) -> None:
     """Summaries match the decoded topic, key, recipient and size, and are None for deleted

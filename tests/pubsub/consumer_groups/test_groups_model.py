@@ -7,6 +7,7 @@ that only a seek lowers, exactly-once effects, and identical rows on a second no
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -17,6 +18,8 @@ from pubsub.consumer_groups import membership
 from pubsub.groups import Assignment
 from tests.pubsub.small_machine import SmallMachine
 from tremula.values.rejection import Rejection
+
+pytestmark = pytest.mark.slow
 
 PARTITIONS = 4
 TTL = 1_000

@@ -121,6 +121,7 @@ def cases(draw: st.DrawFn) -> tuple[list[Partition], list[str], list[str]]:
     return partitions, members, leaving
 
 
+@pytest.mark.slow
 @given(cases(), st.booleans())
 def test_leaving_members_end_with_no_partitions(
     case: tuple[list[Partition], list[str], list[str]], may_move: bool

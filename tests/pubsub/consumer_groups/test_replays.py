@@ -101,6 +101,7 @@ def test_a_replay_can_be_filtered(
     assert listed(machine, "state") == [("done",)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 8), max_size=30),
     st.integers(1, 5),

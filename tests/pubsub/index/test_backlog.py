@@ -51,6 +51,7 @@ def test_events_for_other_groups_are_not_counted() -> None:
     assert backlog(machine.connection, indexed(machine, 53), "g", "orders.*", 1) == Backlog(1, 52)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     st.lists(st.sampled_from(TOPICS), min_size=1, max_size=30),

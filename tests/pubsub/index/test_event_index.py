@@ -221,6 +221,7 @@ def filled(events_count: int = 300, **fields: Any) -> IndexedLog:
     return indexed
 
 
+@pytest.mark.slow
 def test_a_finished_index_leaves_few_runs() -> None:
     """Merging continues until no level has enough runs to merge, and deletes the merged runs."""
     indexed = filled(1_000)

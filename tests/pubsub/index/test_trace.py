@@ -1,5 +1,6 @@
 """Rendering the events of a correlation as a causation tree."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def test_a_long_chain_is_drawn() -> None:
     assert len(rendered(*(event(n, n - 1) for n in range(1, 3_000)))) == 2_999
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.integers(1, 30), st.none() | st.integers(0, 40) | st.text(max_size=2)))
 def test_every_event_appears_once(causes: dict[int, int | str | None]) -> None:
     """For any causes, each event has exactly one line, one level deeper than its cause."""

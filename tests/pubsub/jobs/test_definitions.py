@@ -50,6 +50,7 @@ def in_effect(effect: Any, declared: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
+@pytest.mark.slow
 def test_a_submission_by_name_equals_one_by_function() -> None:
     """The cluster never makes a submission invalid, and never undoes `using`."""
     for declared, given in product(OPTIONS, OPTIONS + REMOVALS):

@@ -56,6 +56,7 @@ def test_a_held_job_stays_first_for_its_key() -> None:
     assert queue.run(9) + queue.run(9) == jobs[2:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_no_mix_of_options_exceeds_the_rate_or_strands_a_job(seed: int) -> None:
     """In the end no row and no timer is left."""

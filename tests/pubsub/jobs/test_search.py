@@ -31,6 +31,7 @@ def test_text_matches_the_whole_payload_and_nothing_around_it(size: int, filler:
     assert found(queue, search="head") == []
 
 
+@pytest.mark.slow
 def test_a_long_text_is_found_in_linear_time() -> None:
     """With SQLite's `instr`, these payloads would take longer than a test may."""
     queue = Queue()

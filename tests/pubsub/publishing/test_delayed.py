@@ -123,6 +123,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps)
 def test_delayed_events_match_a_simple_model(script: list[tuple[str, int]]) -> None:
     """Events are published once, never early and in (due, id) order, even if the clock jumps

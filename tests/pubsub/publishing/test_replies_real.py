@@ -19,6 +19,8 @@ from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 from tremula.client.api.results import Reply
 
+pytestmark = pytest.mark.slow
+
 PAGE = ROOT / "docs/guides/request-reply.md"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)
 
@@ -89,7 +91,6 @@ async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
         assert (alone.returncode, json.loads(alone.stderr)["code"]) == (1, "no_reply")
 
 
-@pytest.mark.slow
 async def test_a_killed_requester_leaves_no_state(tmp_path: Path) -> None:
     """The request and its uncollected reply are both removed when the request expires."""
     async with RealCluster(tmp_path, ("a",)) as cluster, cluster.client() as client:

@@ -19,6 +19,7 @@ def test_a_seed_is_clean(seed: int, nodes: int) -> None:
     assert world.checker.reads > 0
 
 
+@pytest.mark.slow
 def test_a_session_is_not_opened_between_the_dead() -> None:
     """Seed 50743 with five nodes: one that a dead node had asked for stood forever, unknown to
     both, and neither dialled the other again."""
@@ -35,16 +36,19 @@ def test_a_deposed_leader_may_overwrite_an_uncounted_copy() -> None:
     World(6001317, 5).run()
 
 
+@pytest.mark.slow
 def test_a_commit_is_checked_against_the_voters_of_its_time() -> None:
     """A sole voter commits an entry, and appends a promotion before it sends any message."""
     World(1468951190, 3).run()
 
 
+@pytest.mark.slow
 def test_a_wiped_node_does_not_vote_after_its_removal_is_rolled_back() -> None:
     """A leader appends the removal between two steps, and truncates it in the second."""
     World(920239, 5).run()
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_another_process() -> None:
     """Whatever order strings hash in: a seed that fails can be replayed."""
     one, other = fingerprints("simulation.core.world", 3)

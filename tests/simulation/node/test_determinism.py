@@ -70,6 +70,7 @@ def test_a_node_that_a_test_crashes_restarts_without_waiting_for_its_fsync() -> 
     SimulatedCluster(0).run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_healing_during_an_fsync_breaks_no_clock_invariant(seed: int) -> None:
     """The node may have stamped an entry with the time at which the fsync would have ended."""

@@ -18,6 +18,8 @@ from tremula.client import Client
 from tremula.errors import DiskFull, Rejected, Timeout
 from tremula.limits.keys import INTEGER_MAX
 
+pytestmark = pytest.mark.slow
+
 
 def test_node_joins_after_initial_members_were_replaced() -> None:
     """A new node knows the initial members by their old data directories, but must accept their
@@ -102,7 +104,6 @@ def test_recovering_from_a_slow_clock_expires_nothing_early() -> None:
     Scripted(script, "ttl").run()
 
 
-@pytest.mark.slow
 def test_a_minute_without_a_leader_expires_nothing_early() -> None:
     """All links are cut for a minute while one clock is an hour behind and jumps, then all nodes
     restart. The TTL workload checks every expiry against the true elapsed time."""
@@ -127,7 +128,6 @@ def test_a_minute_without_a_leader_expires_nothing_early() -> None:
     Scripted(script, "ttl", skew_ms=-3_600_000).run()
 
 
-@pytest.mark.slow
 def test_a_leader_whose_clock_runs_twice_as_fast_expires_nothing_early() -> None:
     """The other clocks outvote a leader's clock that runs fast, jumps ahead an hour and jumps
     back."""
@@ -245,7 +245,6 @@ def test_expensive_request_does_not_stall_the_nodes() -> None:
     Scripted(send_expensive_txn).run()
 
 
-@pytest.mark.slow
 def test_the_simulated_clock_counts_what_a_request_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the row limit the same run fails and names the slow entry."""
     monkeypatch.setattr(transactions, "TXN_ROWS_MAX", INTEGER_MAX)

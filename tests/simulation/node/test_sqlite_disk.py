@@ -178,6 +178,7 @@ def test_a_log_that_does_not_sync_is_caught(tmp_path: Path) -> None:
     assert lost > 15
 
 
+@pytest.mark.slow
 def test_a_state_after_a_power_loss_is_an_earlier_one(tmp_path: Path) -> None:
     """After a power loss the state opens, is not ahead, and has everything that was
     checkpointed."""
@@ -208,6 +209,7 @@ def test_a_state_after_a_power_loss_is_an_earlier_one(tmp_path: Path) -> None:
     assert behind > 10
 
 
+@pytest.mark.slow
 def test_a_state_being_created_can_be_created_again(tmp_path: Path) -> None:
     """The state can be opened after a power loss at any point of its creation."""
     for seed in range(60):
@@ -222,6 +224,7 @@ def test_a_state_being_created_can_be_created_again(tmp_path: Path) -> None:
         state.open_state(path).close()
 
 
+@pytest.mark.slow
 def test_a_closed_state_can_lose_power_too(tmp_path: Path) -> None:
     """The WAL file that closing deleted may reappear after a power loss, which is harmless."""
     came_back = 0
@@ -239,6 +242,7 @@ def test_a_closed_state_can_lose_power_too(tmp_path: Path) -> None:
     assert 0 < came_back < 30
 
 
+@pytest.mark.slow
 def test_installed_snapshot_is_durable(tmp_path: Path) -> None:
     """An installed snapshot survives a power loss, immediately or later."""
     for seed in range(10):
@@ -306,6 +310,7 @@ def test_a_full_disk_surfaces(tmp_path: Path) -> None:
     log.close()
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_is_detected(tmp_path: Path) -> None:
     """A corrupted page is never returned as valid data."""
     refused = {"raft.db": 0, "state.db": 0}
@@ -439,6 +444,7 @@ def test_a_log_that_cannot_be_created_names_the_file(tmp_path: Path) -> None:
         SqliteLog.create(tmp_path / "n" / "other-raft.db")
 
 
+@pytest.mark.slow
 def test_a_state_that_does_not_fit_on_the_disk_names_the_file(tmp_path: Path) -> None:
     """A full disk at any write of a first start gives an error that names the file.
 

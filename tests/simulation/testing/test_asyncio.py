@@ -111,6 +111,7 @@ def play(scenario: Any, seed: int = 0, crash_steps: bool = False, **options: Any
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("crash_steps", "loop"), [(False, "trio"), (True, "asyncio")])
 def test_a_workflow_skips_time_and_survives_crashes(crash_steps: bool, loop: str) -> None:
     """It uses gather, a task group, sleep, a timeout, and a pool that each crash destroys."""
@@ -148,6 +149,7 @@ def test_one_seed_gives_one_run_under_faults(seed: int) -> None:
     assert play(scenario, seed, nodes=3) == play(scenario, seed, nodes=3)
 
 
+@pytest.mark.slow
 def test_a_timeout_and_a_stop_clean_up_but_a_crash_does_not() -> None:
     """A restarted node runs its start-up callback again."""
 
@@ -167,6 +169,7 @@ def test_a_timeout_and_a_stop_clean_up_but_a_crash_does_not() -> None:
     assert play(scenario) == ["opened", "cleaned up", "closed", "opened"]
 
 
+@pytest.mark.slow
 def test_a_fake_pool_replaces_its_callbacks() -> None:
     """Otherwise the callback would overwrite the fake."""
 
@@ -191,6 +194,7 @@ def test_an_asyncio_handler_can_call_a_trio_fake() -> None:
     play(scenario, outside={"bank": lambda what: trio.sleep(0.1)})  # noqa: ASYNC105
 
 
+@pytest.mark.slow
 def test_asyncio_programs_hold_locks_and_work() -> None:
     """The loops are detected, and that of a frozen program stands still."""
     lost_at: list[float] = []
@@ -217,6 +221,7 @@ def test_asyncio_programs_hold_locks_and_work() -> None:
     SimulatedCluster(0).run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_a_socket_and_an_endless_scenario_fail_the_test() -> None:
     """Both errors say what has happened."""
     with pytest.raises(NotImplementedError, match="through `outside`"):
@@ -225,6 +230,7 @@ def test_a_socket_and_an_endless_scenario_fail_the_test() -> None:
         play(lambda *_: asyncio.sleep(3), within_s=2)
 
 
+@pytest.mark.slow
 def test_sets_of_futures_have_the_same_order_in_every_run() -> None:
     """`asyncio.wait` returns such sets."""
     kept: list[object] = []  # so that the second run gets other addresses

@@ -149,6 +149,7 @@ def test_an_asyncio_handler_gets_a_pool_that_ends_with_the_run(project: Path) ->
     assert import_module("shop_database").pool is None
 
 
+@pytest.mark.slow
 def test_other_code_gets_callbacks_on_request(project: Path) -> None:
     """A test that fails without them says so."""
     calls: list[str] = []

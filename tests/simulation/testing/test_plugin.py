@@ -125,6 +125,7 @@ def test_folders_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) 
     assert code == 0, output
 
 
+@pytest.mark.slow
 def test_the_plugin_is_found_under_its_earlier_name(tmp_path: Path) -> None:
     """A configuration that uses the plugin's old module name still works."""
     code, output = run_pytest(tmp_path, "--fixtures", plugin="simulation.pytest_plugin")
@@ -132,6 +133,7 @@ def test_the_plugin_is_found_under_its_earlier_name(tmp_path: Path) -> None:
     assert "simulated_cluster" in output
 
 
+@pytest.mark.slow
 def test_other_parameters_stay_in_the_replay_line(tmp_path: Path) -> None:
     """The replay command includes the test's own parameters, and other parameters still pass."""
     (tmp_path / "test_it.py").write_text(
@@ -160,6 +162,7 @@ def test_seeds_are_spread_over_workers(tmp_path: Path) -> None:
     assert "replay: pytest test_it.py::test_it --tremula-seed 2" in output
 
 
+@pytest.mark.slow
 def test_unknown_name_gets_a_suggestion() -> None:
     """An unknown node, handler, fault or external function gets a suggestion."""
 
@@ -222,6 +225,7 @@ async def test_async_test_is_rejected() -> None:
 # --- what a scenario sees ---
 
 
+@pytest.mark.slow
 def test_handler_state_is_reset_on_restart() -> None:
     """Every start of a node gets freshly imported hook modules."""
     delivered: list[tuple[str, int]] = []
@@ -243,6 +247,7 @@ def test_handler_state_is_reset_on_restart() -> None:
     assert remembering_hooks.seen == []
 
 
+@pytest.mark.slow
 def test_imported_modules_can_be_reloaded_per_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -317,6 +322,7 @@ def test_crash_after_an_external_call_repeats_it(name: str) -> None:
     play(scenario, {**QUIET, "call": take, "deliver": take_now})
 
 
+@pytest.mark.slow
 def test_assertion_in_a_fake_ends_the_run() -> None:
     """An AssertionError in a fake fails the test instead of being retried."""
 
@@ -350,6 +356,7 @@ def test_a_partition_leaves_the_majority_at_work_until_it_is_healed() -> None:
     assert found == ["parcels.sent"]
 
 
+@pytest.mark.slow
 def test_a_handler_that_gives_up_leaves_a_dead_letter() -> None:
     """A failed event counts as finished, and its dead letter has the error."""
     letters: list[dict[int, str]] = []
@@ -368,6 +375,7 @@ def test_a_handler_that_gives_up_leaves_a_dead_letter() -> None:
     assert ["line is busy" in error for error in letters[0].values()] == [True]
 
 
+@pytest.mark.slow
 def test_functions_of_the_test_itself_can_be_hooks() -> None:
     """Hooks defined in the test are shared by all nodes."""
     keys: list[str | None] = []
@@ -387,6 +395,7 @@ def test_functions_of_the_test_itself_can_be_hooks() -> None:
     assert sorted(map(str, keys)) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_time_is_virtual_and_bounded() -> None:
     """A scenario fails at its virtual deadline, and `eventually` reports what it waited for."""
 
@@ -408,6 +417,7 @@ def test_time_is_virtual_and_bounded() -> None:
         play(waits, QUIET, nodes=1)
 
 
+@pytest.mark.slow
 def test_the_same_seed_is_the_same_story() -> None:
     """A seed gives the same run every time in one process, and another seed gives another."""
 

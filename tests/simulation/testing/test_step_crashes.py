@@ -45,6 +45,7 @@ async def fulfil(run: Run) -> None:
     await run.step("announce", publish, "done", b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("crash_steps", "times"), [(False, 1), (True, 2)])
 def test_steps_repeat_but_their_effects_do_not(crash_steps: bool, times: int) -> None:
     """Async steps, sync steps and child jobs repeat, and a module's memory does not prevent it."""

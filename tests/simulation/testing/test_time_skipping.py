@@ -10,6 +10,8 @@ from tremula import Client, publish
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook, job
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3600
 
 

@@ -1,5 +1,6 @@
 """The testing fixture runs and records a handler behind a sync wrapper like any async handler."""
 
+import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
@@ -13,6 +14,7 @@ async def _reserve(context: HookContext, value: str) -> None:
     await context.client.put("reserved", value)
 
 
+@pytest.mark.slow
 def test_an_attempt_lasts_until_the_returned_coroutine_ends() -> None:
     """The coroutine gets the async client, and its exception is the attempt's outcome."""
     handler = hook("orders.*", name="reserve")(lambda context: _reserve(context, "yes"))

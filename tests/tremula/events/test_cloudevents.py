@@ -55,6 +55,7 @@ def user_event(
     )
 
 
+@pytest.mark.slow
 @given(bodies, content_types, headers, keys)
 def test_an_event_round_trips_in_both_modes(
     body: bytes, content_type: str | None, found: dict[str, str] | None, key: str | None
@@ -86,6 +87,7 @@ def _is_json(body: bytes) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(json_values, st.sampled_from(["application/json", None]))
 def test_json_stays_the_same_value(value: Any, content_type: str | None) -> None:
     """A JSON payload, with or without a content type, is embedded in structured mode by value."""
@@ -98,6 +100,7 @@ def test_json_stays_the_same_value(value: Any, content_type: str | None) -> None
     assert from_binary(*to_binary(event)).data == body
 
 
+@pytest.mark.slow
 @given(bodies, content_types, headers, keys)
 def test_the_public_package_reads_ours(
     body: bytes, content_type: str | None, found: dict[str, str] | None, key: str | None
@@ -120,6 +123,7 @@ def test_the_public_package_reads_ours(
             assert json.loads(public.get_extension("headers")) == found
 
 
+@pytest.mark.slow
 @given(
     st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_size=8),
     st.dictionaries(texts, json_values, min_size=1, max_size=3),

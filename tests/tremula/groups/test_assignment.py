@@ -76,6 +76,7 @@ def test_only_partitions_of_dead_members_move_immediately(
     assert fresh_tokens == list(range(10, token + 1))
 
 
+@pytest.mark.slow
 @given(groups(), st.randoms(use_true_random=False))
 def test_the_order_of_members_does_not_matter(
     case: tuple[list[Partition], list[str]], random: Random
@@ -88,6 +89,7 @@ def test_the_order_of_members_does_not_matter(
     assert assign("g", before, members, 9) == assign("g", before, shuffled, 9)
 
 
+@pytest.mark.slow
 @given(groups())
 def test_assignment_is_idempotent(case: tuple[list[Partition], list[str]]) -> None:
     """Assigning again with the same members is a no-op."""
@@ -182,6 +184,7 @@ def test_a_partition_is_in_range(key: str, partitions: int) -> None:
     assert partition_of(key, partitions * 2) % partitions == partition_of(key, partitions)
 
 
+@pytest.mark.slow
 @given(st.lists(st.text()), st.sampled_from([1, 2, 16, 256]))
 def test_many_keys_map_as_each_does(keys: list[str], count: int) -> None:
     """The bulk form is the same mapping."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -267,5 +268,5 @@ class Partition(RuleBasedStateMachine):
         assert sorted(self.delivered) == self.mine
 
 
-TestPartition = Partition.TestCase
+TestPartition = pytest.mark.slow(Partition.TestCase)
 TestPartition.settings = settings(stateful_step_count=40)

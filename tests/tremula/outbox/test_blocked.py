@@ -25,6 +25,7 @@ def short_lock_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drivers, "LOCK_TIMEOUT_S", 1)
 
 
+@pytest.mark.slow
 @only_servers
 def test_a_locked_row_arrives_once_and_holds_no_other(client: Client, url: str, topic: str) -> None:
     """Meanwhile both receipts are overwritten, and another relay takes over."""

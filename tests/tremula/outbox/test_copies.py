@@ -52,6 +52,7 @@ def copy(request: pytest.FixtureRequest, url: str, tmp_path: Path) -> Callable[[
     return lambda: dump_into(server, url)
 
 
+@pytest.mark.slow
 def test_a_copy_becomes_a_new_database(node: Node, client: Client, url: str, copy, topic) -> None:
     """Only the original delivers the copied row. Repeating the command changes nothing."""
     drain(client, url)
@@ -72,6 +73,7 @@ def test_a_copy_becomes_a_new_database(node: Node, client: Client, url: str, cop
     assert status(staging).refused == 1
 
 
+@pytest.mark.slow
 def test_a_copy_from_before_the_first_relay_is_refused(
     client: Client, url: str, copy, topic
 ) -> None:
@@ -86,6 +88,7 @@ def test_a_copy_from_before_the_first_relay_is_refused(
     assert contents(client, topic) == ["copied"]
 
 
+@pytest.mark.slow
 def test_a_move_keeps_the_receipts(client: Client, url: str, copy, topic: str) -> None:
     """A forgotten relay of the original cannot repeat the rows."""
     drain(client, url)

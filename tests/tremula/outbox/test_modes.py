@@ -87,6 +87,7 @@ def test_the_second_host_of_a_url_is_tried(url: str, tmp_path: Path) -> None:
     assert status(f"postgresql://postgres@/{name}?host={tmp_path}:1&host={address}").backlog == 0
 
 
+@pytest.mark.slow
 @only_postgres
 def test_async_mistakes_are_refused(url: str) -> None:
     """A coroutine would count as true, and a record that commits alone would outlive a failure."""
@@ -138,6 +139,7 @@ def test_create_does_not_wait_for_an_open_transaction(url: str) -> None:
         outbox.Table(url).create()
 
 
+@pytest.mark.slow
 @only_servers
 def test_changing_rows_is_the_only_privilege_needed(client: Client, url: str, topic: str) -> None:
     """Even `create` needs no other privilege if the tables exist."""
@@ -154,6 +156,7 @@ def test_changing_rows_is_the_only_privilege_needed(client: Client, url: str, to
     assert contents(client, topic) == [1]
 
 
+@pytest.mark.slow
 @only_postgres
 def test_a_relay_refuses_to_miss_rows_behind_a_policy(client: Client, url: str, topic: str) -> None:
     """It would report an empty backlog."""

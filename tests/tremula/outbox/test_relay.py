@@ -53,6 +53,7 @@ MORE_THAN_A_BATCH = OUTBOX_BATCH_ROWS_MAX + 100
 REFUSED = put("missing", "", expected_revision=1)
 
 
+@pytest.mark.slow
 def test_committed_rows_arrive_in_order_and_are_deleted(
     client: Client, url: str, topic: str
 ) -> None:
@@ -92,6 +93,7 @@ def test_every_kind_of_effect_is_applied(client: Client, url: str, topic: str) -
     until_sync(lambda: contents(client, topic) == ["now", "later"])
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_workflows_are_started_and_signalled(client: Client, url: str, topic: str) -> None:
     """A run with a full buffer postpones only its own signals."""
@@ -105,6 +107,7 @@ def test_workflows_are_started_and_signalled(client: Client, url: str, topic: st
     assert [(row.id, row.error[:9]) for row in refused(url)] == [(SIGNALS_MAX + 2, "postponed")]
 
 
+@pytest.mark.slow
 @only_servers
 def test_a_late_commit_is_not_skipped_and_blocks_nothing(
     client: Client, url: str, topic: str
@@ -120,6 +123,7 @@ def test_a_late_commit_is_not_skipped_and_blocks_nothing(
     assert contents(client, topic) == ["first", *range(50), "late"]
 
 
+@pytest.mark.slow
 def test_a_scan_during_a_request_repeats_no_row(
     client: Client, url: str, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_scan_during_a_request_repeats_no_row(
     assert status(url) == (0, 0, len(bad))
 
 
+@pytest.mark.slow
 def test_rows_that_were_delivered_but_not_deleted_arrive_once(
     client: Client, url: str, topic: str
 ) -> None:
@@ -170,6 +175,7 @@ def test_databases_have_separate_receipts(
     assert contents(client, topic) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_relay_that_wakes_after_its_term_changes_nothing(
     client: Client, url: str, topic: str
 ) -> None:
@@ -192,6 +198,7 @@ def test_a_relay_that_wakes_after_its_term_changes_nothing(
     assert contents(client, topic) == [*range(MORE_THAN_A_BATCH), "new"]
 
 
+@pytest.mark.slow
 def test_relays_take_over_and_survive_recreated_tables(
     client: Client, url: str, topic: str
 ) -> None:
@@ -212,6 +219,7 @@ def test_relays_take_over_and_survive_recreated_tables(
     assert contents(client, topic) == [1, 2]
 
 
+@pytest.mark.slow
 @only_postgres
 def test_a_trigger_fills_the_table_and_wakes_the_relay(
     client: Client, url: str, monkeypatch: pytest.MonkeyPatch
@@ -255,6 +263,7 @@ BAD_ROWS = {
 }
 
 
+@pytest.mark.slow
 def test_bad_rows_are_set_aside_and_block_nothing(client: Client, url: str, topic: str) -> None:
     """Each has its own reason, and the rows between them arrive in order."""
     with transaction(url) as connection:
@@ -268,6 +277,7 @@ def test_bad_rows_are_set_aside_and_block_nothing(client: Client, url: str, topi
         assert reason in row.error
 
 
+@pytest.mark.slow
 def test_a_row_is_retried_after_a_grant_is_added(
     node: Node, client: Client, url: str, topic: str
 ) -> None:
@@ -353,6 +363,7 @@ def test_vetoes_apply_to_rows_and_to_the_relay(client: Client, url: str, topic: 
     assert [(row.id, "veto rule" in row.error) for row in refused(url)] == [(1, True)]
 
 
+@pytest.mark.slow
 def test_rows_wait_for_an_unavailable_veto_rule(
     client: Client, url: str, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,6 +437,7 @@ def test_rows_that_cannot_be_deleted_arrive_once(client: Client, url: str, topic
     assert contents(client, topic) == [1]
 
 
+@pytest.mark.slow
 def test_a_full_destination_postpones_only_its_own_rows(client: Client, url: str, topic: str):
     """A lease stands in for a queue: it is refused with the same code, and is cheaper to fill."""
     with client.lease("1m") as lease, outbox.Relay(client, url):
@@ -439,6 +451,7 @@ def test_a_full_destination_postpones_only_its_own_rows(client: Client, url: str
         assert (client.get(topic).value, client.get(topic).version) == (b"2", 2)
 
 
+@pytest.mark.slow
 def test_a_standby_serves_the_backlog_and_its_age(client: Client, url: str, topic: str) -> None:
     """The metrics come from the database, not from the active relay."""
     commit(url, publish(topic, 1))

@@ -31,6 +31,8 @@ from tremula import Client, outbox
 from tremula.outbox.identity import OutboxIdentity
 from tremula.outbox.table import RelayTable
 
+pytestmark = pytest.mark.slow
+
 OUTCOMES = (False, True, True)  # a rollback, a commit, and a redelivery
 SESSION_STATE = {
     "postgresql": """

@@ -188,6 +188,7 @@ def test_async_drivers(url: str) -> None:
     assert status(url).backlog == 2
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_django_without_the_server_packages(url: str) -> None:
     """Rows follow `atomic`, and only the client is imported."""

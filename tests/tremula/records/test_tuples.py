@@ -68,6 +68,7 @@ def test_the_stored_form_is_pinned_and_specified() -> None:
     assert shown == sorted(key for _, key in PINNED if key)
 
 
+@pytest.mark.slow
 @given(TUPLES, st.lists(TUPLES, min_size=2, max_size=5))
 def test_keys_decode_and_sort_like_their_tuples(head: tuple[Element, ...], tails: Any) -> None:
     """The store compares the UTF-8 bytes of keys."""

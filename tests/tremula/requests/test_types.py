@@ -34,6 +34,7 @@ UNANSWERED = {
 """Requests that cannot succeed here: they need a second node, or a certain kind of handler."""
 
 
+@pytest.mark.slow
 async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path) -> None:
     """Undeclared fields fail. Removals run last, so that the other requests find their objects."""
     hints = [hint for row in ROWS for hint in (row.result, *(each.type for each in row.arguments))]

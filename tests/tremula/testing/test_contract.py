@@ -97,6 +97,7 @@ def rejection(function: Any, *args: Any, **kwargs: Any) -> str:
     return caught.value.code
 
 
+@pytest.mark.slow
 def test_all_three_clients_submit(cluster: Cluster, name: str) -> None:
     """None of them is given an address."""
 

@@ -62,6 +62,7 @@ def test_a_returned_retry_is_raised(fake_cluster: FakeCluster) -> None:
         fake_cluster.run_jobs(hesitate)
 
 
+@pytest.mark.slow
 def test_an_endless_chain_of_jobs_fails(fake_cluster: FakeCluster) -> None:
     """The test would otherwise hang."""
     fake_cluster.client.submit(count_down, -1)

@@ -167,6 +167,7 @@ def test_a_payload_parameter_with_a_default_is_reported(
     assert 'optional does not get the payload as "deposit"' in caplog.text
 
 
+@pytest.mark.slow
 def test_the_fake_filters_and_debounces_as_a_node_does(fake_cluster: FakeCluster) -> None:
     """An event that is excluded, or on which the filter fails, replaces no other."""
     calls: list[tuple[int, int]] = []
@@ -190,6 +191,7 @@ def test_the_fake_filters_and_debounces_as_a_node_does(fake_cluster: FakeCluster
     assert calls == [(2, 1)] * 2
 
 
+@pytest.mark.slow
 def test_the_fake_treats_a_batch_as_a_node_does(fake_cluster: FakeCluster) -> None:
     """A misfit is the only dead letter, and a snooze keeps the order and uses no attempt."""
     calls: list[tuple[int, list[int]]] = []

@@ -250,6 +250,7 @@ def test_a_renamed_hook_keeps_its_position_and_timers(fake_cluster: FakeCluster)
             run(name, renamed_from=former)
 
 
+@pytest.mark.slow
 def test_an_absolute_time_keeps_the_order(fake_cluster: FakeCluster) -> None:
     """The real time that passes between the requests makes no difference."""
     work = job("q", name="work")(lambda job: None)

@@ -33,6 +33,7 @@ documents = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(documents)
 def test_a_round_trip_is_exact(text: str) -> None:
     """Numbers keep their exact spelling in a round trip, whatever their length or size."""
@@ -40,6 +41,7 @@ def test_a_round_trip_is_exact(text: str) -> None:
     assert dumps_in_steps(loads(text), ensure_ascii=False) == text
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.integers() | texts, lambda inner: st.lists(inner), max_leaves=5))
 def test_plain_values_match_the_json_module(value: Any) -> None:
     """Values without special numbers are read and written as by the standard `json` module."""

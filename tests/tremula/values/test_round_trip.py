@@ -92,6 +92,7 @@ def read(value: object, hint: Any) -> Any:
     return StoredValues().decode("k", put("k", value).arguments[1], hint)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(TYPES.flatmap(lambda typed: st.tuples(st.just(typed[0]), typed[1])))
 @example((PERIOD, PERIOD(REPEATED_HOUR[1], timedelta.max)))
@@ -109,6 +110,7 @@ def test_a_value_is_read_as_it_was_put(case: tuple[Any, Any]) -> None:
 PRICES = make_dataclass("Price", [("x", Decimal)]), create_model("Price", x=(str | Decimal, ...))
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"-?[1-9][0-9]{0,30}(\.[0-9]{1,30})?(e-?[0-9]{1,3})?", fullmatch=True))
 def test_a_decimal_gets_all_digits_of_a_number(text: str) -> None:
     """Other languages write decimals as numbers. Untyped parts stay plain."""

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.harness.waiting import TIMEOUT_S
 
 PROGRAM = """
@@ -42,6 +44,7 @@ asyncio.run(main(True))
 """
 
 
+@pytest.mark.slow
 def test_callbacks_surround_the_work(address: str, tmp_path: Path) -> None:
     """They use the jobs' loop. No job runs after a failure, and a program may still call them."""
     (tmp_path / "app.py").write_text(PROGRAM)

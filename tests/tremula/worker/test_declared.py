@@ -111,6 +111,7 @@ def check_tempting(client: Client, *, preloads: bool) -> None:
     assert (shown["loop"], shown["loop_reason"]) == ("trio", "declared by the function")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preload", ["", "preload = false"])
 def test_a_declared_node_guesses_nothing(folder: Path, preload: str) -> None:
     """Its code would trigger each guess."""
@@ -122,6 +123,7 @@ def test_a_declared_node_guesses_nothing(folder: Path, preload: str) -> None:
     assert not (folder / "sitecustomize.py.imported").exists()
 
 
+@pytest.mark.slow
 def test_a_declared_worker_guesses_nothing(folder: Path, address: str, client: Client) -> None:
     """It also says how each function runs."""
     with in_worker(address, folder, TEMPTING, TREMULA_RUNTIME="declared") as worker:
@@ -134,6 +136,7 @@ def test_a_declared_worker_guesses_nothing(folder: Path, address: str, client: C
     assert not (folder / "sitecustomize.py.imported").exists()
 
 
+@pytest.mark.slow
 def test_the_hooks_of_a_worker_shut_down_last(folder: Path, address: str, client: Client) -> None:
     """The slower process of the jobs would overwrite their count."""
     source = """
@@ -155,6 +158,7 @@ def save():
     assert (folder / "count").read_text() == "1"
 
 
+@pytest.mark.slow
 def test_a_declaration_wins_in_an_undeclared_project(folder: Path) -> None:
     """The guess would miss the first state, and remove the isolation for the second."""
     source = """
@@ -189,6 +193,7 @@ def undeclared(job): ...
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "config"), [("", "[limits.hooks]\njob_processes_max = 2"), (STARTS_ONCE, "")]
 )
@@ -206,6 +211,7 @@ def alone(job):
     assert found == [[found[0][0], True]] * 4
 
 
+@pytest.mark.slow
 def test_declared_functions_wait_for_a_failed_start_up(folder: Path) -> None:
     """They use no attempt meanwhile, and have a problem until it succeeds."""
     source = """
@@ -231,6 +237,7 @@ def second(job): return job.attempt
         until_sync(lambda: hooks.info("second")["problem"] is None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["declared", "guessed"])
 def test_the_subprocesses_of_a_hook(folder: Path, runtime: str) -> None:
     """Only the guessed runtime adds the cause by itself, and it changes nothing else."""
@@ -250,6 +257,7 @@ def run(context):
     assert json.loads(seen.value) == [[0], True, runtime == "guessed", True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "advice"),
     [
@@ -272,6 +280,7 @@ def test_a_departing_guess_has_one_warning(tmp_path: Path, source: str, advice: 
     assert shown["functions"][0]["process_reason"].startswith("guessed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "message"),
     [

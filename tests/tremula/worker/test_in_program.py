@@ -41,6 +41,7 @@ def gate() -> Iterator[threading.Event]:
     event.set()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using `httpx`")
 def test_the_guides_lifespan(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A route calls an async hook, which runs on the server's loop."""
@@ -106,6 +107,7 @@ def test_start_worker_sees_patches(
         client.call(seats.pay, "ann", key="A-1", timeout=LONG)
 
 
+@pytest.mark.slow
 def test_a_pause_is_no_failure(client: Client, gate: threading.Event, caplog: Any) -> None:
     """Each function blocks as at a breakpoint, until the timeouts of all have passed."""
     paused = []
@@ -301,6 +303,7 @@ def test_a_hook_that_cannot_run_fails_the_start(client: Client) -> None:
             pass
 
 
+@pytest.mark.slow
 def test_the_cli_knows_about_workers(address: str, client: Client) -> None:
     """A dry run takes place in the worker. Without one, the commands say what is missing."""
 

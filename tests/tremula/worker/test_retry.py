@@ -5,6 +5,8 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
+
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.paths import ROOT
 from tremula import GiveUp, HookContext, Retry, Snooze, hook
@@ -41,6 +43,7 @@ def busy(context: HookContext) -> None:
     raise Retry("1h")
 
 
+@pytest.mark.slow
 def test_a_hook_retries_after_the_delay() -> None:
     """The attempt counts."""
 
@@ -55,6 +58,7 @@ def test_a_hook_retries_after_the_delay() -> None:
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
+@pytest.mark.slow
 def test_a_with_block_ends_like_a_function() -> None:
     """`Snooze`, `Retry` and `GiveUp` mean the same there."""
     with LocalCluster() as cluster:

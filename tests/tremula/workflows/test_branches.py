@@ -327,6 +327,7 @@ async def test_a_retry_repeats_what_the_failure_interrupted(endpoint: str) -> No
         assert set((await final_states(handle)).values()) == {"completed"}
 
 
+@pytest.mark.slow
 async def test_trio_tasks_get_the_same_items_in_each_replay(endpoint: str) -> None:
     """trio's random order would pay one person twice and another never."""
     paid: list[int] = []
@@ -386,6 +387,7 @@ def test_a_cancellation_spares_a_running_compensation(endpoint: str) -> None:
     assert calls == ["refund", "refund", "release"]
 
 
+@pytest.mark.slow
 def test_a_cancellation_reaches_a_function_that_awaits_an_event(endpoint: str) -> None:
     """Only a background task has a call that the cluster can cancel."""
     calls: list[str] = []
@@ -437,6 +439,7 @@ async def test_a_retried_step_keeps_its_place_among_the_outcomes(endpoint: str) 
         assert await handle.wait(timeout=LONG) == ["approval", "flight"]
 
 
+@pytest.mark.slow
 async def test_a_timer_that_fires_while_a_wait_is_recorded_is_not_lost(endpoint: str) -> None:
     """The run must not be suspended between the timer and the cancellation that it causes."""
 

@@ -16,6 +16,7 @@ from tests.tremula.workflows.workers import LONG, fails, suspended, working
 from tremula import BlockingRun, GiveUp, JobFailed, On, Run, StepFailed, signal_workflow, workflow
 
 
+@pytest.mark.slow
 async def test_every_run_has_an_id(endpoint: str) -> None:
     """An unrelated event does not match it, and children can be signalled through theirs."""
 
@@ -127,6 +128,7 @@ async def test_a_replay_with_other_arguments_is_reported(
     assert paid == (["a"] if is_strict else ["a", "a"])
 
 
+@pytest.mark.slow
 async def test_a_waiting_child_keeps_its_slot_in_a_map(endpoint: str) -> None:
     """Also when the dead children are retried."""
     down: set[str] = set()

@@ -95,6 +95,7 @@ async def test_a_result_that_changes_is_kept(
     assert "value.cached" in caplog.text
 
 
+@pytest.mark.slow
 async def test_only_typed_readers_get_the_zone(endpoint: str) -> None:
     """The writer knows none of them."""
 
@@ -187,6 +188,7 @@ async def test_a_forwarded_time_keeps_its_zone(endpoint: str) -> None:
     assert repr(decode(result["1"], list[datetime])) == repr([AT])
 
 
+@pytest.mark.slow
 def test_none_that_becomes_a_default_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     """Only if the job could have taken None."""
 

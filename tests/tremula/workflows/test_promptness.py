@@ -33,6 +33,7 @@ def fast_links_and_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Options, "draw_node", draw_fast)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "action"),
     [
@@ -84,6 +85,7 @@ def test_a_delayed_redelivery_waits_for_no_poll() -> None:
     SimulatedCluster(0).run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_the_end_of_an_erasure_waits_for_no_poll() -> None:
     """A client that waits learns of it as soon as one that reads it all the time."""
 

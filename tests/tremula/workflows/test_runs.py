@@ -73,6 +73,7 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield address
 
 
+@pytest.mark.slow
 def test_workflows_run_on_the_node(endpoint: str) -> None:
     """Sync and asyncio functions run in the handler host, and an event starts one run per key."""
     with tremula.open_client(endpoint) as client:
@@ -288,6 +289,7 @@ async def test_any_error_of_a_step_fails_only_that_step(endpoint: str) -> None:
         assert reason in error
 
 
+@pytest.mark.slow
 async def test_children_are_started_and_collected_in_pages(endpoint: str) -> None:
     """Results keep their order across several requests."""
 
@@ -306,6 +308,7 @@ async def test_children_are_started_and_collected_in_pages(endpoint: str) -> Non
         assert await handle.wait(timeout=LONG) == list(range(0, 2_200, 2))
 
 
+@pytest.mark.slow
 async def test_waits_miss_nothing_far_back_or_across_restarts(endpoint: str) -> None:
     """Events, key changes and signals arrive once each and in order, from the starting event on."""
 
@@ -355,6 +358,7 @@ async def test_a_schedule_starts_runs_and_steps_continue_the_trace(endpoint: str
         await until(lambda: ("default", None) in seen)
 
 
+@pytest.mark.slow
 async def test_a_run_resumes_from_a_backup(tmp_path: Path) -> None:
     """Its steps, waits and signals are restored, and a wait looks back across the restore."""
     calls, backup = [], str(tmp_path / "backup")
@@ -383,6 +387,7 @@ async def test_a_run_resumes_from_a_backup(tmp_path: Path) -> None:
     assert calls == [1]
 
 
+@pytest.mark.slow
 async def test_an_event_over_the_workers_quota_is_received_later(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -458,6 +463,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 async def test_mistakes_end_the_run_with_their_reason(endpoint: str) -> None:
     """A mistake that would repeat is reported at once, without the job's retries."""
 
@@ -471,6 +477,7 @@ async def test_mistakes_end_the_run_with_their_reason(endpoint: str) -> None:
         await fails(await client.start_workflow(flow, 1), "the input does not fit")
 
 
+@pytest.mark.slow
 async def test_grants_veto_rules_and_quotas_cover_journals(tmp_path: Path) -> None:
     """A run can do and reveal no more than the grants of its worker and its reader allow."""
     actions = {

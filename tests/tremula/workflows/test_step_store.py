@@ -44,6 +44,7 @@ async def take_on_trio(run: Run, key: str) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 async def test_concurrent_runs_take_each_item_once(endpoint: str) -> None:
     """No conflict uses an attempt."""
     async with working(endpoint, take_blocking, take_on_trio) as client:
@@ -186,6 +187,7 @@ async def test_the_workflow_function_has_no_store(endpoint: str) -> None:
         await fails(await client.start_workflow(flow), r"use current_step\(\).store inside")
 
 
+@pytest.mark.slow
 async def test_steps_read_ranges_and_indexes(endpoint: str) -> None:
     """Each run takes the next number, in a sync and in an async step."""
     indexes = [tremula.Index("number", int, unique=True)]

@@ -53,6 +53,7 @@ def test_a_long_timer_fires_on_time(name: str) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_signal_after_the_timer_goes_to_the_next_wait() -> None:
     """Even if no worker has resumed the run between the two."""
 
@@ -69,6 +70,7 @@ def test_a_signal_after_the_timer_goes_to_the_next_wait() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_timers_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run whose calls just fit still completes, although it sets more timers than fit."""
     for module in (
@@ -106,6 +108,7 @@ def test_reading_the_clock_of_the_loop_is_reported(
     assert caplog.text.count(f"{clock} differs") == 1
 
 
+@pytest.mark.slow
 def test_a_polling_loop_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     """It stops with a warning, and continues when the run resumes."""
     monkeypatch.setattr(timers, "TICKS_MAX", 3)
@@ -123,6 +126,7 @@ def test_a_polling_loop_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatc
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["fail_after", "timeout", "wait_for", "gather"])
 def test_an_uncaught_timeout_ends_the_run_until_a_retry(form: str) -> None:
     """The retry starts the timer and the wait again."""
@@ -145,6 +149,7 @@ def test_an_uncaught_timeout_ends_the_run_until_a_retry(form: str) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_another_timeout_only_fails_the_attempt() -> None:
     """Even after a timer has fired."""
 
@@ -157,6 +162,7 @@ def test_another_timeout_only_fails_the_attempt() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_timer_outlasts_the_cancellation_of_its_run() -> None:
     """It still limits the cleanup."""
 
@@ -173,6 +179,7 @@ def test_a_timer_outlasts_the_cancellation_of_its_run() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run_loop", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_timers_fire_on_real_loops(endpoint: str, run_loop: Any) -> None:
     """Also those that are too short to be recorded, and around a child."""

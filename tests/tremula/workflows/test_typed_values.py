@@ -23,6 +23,8 @@ from tremula import (
     workflow,
 )
 
+pytestmark = pytest.mark.slow
+
 ON_NODE = """
 import asyncio, datetime
 from tremula import job, workflow

@@ -98,6 +98,7 @@ def store_hostile_data(endpoint: str, url: str) -> list[str]:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_stored_control_characters_are_shown_escaped(endpoint: str) -> None:
     """This holds for text and JSON, on standard output and standard error."""
     with running_receiver(responding(422, EVIL.encode())) as receiver:
@@ -118,6 +119,7 @@ def test_no_command_echoes_control_characters_from_its_arguments(endpoint: str) 
         assert ESCAPED in run_on_terminal(*words, f"--{EVIL}").replace("\\x9b", "\\u009b")
 
 
+@pytest.mark.slow
 def test_pipes_get_values_tables_and_json_unchanged(endpoint: str) -> None:
     """Programs need the exact bytes. The same command escapes its output on a terminal."""
     run("kv", "put", "k", EVIL)
@@ -164,6 +166,7 @@ def test_a_log_entry_is_one_harmless_line(log_format: str) -> None:
     assert stream.getvalue().count("\n") == 1
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(max_codepoint=0x2100)))
 def test_escaped_json_keeps_its_value(text: str) -> None:
     """Escaping removes control characters, and leaves printable text unchanged."""
@@ -172,6 +175,7 @@ def test_escaped_json_keeps_its_value(text: str) -> None:
     assert escape(text) == text or not text.isprintable()
 
 
+@pytest.mark.slow
 def test_only_listed_modules_bypass_the_filter() -> None:
     """Everything else prints through `sys.stdout` and `sys.stderr`, and does not replace them."""
     bypasses = re.compile(

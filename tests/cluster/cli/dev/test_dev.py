@@ -69,6 +69,7 @@ def _read(output: Path) -> str:
     return output.read_text()
 
 
+@pytest.mark.slow
 def test_a_missing_hooks_file_is_a_usage_error(tmp_path: Path) -> None:
     """A misspelled --hooks path is a usage error, reported before anything starts."""
     done = _run(tmp_path, "dev", "--data", str(tmp_path / "data"), "--hooks", "nowhere.toml")
@@ -77,6 +78,7 @@ def test_a_missing_hooks_file_is_a_usage_error(tmp_path: Path) -> None:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_missing_program_or_unusable_directory_is_a_usage_error(tmp_path: Path) -> None:
     """Both errors are reported in one line before any node starts."""
     done = _run(tmp_path, "dev", "--", "no-such-program")
@@ -85,6 +87,7 @@ def test_a_missing_program_or_unusable_directory_is_a_usage_error(tmp_path: Path
     assert (done.returncode, done.stderr) == (2, "error: /proc/mine: No such file or directory\n")
 
 
+@pytest.mark.slow
 def test_an_invalid_hooks_file_changes_nothing(tmp_path: Path) -> None:
     """The error names the file and line.
 

@@ -96,6 +96,7 @@ def test_an_unwritable_export_file_is_reported(endpoint: str, tmp_path: Path) ->
     assert there.read_text() == "kept"
 
 
+@pytest.mark.slow
 def test_an_export_is_imported_once(endpoint: str, tmp_path: Path) -> None:
     """User events are republished unchanged and only once. System events are skipped."""
     file = tmp_path / "events.ndjson"

@@ -39,6 +39,7 @@ def _dead_letter(endpoint: str, group: str, payloads: list[str]) -> list[int]:
     return revisions
 
 
+@pytest.mark.slow
 def test_a_rule_is_set_applied_and_deleted(endpoint: str) -> None:
     """The newest events stay, lagging readers get an error, and the table shows the removals."""
     revisions = [
@@ -101,6 +102,7 @@ def test_invalid_arguments_are_usage_errors(endpoint: str, arguments: tuple[str,
     assert run_at(endpoint, *arguments).code == 2
 
 
+@pytest.mark.slow
 def test_a_dead_letter_is_shown_edited_and_redriven(endpoint: str, tmp_path: Path) -> None:
     """Each step is checked as text and as JSON."""
     first, second, third = _dead_letter(endpoint, "repair", ["one", '{"a": 1}', "three"])

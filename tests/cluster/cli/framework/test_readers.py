@@ -37,6 +37,7 @@ def test_a_payload_above_the_limit_is_refused(endpoint: str, command: str) -> No
     assert f"larger than {VALUE_BYTES_MAX} bytes" in refused.out + refused.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "first", "rest"),
     [("kv put slow -", b"a", b"b"), ("kv import - --format csv", b"key,value\nslow,a", b"b\n")],
@@ -63,6 +64,7 @@ def test_a_pause_on_a_non_blocking_pipe_is_not_end_of_file(
     run("kv", "delete", "slow", "--endpoints", endpoint)
 
 
+@pytest.mark.slow
 def test_job_command_output_is_never_truncated(endpoint: str) -> None:
     """A result that is too large is reported in the job's log with its real size."""
     arguments = [*CLUSTER, "job", "work", "--endpoints", endpoint, "echo", "--", "sh", "-c"]

@@ -74,6 +74,7 @@ def test_invalid_arguments_are_rejected_locally(cluster: Command) -> None:
     assert cluster("group", "describe", "nobody").code == 1
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_group_at_once(cluster: Command, endpoint: str) -> None:
     """Printed events are acked and the member leaves, without waiting for its session to expire."""
     assert cluster("group", "create", "c", "c.>").code == 0
@@ -130,6 +131,7 @@ app()
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_spares_the_tasks_of_the_client() -> None:
     """Whenever the signal arrives, the connection stays open for a graceful exit."""
     ran = subprocess.run(

@@ -133,6 +133,7 @@ def test_explain_shows_the_reason_and_the_stage(endpoint: str) -> None:
     assert running["handlers"][0]["stage"] in ("unread", "queued", "running")
 
 
+@pytest.mark.slow
 def test_the_views_of_an_application(endpoint: str) -> None:
     """The story is in order, and says how to page back."""
     for value in ("one", "two", "three"):
@@ -204,6 +205,7 @@ def test_history_lists_failed_attempts(endpoint: str) -> None:
     assert "\teffects_refused\t" in line
 
 
+@pytest.mark.slow
 def test_a_handler_is_disabled_and_enabled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its events wait. Repeating a command is no error, and a typo gets a suggestion."""
     allow_slow_responses(monkeypatch, endpoint)
@@ -290,6 +292,7 @@ def test_json_errors_have_a_code(
     assert len(error["error"]) < 300
 
 
+@pytest.mark.slow
 def test_a_pause_survives_disabling_and_enabling(endpoint: str) -> None:
     """Each command undoes only its counterpart, and reports what still holds the handler."""
     assert run_at(endpoint, "group", "pause", "hook.stuck").code == 0
@@ -394,6 +397,7 @@ def test_the_catalogue_needs_no_cluster() -> None:
     assert run("hook", "events", "hooks.kvv.*").code == 2
 
 
+@pytest.mark.slow
 def test_handlers_are_validated_without_a_node(tmp_path: Path) -> None:
     """Files, modules and directories are checked. Problems are listed with exit code 2."""
     good = '[[handlers]]\nname = "h"\npattern = "orders.*"\ntype = "shell"\ncommand = ["cat"]\n'

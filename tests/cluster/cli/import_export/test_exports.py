@@ -110,6 +110,7 @@ def test_keys_that_cannot_be_stored_are_skipped_only_on_request() -> None:
     assert warning.endswith('"\\xff4" and 2 more')
 
 
+@pytest.mark.slow
 def test_the_line_of_etcdctl_has_no_length_limit() -> None:
     """Only one key has to fit in memory."""
     text = _etcd(*((b"%d" % n, bytes(VALUE_BYTES_MAX)) for n in range(7)))

@@ -133,6 +133,7 @@ async def test_last_record_of_a_key_wins(autojump_clock: object) -> None:
     assert store.values["same"] == b"36"
 
 
+@pytest.mark.slow
 @given(dies_after=st.integers(1, 60))
 def test_resuming_writes_nothing_twice(dies_after: int) -> None:
     """Wherever an import is killed, the next run writes exactly the missing records."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.harness.cli_node import CommandResult, run, running_node
 
 IN_FILE = """
@@ -16,6 +18,7 @@ url = "http://127.0.0.1:9/"
 URL = "http://127.0.0.1:9/hook"  # blocked, so nothing connects to it
 
 
+@pytest.mark.slow
 def test_every_command_accepts_the_name(tmp_path: Path) -> None:
     """A name works like its id, but a handler with exactly that name takes precedence."""
     with running_node(tmp_path, IN_FILE) as endpoint:

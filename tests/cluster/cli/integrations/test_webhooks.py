@@ -34,6 +34,7 @@ def receiver() -> Iterator[Receiver]:
         yield found
 
 
+@pytest.mark.slow
 def test_the_life_of_a_webhook(endpoint: str, receiver: Receiver, tmp_path: Path) -> None:
     """Create, test, show, change and delete. The secret is printed once, on its own."""
     (tmp_path / "token").write_text("sesame\n")
@@ -150,6 +151,7 @@ def test_a_long_disabled_webhook_reports_its_gap(tmp_path: Path) -> None:
         assert json.loads(until_sync(lambda: receiver.received)[0].body)["data"] == 2
 
 
+@pytest.mark.slow
 def test_an_update_changes_only_the_named_fields(endpoint: str) -> None:
     """Header names match in any case, and labels only exactly."""
 

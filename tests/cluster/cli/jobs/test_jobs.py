@@ -45,6 +45,7 @@ def test_jobs_are_found_by_payload_and_time_in_all_queues(endpoint: str) -> None
     assert cancelled.out == "1 cancelled\n"
 
 
+@pytest.mark.slow
 def test_job_lifecycle(endpoint: str) -> None:
     """A job can be submitted, listed, shown, moved and cancelled."""
     submitted = run_at(
@@ -91,6 +92,7 @@ def test_bulk_changes_need_confirmation(endpoint: str) -> None:
     assert "`cluster queue list` shows all" in run_at(endpoint, "job", "list", "many").err
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_progress(endpoint: str) -> None:
     """Progress is shown while jobs are searched and while they are changed."""
     _submit(endpoint, "shown", "a")
@@ -152,6 +154,7 @@ print(os.environ["TREMULA_JOB_NAME"], payload)
 """
 
 
+@pytest.mark.slow
 def test_a_worker_runs_a_command_for_each_job(endpoint: str) -> None:
     """Standard output becomes the result, and the tail of standard error is kept."""
     run_at(endpoint, "queue", "set", "work", "--max-attempts", "1")
@@ -237,6 +240,7 @@ def test_a_worker_rejects_a_missing_command(endpoint: str) -> None:
     assert (refused.code, "'no-such-command' not found" in refused.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_dead_jobs_are_dead_letters(endpoint: str) -> None:
     """They are listed under their queue's name, with their attempts."""
     host, _, port = endpoint.rpartition(":")

@@ -15,6 +15,7 @@ from tests.harness.waiting import TIMEOUT_S, until_sync
 from tremula.client.blocking import open_client
 
 
+@pytest.mark.slow
 def test_lease_lifecycle(endpoint: str) -> None:
     """A lease is granted, used, listed, renewed and revoked with its key."""
 

@@ -86,6 +86,7 @@ def wrapped(*words: str, servers: int = 0) -> Iterator[subprocess.Popen[bytes]]:
                 os.killpg(wrapper.pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [LOCK, LEASE_RUN])
 def test_sigterm_gives_every_descendant_the_grace_period(words: tuple[str, ...]) -> None:
     """That includes a stopped one. The wrapper then releases, and dies from the signal."""
@@ -96,6 +97,7 @@ def test_sigterm_gives_every_descendant_the_grace_period(words: tuple[str, ...])
         assert (len(lines("clean")), survivors(), holders()) == (3, [], [])
 
 
+@pytest.mark.slow
 def test_what_a_command_leaves_behind_ends_before_the_release() -> None:
     """A filter of its output finishes by itself."""
     script = TREE + "until [ $(wc -l <pids) = 3 ]; do sleep 0.02; done; echo last > >(sort >log)"
@@ -104,6 +106,7 @@ def test_what_a_command_leaves_behind_ends_before_the_release() -> None:
     assert (len(lines("clean")), survivors(), lines("log")) == (3, [], ["last"])
 
 
+@pytest.mark.slow
 def test_a_revoked_lock_ends_descendants_that_resist() -> None:
     """They ignore SIGTERM, and one keeps forking. The output ends when all have exited."""
     Path("hop").write_text("[ -e server ] && sh hop &")
@@ -131,6 +134,7 @@ def test_the_next_command_starts_after_those_of_a_revoked_holder_have_ended() ->
         assert next_.communicate(timeout=TIMEOUT_S)[0] == b"done\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["wrapper", "group", "keeper", "worker"])
 def test_nothing_survives_sigkill(victim: str) -> None:
     """The output ends when all processes have exited."""
@@ -187,6 +191,7 @@ async def test_a_lock_works_with_a_node_of_release_0_3(tmp_path: Path) -> None:
     assert ran.stdout == b"ran\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "cleaned"), [(signal.SIGTERM, 3), (signal.SIGKILL, 0)])
 def test_the_commands_of_a_template_end_with_their_parent(number: int, cleaned: int) -> None:
     """After SIGTERM they get the grace period."""
@@ -200,6 +205,7 @@ def test_the_commands_of_a_template_end_with_their_parent(number: int, cleaned: 
     assert len(lines("clean")) == cleaned
 
 
+@pytest.mark.slow
 def test_a_signal_arrives_once() -> None:
     """It does not matter whether it is sent to the wrapper or to its process group."""
     with wrapped(*LOCK, sys.executable, "-c", COUNTER) as wrapper:
@@ -213,6 +219,7 @@ def test_a_signal_arrives_once() -> None:
         assert (wrapper.stdout.read(), wrapper.wait(TIMEOUT_S)) == (b"", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setup", ["exec 9<server", "trap '' HUP INT; umask 027; ulimit -Sn 99; exec <&- >&- 2>&-"]
 )
@@ -275,6 +282,7 @@ def enter(terminal: int, typed: str, expected: str) -> None:
         shown += os.read(terminal, 1024)
 
 
+@pytest.mark.slow
 def test_the_command_reads_the_terminal_and_follows_job_control() -> None:
     """Ctrl-Z and `fg` work. Ctrl-C also ends the script around it, and SIGQUIT releases too."""
     Path("edit").write_text("echo $$ >pids; exec sed s/in/out/")

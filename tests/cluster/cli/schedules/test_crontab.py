@@ -46,6 +46,7 @@ def test_deleting_a_line_removes_its_schedule_and_its_waiting_job(tmp_path: Path
         assert states == ["cancelled", "ready", "ready"]
 
 
+@pytest.mark.slow
 def test_an_old_job_name_is_kept_only_if_its_handler_runs_the_line(tmp_path: Path) -> None:
     """Earlier releases named jobs by position, and the node still has those handlers."""
     crontab = f"HOME={tmp_path}\n0 3 1 1 * touch a\nWHO=ann\n0 4 1 1 * touch $WHO\n"
@@ -90,6 +91,7 @@ def test_a_crontab_is_read_whole_or_refused(text: str, message: str) -> None:
     assert message in refused.err
 
 
+@pytest.mark.slow
 def test_the_handlers_file_always_validates(tmp_path: Path) -> None:
     """A line that no node would load is left out. Too many lines fail before any change."""
     file, config = tmp_path / "cron.toml", tmp_path / "limits.toml"

@@ -27,6 +27,7 @@ def test_a_configured_schedule_follows_its_file(tmp_path: Path) -> None:
         assert tock["name"] == "tock"
 
 
+@pytest.mark.slow
 def test_a_crontab_becomes_schedules_and_handlers(endpoint: str, tmp_path: Path) -> None:
     """A second import updates changed lines and reports deleted ones."""
     crontab, handlers = tmp_path / "crontab", tmp_path / "cron.toml"
@@ -54,6 +55,7 @@ def test_a_crontab_becomes_schedules_and_handlers(endpoint: str, tmp_path: Path)
         run_at(endpoint, "schedule", "remove", name)
 
 
+@pytest.mark.slow
 def test_a_schedule_fires_by_itself(endpoint: str) -> None:
     """Its event identifies the firing."""
     added = run_at(

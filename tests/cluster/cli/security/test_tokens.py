@@ -37,6 +37,7 @@ def test_a_token_for_one_schedule(endpoint: str) -> None:
     assert "`cluster token change NAME --grant ...` replaces all" in listed.err
 
 
+@pytest.mark.slow
 def test_the_life_of_a_token(endpoint: str) -> None:
     """An administrator creates, shows, changes, rotates and revokes it."""
     admin = run_at(endpoint, "token", "create", "anna", "--role", "admin", "--expires", "never").out

@@ -199,6 +199,7 @@ def test_invalid_options(folder: Folder, options: list[str], expected: str) -> N
     assert (result.code, expected in result.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_an_executable_file_with_a_space_in_its_path(folder: Folder, endpoint: str) -> None:
     """The commands get the path inside any quotes, and may take longer than a handler."""
     made = folder.path / "it's $(made) here"

@@ -178,6 +178,7 @@ def test_the_section_needs_one_source_of_keys(tmp_path: Path, section: str, prob
         load(file, {})
 
 
+@pytest.mark.slow
 async def test_connection_ends_when_the_jwt_expires(tmp_path: Path) -> None:
     """A JWT client is limited to its roles and loses access when the token expires."""
     async with served(provider=provider(tmp_path, roles={"ops": "reader"})) as port:

@@ -106,6 +106,7 @@ HOSTS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(host=HOSTS)
 def test_accepted_addresses_can_be_dialed(host: str) -> None:
     """Resolving an accepted address raises at most OSError, and TLS accepts it as a host name."""

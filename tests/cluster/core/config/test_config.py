@@ -392,6 +392,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(_NAMES, _VALUES), st.dictionaries(_NAMES, _VALUES, min_size=1))
 def test_line_of_every_key_is_a_line_that_has_it(
     table: dict[str, object], element: dict[str, object]
@@ -426,6 +427,7 @@ def test_sections_of_the_models_and_of_the_result_agree() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_no_key_is_accepted_and_then_ignored() -> None:
     """Every key of the file is read somewhere outside of where it is defined."""
     root = CONFIGS.parent

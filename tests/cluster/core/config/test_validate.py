@@ -27,6 +27,7 @@ def relative_problems_of(path: Path, **environment: str) -> list[str]:
     return [problem.replace(f"{path.parent}/", "") for problem in problems]
 
 
+@pytest.mark.slow
 def test_valid_files_have_no_problems(tmp_path: Path) -> None:
     """A node file, a [hooks] file, a directory, a handler file and a module can each be
     validated."""
@@ -41,6 +42,7 @@ def test_valid_files_have_no_problems(tmp_path: Path) -> None:
         assert relative_problems_of(tmp_path / path) == [], path
 
 
+@pytest.mark.slow
 def test_problems_are_reported_with_line_numbers(tmp_path: Path) -> None:
     """Problems in the configuration file, the hooks directory and the code are reported
     together."""
@@ -63,6 +65,7 @@ def test_problems_are_reported_with_line_numbers(tmp_path: Path) -> None:
         assert found.startswith(wanted), found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
@@ -90,6 +93,7 @@ def test_errors_are_found_in_each_kind_of_file(
     assert problem.count(str(tmp_path)) <= 1
 
 
+@pytest.mark.slow
 def test_references_to_other_files_are_accepted(tmp_path: Path) -> None:
     """A single file may refer to a function, a table or a handler that is defined elsewhere."""
     table = PYTHON.format("elsewhere").replace("hooks.handlers", "handlers") + 'after = "other"\n'
@@ -98,6 +102,7 @@ def test_references_to_other_files_are_accepted(tmp_path: Path) -> None:
     assert relative_problems_of(tmp_path / "b.py") == []
 
 
+@pytest.mark.slow
 def test_a_misspelt_handler_id_gets_a_suggestion(tmp_path: Path) -> None:
     """Within a directory, a near match is treated as a typo and not as a function defined
     elsewhere."""
@@ -147,6 +152,7 @@ def test_environment_overrides_are_validated(tmp_path: Path) -> None:
     assert problem.startswith("environment variable TREMULA__HOOKS__DIRECTORY: hooks.directory")
 
 
+@pytest.mark.slow
 def test_modules_may_shadow_tremula_packages(tmp_path: Path) -> None:
     """User modules named `hooks` or `cluster` can be imported alongside Tremula's own packages."""
     (tmp_path / "hooks").mkdir()
@@ -161,6 +167,7 @@ def test_modules_may_shadow_tremula_packages(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_problem_of_a_function_names_it_once(tmp_path: Path) -> None:
     """The function is identified by its file, and a bad signature is reported before any event
     fails."""

@@ -97,6 +97,7 @@ def test_reads_in_handler_effects_are_skipped(monkeypatch: pytest.MonkeyPatch) -
     assert reads == []
 
 
+@pytest.mark.slow
 def test_large_values_expire_in_smaller_batches() -> None:
     """An expiry batch is limited in bytes, because each page of a value is freed separately."""
     driver = Driver()

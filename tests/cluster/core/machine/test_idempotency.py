@@ -94,6 +94,7 @@ def test_an_invalid_or_premature_key_is_rejected(version: int, fields: Any) -> N
     assert driver.do("put", "k", b"", seq=number).code == "malformed"
 
 
+@pytest.mark.slow
 def test_the_cost_does_not_grow_with_the_stored_keys() -> None:
     """This counts SQLite's steps for a new key, a repetition, an expiry and an erasure."""
 

@@ -288,6 +288,7 @@ def test_a_transaction_sees_its_own_writes() -> None:
     assert result == [True, [3, 4, 5, row, None, [[row], False], 0]]
 
 
+@pytest.mark.slow
 def test_late_rejection_rolls_back_the_transaction() -> None:
     """A revision mismatch or an oversized result rolls back a transaction's earlier writes."""
     driver = Driver()

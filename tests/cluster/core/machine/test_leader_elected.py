@@ -97,6 +97,7 @@ def test_each_term_with_a_committed_entry_has_one_election(seed: int) -> None:
         assert elections(committed(nodes, name)) == events
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from("abc")), max_size=20))
 def test_duplicate_no_op_does_not_repeat_the_election_event(steps: list[tuple[int, str]]) -> None:
     """A term emits one `leader_elected` even if its first entry appears in the log twice."""

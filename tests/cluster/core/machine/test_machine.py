@@ -104,6 +104,7 @@ def checkpoint(rng: random.Random, driver: Driver, key: str) -> list[Any]:
     return ["group.checkpoint", "g", member, progress, effects]
 
 
+@pytest.mark.slow
 def test_two_machines_agree_though_one_restarts(tmp_path: Path) -> None:
     """The same entries give the same rows, results and digests; a replay changes nothing."""
     entries = script(seed=1, entries=120)
@@ -186,6 +187,7 @@ def test_an_early_result_holds_after_a_crash(tmp_path: Path) -> None:
     assert reported == [driver.do("put", "k", b"v", client=client, seq=2)]
 
 
+@pytest.mark.slow
 def test_recovery_reapplies_exactly_the_missing_entries(tmp_path: Path) -> None:
     """Files copied before, between and during transactions all recover to the same state."""
     entries = script(seed=2, entries=60)
@@ -273,6 +275,7 @@ def test_apply_is_total(payloads: list[bytes]) -> None:
     driver.connection.close()
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40), st.integers(0, 2))
 def test_no_command_breaks_the_machine(body: bytes, kind: int) -> None:
     """A malformed entry is rejected, and an entry from a newer release stops the node."""

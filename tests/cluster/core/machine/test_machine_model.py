@@ -7,6 +7,7 @@ from collections.abc import Callable
 from operator import eq, ge, gt, le, lt, ne
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -194,6 +195,7 @@ commands = st.one_of(
 entries = st.lists(st.tuples(st.integers(0, 40), st.lists(commands, max_size=5)), max_size=12)
 
 
+@pytest.mark.slow
 @given(entries)
 def test_machine_matches_the_model(script: list[tuple[int, list[Any]]]) -> None:
     """The machine and the model produce the same results, keys, revisions and events."""

@@ -23,6 +23,7 @@ OTHERS = st.sampled_from([
 ])  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.lists(PLAIN, max_size=4), st.lists(OTHERS, max_size=2), st.booleans())
 def test_a_transaction_has_the_same_outcome_in_bulk(
     events: list[Any], others: list[Any], exists: bool

@@ -301,6 +301,7 @@ def test_the_oldest_gaps_are_dropped_at_the_limit(tmp_path: Path) -> None:
     assert driver.machine.revision == len(numbers) + 2
 
 
+@pytest.mark.slow
 def test_a_window_decides_the_same_after_a_restart(tmp_path: Path) -> None:
     """Eviction depends only on stored state, never on how long the node has been running."""
     steady, restarting = Driver(tmp_path / "steady.db"), Driver(tmp_path / "restarting.db")

@@ -68,6 +68,7 @@ def test_other_databases_of_the_process_keep_their_vfs(tmp_path: Path) -> None:
     other.close()
 
 
+@pytest.mark.slow
 def test_flipped_bit_anywhere_is_detected(tmp_path: Path) -> None:
     """Opening or verifying detects a flipped bit in any page or header byte."""
     good = closed(tmp_path / "good.db")
@@ -312,6 +313,7 @@ def test_backup_works_on_a_separate_connection(tmp_path: Path) -> None:
     driver.connection.close()
 
 
+@pytest.mark.slow
 def test_backup_larger_than_the_cache_is_valid(tmp_path: Path) -> None:
     """A backup larger than the cache has checksums even on pages written before the first page."""
     driver = filled(tmp_path / "state.db")

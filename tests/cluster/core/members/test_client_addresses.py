@@ -1,5 +1,7 @@
 """Tests for how a node tracks the client addresses of the other members."""
 
+import pytest
+
 from cluster.core.members.client_addresses import NODES_MAX, ClientAddresses
 from cluster.core.raft.membership import Member
 from simulation.testing import Cluster, SimulatedCluster
@@ -48,6 +50,7 @@ def idle(context: HookContext) -> None:
     """Do nothing; the fixture requires a handler even if the test does not."""
 
 
+@pytest.mark.slow
 def test_status_lists_all_client_addresses() -> None:
     """Status lists the client address of every member, including one that restarted."""
 

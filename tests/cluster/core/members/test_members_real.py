@@ -18,6 +18,7 @@ from tests.harness.processes import RealCluster, RealNode, make_ca, make_certifi
 from tremula.errors import NoLeader, Rejected
 
 
+@pytest.mark.slow
 async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> None:
     """A fourth node becomes a learner, a voter and the leader.
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from simulation.testing import Cluster, SimulatedCluster
 
 
+@pytest.mark.slow
 def test_a_wiped_node_that_connected_during_its_removal_is_disconnected() -> None:
     """It lacks the entries that the member has stored, so it must never vote in its place."""
 

@@ -57,6 +57,7 @@ class FirstStart(Scripted):
                     assert len(applied) == 1, "the settings were applied twice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_settings_are_applied_once_before_any_node_serves(seed: int) -> None:
     """The checks run throughout the interrupted start."""

@@ -109,6 +109,7 @@ def test_lines_are_buffered_while_the_disk_is_full() -> None:
     os.close(disk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("streams", [">&- 2>&-", "> /dev/full 2>&1", "2>&1 | true"])
 def test_a_program_survives_unusable_output_streams(streams: str, tmp_path: Path) -> None:
     """With both streams closed, full or unread, the program still exits with its own code."""

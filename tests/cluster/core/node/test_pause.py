@@ -17,6 +17,7 @@ from tremula.errors import TremulaError
 READS = 50
 
 
+@pytest.mark.slow
 async def test_paused_leader_serves_no_stale_read_when_it_wakes(tmp_path: Path) -> None:
     """Linearizable reads that queued up at a paused leader see its successor's write."""
     async with RealCluster(tmp_path) as cluster:

@@ -62,6 +62,7 @@ def _run(*arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.machine() not in SCHED_SETSCHEDULER, reason="no filter for it")
 @pytest.mark.parametrize(
     ("action", "reason"), [("error", "Operation not permitted"), ("kill", "SIGSYS")]
@@ -75,6 +76,7 @@ def test_a_refused_system_call_is_reported_and_harmless(action: str, reason: str
     assert reason in refused["batch_scheduling"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another malloc")
 def test_large_buffers_are_not_faulted_in_again() -> None:
     """100 buffers of 1 MB would fault in 25,600 pages if malloc released them each time."""
@@ -90,6 +92,7 @@ def test_pid_1_can_be_stopped_during_startup() -> None:
     assert (stopped.returncode, stopped.stdout) == (128 + signal.SIGTERM, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has such a policy")
 @pytest.mark.parametrize(("scheduling", "is_batch"), [("batch", True), ("normal", False)])
 def test_the_configured_scheduling_policy_is_applied(scheduling: str, is_batch: bool) -> None:
@@ -100,6 +103,7 @@ def test_the_configured_scheduling_policy_is_applied(scheduling: str, is_batch: 
     assert found.stdout.split() == [str(is_batch), "True"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allowed", [True, False])
 def test_huge_pages_are_used_unless_the_system_disables_them(allowed: bool, tmp_path: Path) -> None:
     """Linux reports how much of the process is in huge pages."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from cluster.core.node.readiness import SETTLES_S
 from simulation.node.world import World
 from tests.simulation.healing import seconds_to_first_write
 from tests.simulation.scripted import Scripted, until
+
+pytestmark = pytest.mark.slow
 
 
 def problem(world: World, name: str) -> str | None:

@@ -13,6 +13,8 @@ from tests.harness.load import open_load
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 WRITE_EVERY_S: Final = 0.005
 PATIENT_MS: Final = 120_000  # longer than nodes take to start on a busy machine
 MANY: Final = 600
@@ -47,7 +49,6 @@ async def test_leader_that_is_told_to_stop_hands_over(tmp_path: Path) -> None:
         await cluster.until_converged()
 
 
-@pytest.mark.slow
 async def test_a_busy_client_recovers_with_its_cluster(tmp_path: Path) -> None:
     """A client sends 200 puts per second while two of three nodes are killed and restarted.
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.decorators import hook
+
+pytestmark = pytest.mark.slow
 
 BUSY_S = 20.0
 GRACE_S = 3.0  # how long a supervisor waits before it kills the node

@@ -12,6 +12,8 @@ from simulation.testing import Cluster, SimulatedCluster
 from tremula import Client
 from tremula.runtime.api.decorators import hook, job
 
+pytestmark = pytest.mark.slow
+
 
 def replicas(cluster: Cluster) -> list[Replica]:
     return [machine.node.replica for machine in cluster._run.machines.values()]

@@ -51,6 +51,7 @@ def test_fast_callers_converge_on_one_entry(callers: int, seed: int) -> None:
     assert sum(later) >= 0.95 * callers * len(later)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_s", [0.003, 0.005])
 def test_the_delay_follows_the_speed_of_the_machine(round_s: float) -> None:
     """On a slow machine, most callers still share an entry. A few runs settle at a smaller size."""
@@ -88,6 +89,7 @@ def test_a_single_caller_never_waits() -> None:
         delay.appended(float(turn), 1, 1)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -348,6 +348,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_stamps_never_go_back_and_are_never_early(steps: list[tuple[str, int, float]]) -> None:
     """Neither stamp ever decreases, and the wall stamp is never ahead of every machine's clock."""

@@ -27,6 +27,7 @@ def test_only_voters_make_a_quorum() -> None:
     assert not members.is_quorum(["a", "a", "d", "z"])
 
 
+@pytest.mark.slow
 @given(st.sets(st.sampled_from("abcdefg"), min_size=1), st.data())
 def test_two_quorums_always_share_a_voter(names: set[str], data: st.DataObject) -> None:
     """Quorums from before and after a single-server change always overlap."""

@@ -28,6 +28,7 @@ def calm_world(seed: int, fsync_s: float) -> World:
     return World(seed, 3, options=calm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_250_ms_for_every_fsync_on_every_node_costs_no_leader(seed: int) -> None:
     """With default timing, the first leader stays in office and writes continue."""
@@ -37,6 +38,7 @@ def test_250_ms_for_every_fsync_on_every_node_costs_no_leader(seed: int) -> None
     assert world.checker.acknowledged > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fsync_s", [0.0, 0.02], ids=["inline", "in a thread"])
 def test_a_leader_whose_disk_hangs_is_replaced(fsync_s: float) -> None:
     """It must not keep sending heartbeats while it can commit nothing."""

@@ -17,6 +17,7 @@ from tests.harness.waiting import TIMEOUT_S, until
 pytestmark = pytest.mark.idle_clock
 
 
+@pytest.mark.slow
 async def test_large_responses_wait_for_their_reader() -> None:
     """Large reads run only as fast as the client receives them, so responses do not pile up."""
     async with served(ServerLimits(unsent_bytes_max=1_000_000)) as port:

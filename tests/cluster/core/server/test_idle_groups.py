@@ -109,6 +109,7 @@ async def test_a_change_of_its_group_wakes_a_member(mode: str, change: str) -> N
         assert (await anext(consumer)).event.topic == ("new" if change == "pattern" else "t.0")
 
 
+@pytest.mark.slow
 async def test_the_consumers_of_a_client_share_their_keepalives() -> None:
     """One whose session is gone joins again, and the others are not affected."""
     async with idle_consumers("partitioned", 4) as (cluster, client, consumers):
@@ -121,6 +122,7 @@ async def test_the_consumers_of_a_client_share_their_keepalives() -> None:
         assert [each.lost for each in consumers] == [1, 0, 0, 0]
 
 
+@pytest.mark.slow
 async def test_members_that_join_at_different_times_send_their_keepalives_together() -> None:
     """Their keepalives can then share a log entry. None waits for more than a third of its TTL."""
     async with idle_consumers("partitioned", 1) as (cluster, _, (first,)):

@@ -72,6 +72,7 @@ async def seconds_of(call: Awaitable[object]) -> float:
     return trio.current_time() - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(
     autojump_clock: MockClock, count: int
@@ -86,6 +87,7 @@ async def test_a_backlog_of_half_the_timeout_is_applied_once_at_full_rate(
         assert node.operations == 5 * RATE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [3, 10])
 @pytest.mark.parametrize("count", [1, 8])
 async def test_overload_keeps_the_rate_and_fails_definitely(
@@ -103,6 +105,7 @@ async def test_overload_keeps_the_rate_and_fails_definitely(
         assert server.callers.inflight_bytes == 0
 
 
+@pytest.mark.slow
 async def test_other_clients_and_urgent_requests_pass_a_flood(autojump_clock: MockClock) -> None:
     """That includes the urgent requests of the flooding client itself."""
     async with connected(2) as (_, _, (heavy, light)), trio.open_nursery() as nursery:
@@ -118,6 +121,7 @@ async def test_other_clients_and_urgent_requests_pass_a_flood(autojump_clock: Mo
             assert await seconds_of(heavy.request("group.pause", ["g"])) < 0.5
 
 
+@pytest.mark.slow
 async def test_urgent_requests_are_no_way_around_the_limit(autojump_clock: MockClock) -> None:
     """A flood of them is refused too, and delays no other client."""
     async with connected(2) as (_, server, (heavy, light)):
@@ -128,6 +132,7 @@ async def test_urgent_requests_are_no_way_around_the_limit(autojump_clock: MockC
         assert server.counts["limit_write queue"]
 
 
+@pytest.mark.slow
 async def test_more_connections_give_a_principal_no_larger_share(autojump_clock: MockClock) -> None:
     """One connection gets about as much as the six of another principal."""
     async with connected(7) as (_, _, (alone, *many)):
@@ -168,6 +173,7 @@ async def test_queued_writes_do_not_start_after_their_caller_has_left(
         assert node.operations == started < 20
 
 
+@pytest.mark.slow
 async def test_the_backlog_of_an_outage_is_not_shed(autojump_clock: MockClock) -> None:
     """Its oldest writes expire, but those that have time left are applied."""
     async with connected(1) as (node, _, (client,)):

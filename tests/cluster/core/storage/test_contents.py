@@ -66,6 +66,7 @@ def test_every_byte_of_a_value_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(digests) == len(values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", sorted(GOLDEN.glob("format-*")), ids=lambda path: path.name)
 def test_a_rewritten_file_has_the_same_hash(folder: Path, tmp_path: Path) -> None:
     """Defragmentation and erasure rewrite the file of one node at a time."""

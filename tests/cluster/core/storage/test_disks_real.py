@@ -240,6 +240,7 @@ async def test_a_whole_older_directory_is_refused_by_the_leader(tmp_path: Path) 
         assert (node.data_dir / "forgotten-1" / "state.db").exists()
 
 
+@pytest.mark.slow
 async def test_a_deleted_data_directory_stops_its_node(
     tmp_path: Path,
 ) -> None:

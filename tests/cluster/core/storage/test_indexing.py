@@ -392,6 +392,7 @@ async def test_events_reported_as_identical_are_found(
     indexed.index.close()
 
 
+@pytest.mark.slow
 async def test_a_kill_in_the_middle_loses_nothing(tmp_path: Path, autojump_clock: object) -> None:
     """A copy of the files at any moment is a valid index."""
     followed = FakeLog(20 * RUN_EVENTS)
@@ -421,6 +422,7 @@ async def test_a_kill_in_the_middle_loses_nothing(tmp_path: Path, autojump_clock
         again.index.close()
 
 
+@pytest.mark.slow
 async def test_the_index_yields_to_a_busy_loop(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -484,6 +486,7 @@ async def test_a_failed_disk_write_is_retried(
     indexed.index.close()
 
 
+@pytest.mark.slow
 async def test_the_write_ahead_file_stays_small(
     tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -234,6 +234,7 @@ async def test_a_snapshot_becomes_the_state_of_a_peer(
     assert machine.digest == home.storage.machine.digest
 
 
+@pytest.mark.slow
 async def test_a_snapshot_has_no_free_pages(
     tmp_path: Path, homes: Callable[..., MemberStorage]
 ) -> None:
@@ -344,6 +345,7 @@ def test_another_clusters_state_is_refused(
         home.open()
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_is_found_before_the_node_serves(
     tmp_path: Path, homes: Callable[..., MemberStorage]
 ) -> None:

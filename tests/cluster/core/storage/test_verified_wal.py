@@ -98,6 +98,7 @@ def test_damage_during_a_copy_fails_it(home: MemberStorage, tmp_path: Path, is_d
             (copy_rows if is_dense else state.backup)(reader, tmp_path / "copy")
 
 
+@pytest.mark.slow
 def test_every_kind_of_damage_to_a_frame_is_found(home: MemberStorage) -> None:
     """Flipped bits in pages and their numbers, lost and misplaced writes, and a truncation."""
     connection, wal, random = (
@@ -143,6 +144,7 @@ def test_the_sum_is_that_of_sqlite_in_both_byte_orders(home: MemberStorage, orde
     assert home.storage.machine.connection.execute("SELECT verify_checksum(?)", (block,)).get == 1
 
 
+@pytest.mark.slow
 def test_concurrent_writes_and_checkpoints_raise_no_alarm(home: MemberStorage) -> None:
     """The file is reused while a reader verifies it, and large transactions rewrite frames."""
     done, errors = threading.Event(), []

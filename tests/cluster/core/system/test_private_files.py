@@ -50,6 +50,7 @@ def warnings(*arguments: str) -> list[dict[str, Any]]:
     return [each for each in result.json["findings"] if each["check"] == "permissions"]
 
 
+@pytest.mark.slow
 def test_node_creates_only_private_files(tmp_path: Path) -> None:
     """Node files are private, including SQLite's, exports and those of `verify` and `recover`."""
     data = tmp_path / "data"
@@ -99,6 +100,7 @@ def test_the_files_of_cluster_dev_are_private_except_for_certificates(tmp_path: 
     assert exposed(tmp_path) == ["a.crt", "b.crt", "c.crt", "ca.crt", "dev.crt"]
 
 
+@pytest.mark.slow
 def test_doctor_reports_exposed_files_with_working_fixes(tmp_path: Path) -> None:
     """The node leaves existing modes unchanged, and `doctor` prints commands that fix them."""
     (tmp_path / "data").mkdir(0o755)
@@ -116,6 +118,7 @@ def test_doctor_reports_exposed_files_with_working_fixes(tmp_path: Path) -> None
         assert exposed(tmp_path) == ["node.toml"]
 
 
+@pytest.mark.slow
 def test_no_code_creates_files_with_the_default_mode() -> None:
     """Code in `cluster/` creates files only through `cluster/core/system/private_files.py`."""
     creates = re.compile(

@@ -39,6 +39,7 @@ def with_new_checksum(data: bytes) -> io.BytesIO:
     return io.BytesIO(data[:-32] + hashlib.sha256(data[:-32]).digest())
 
 
+@pytest.mark.slow
 @either
 def test_a_state_is_unpacked_as_it_was(tmp_path: Path, passphrase: bytes | None) -> None:
     """A state of several chunks is read back into a private file."""
@@ -72,6 +73,7 @@ def test_every_truncation_extension_and_bit_flip_is_refused(
         assert not isinstance(caught.value, PassphraseError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("passphrase", [None, b"wrong"])
 def test_a_bad_passphrase_leaves_no_file(tmp_path: Path, passphrase: bytes | None) -> None:
     """An intact file with a missing or wrong passphrase has its own error."""
@@ -103,6 +105,7 @@ def test_other_passphrases_are_used_as_they_are(key: bytes) -> None:
     assert archive.checked_passphrase(key + b"\r\n") == key
 
 
+@pytest.mark.slow
 def test_encryption_authenticates_the_manifest() -> None:
     """A new checksum does not hide a changed manifest."""
     forged = packed(SMALL, b"secret").replace(b'"revision": 7', b'"revision": 8')

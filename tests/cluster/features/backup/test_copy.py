@@ -23,6 +23,7 @@ def source(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "state.db"
 
 
+@pytest.mark.slow
 def test_writes_between_the_steps_are_not_copied(source: Path, tmp_path: Path) -> None:
     """They neither mix into the copy nor make it start over."""
     with state.connected(source) as reader, state.connected(source) as writer:

@@ -167,6 +167,7 @@ def test_readers_get_an_erased_trigger_or_payload(topic: str) -> None:
         assert delivery.payload()["erased"] is delivery.cloud_event("c")["erased"] is True
 
 
+@pytest.mark.slow
 def test_slices_are_bounded_and_a_restart_changes_nothing(tmp_path: Path) -> None:
     """A large batch takes several slices, and retention's byte count stays exact."""
     steady, restarted = Driver(), Driver(tmp_path / "state.db")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.core.machine.key_history.deferred import SLICE_BYTES
 from cluster.core.machine.machine import Machine
 from tests.fuzz.session import open_session
@@ -19,6 +21,7 @@ def stored_bytes(machine: Machine) -> int:
     return int(machine.connection.execute("SELECT total(length(old_value)) FROM key_history").get)
 
 
+@pytest.mark.slow
 async def test_no_tick_writes_more_than_a_slice(tmp_path: Path) -> None:
     """Also when such batches follow each other. Readers get the values meanwhile."""
     async with open_session(tmp_path) as session:

@@ -25,6 +25,7 @@ async def working(address: str, token: str, names: str, key: str) -> AsyncIterat
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_another_team_cannot_change_a_definition(tmp_path: Path, caplog: Any) -> None:
     """That holds for a name inside a pattern, and while the owner is down, until it is revoked."""
     with running_node(tmp_path) as address:

@@ -14,6 +14,7 @@ async def nap(run: Run) -> str:
     return "rested"
 
 
+@pytest.mark.slow
 def test_the_options_follow_skipped_time() -> None:
     """A run needs a token only for its start, and does not expire afterwards."""
 

@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
@@ -18,6 +19,7 @@ async def other(job: JobContext) -> None:
     pass
 
 
+@pytest.mark.slow
 def test_a_function_that_turns_slow_returns_its_prefetched_jobs() -> None:
     """They keep their order and their attempts."""
 

@@ -10,10 +10,11 @@ from simulation.testing import Cluster, SimulatedCluster
 from tests.cluster.features.jobs import job_hooks
 from tremula.errors import JobFailed, TremulaError
 
+pytestmark = pytest.mark.slow
+
 ORDERS = [f"order-{number}" for number in range(8)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_each_event_is_exactly_one_job(seed: int) -> None:
     """Under faults each event becomes exactly one job, whose handler sees the original event."""
@@ -60,7 +61,6 @@ def test_handler_runs_the_jobs_of_a_queue(seed: int) -> None:
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -> None:
     """A partitioned node stops its job, because another node may be about to claim it."""
@@ -82,7 +82,6 @@ def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
-@pytest.mark.slow
 def test_a_node_that_stops_hands_its_job_back() -> None:
     """A job that outlasts the drain restarts on another node without using up an attempt."""
 

@@ -136,6 +136,7 @@ async def test_a_function_returns_a_result_or_effects(site: Site) -> None:
         assert entry.value == b'"text"'
 
 
+@pytest.mark.slow
 async def test_a_job_may_take_longer_than_a_short_lease(site: Site) -> None:
     """The node extends the lease, so the job runs only once."""
     async with open_client(site.endpoint) as client:
@@ -230,6 +231,7 @@ async def test_a_blocked_function_is_killed_after_the_grace_period(site: Site) -
         assert await (await client.submit("work", "double", 1)).wait(timeout=LONG) == {"twice": 2}
 
 
+@pytest.mark.slow
 async def test_the_timeout_of_a_job_ends_its_attempt(site: Site) -> None:
     """The job's timeout applies regardless of the handler's."""
     async with open_client(site.endpoint) as client:
@@ -306,6 +308,7 @@ async def test_an_outcome_does_not_overtake_a_log_report(autojump_clock: MockClo
     assert applied == ["log", "outcome"]
 
 
+@pytest.mark.slow
 async def test_a_job_with_a_malformed_event_is_dead(site: Site) -> None:
     """A job with the event content type and an invalid payload does not crash the node."""
     async with open_client(site.endpoint) as client:

@@ -18,6 +18,7 @@ require = "event.topic != 'vetoed'"
 """
 
 
+@pytest.mark.slow
 async def test_a_refused_schedule_is_reported(tmp_path: Path, caplog: Any) -> None:
     """The worker still registers its function, and needs no grant for schedules."""
     cases = {

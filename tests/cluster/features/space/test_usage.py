@@ -33,6 +33,7 @@ def rows(found: dict[str, Any]) -> list[tuple[str, int]]:
     return [(each["name"], each["count"]) for each in found["largest"]]
 
 
+@pytest.mark.slow
 def test_the_parts_add_up_to_the_files(endpoint: str, tmp_path: Path) -> None:
     """The overview names the largest groups, and `--prefix` goes one level down."""
     found = run("usage", "--json", "-e", endpoint).json
@@ -48,6 +49,7 @@ def test_the_parts_add_up_to_the_files(endpoint: str, tmp_path: Path) -> None:
     assert narrowed == "prefix\tkeys\tsize\nusers/a/\t5\t100045\n(others)\t5\t100045\n"
 
 
+@pytest.mark.slow
 def test_names_need_the_grant_to_read_them(endpoint: str) -> None:
     """An observer sees only sizes, and a reader of a prefix only its keys."""
     grants = ("--grant", "observe", "--grant", "keys.read:users/a/")
@@ -61,6 +63,7 @@ def test_names_need_the_grant_to_read_them(endpoint: str) -> None:
     assert "logs.app" not in run("doctor", environment=environment).out
 
 
+@pytest.mark.slow
 def test_doctor_warns_until_a_rule_matches_what_grows(endpoint: str) -> None:
     """A rule for other topics does not end the warning."""
 

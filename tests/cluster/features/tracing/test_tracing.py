@@ -22,8 +22,6 @@ from tests.harness.servers.collector import ExportedSpan, decode_spans, exporter
 from tests.harness.servers.receiver import Receiver, responding, running_receiver
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
-
 CALLER = "b7ad6b7169203331"
 SAMPLED, UNSAMPLED = "1" * 32, "2" * 32
 SETTINGS = """
@@ -82,6 +80,7 @@ async def sent_traceparent(receiver: Receiver, topic: str, trace_id: str = "") -
     return await until(find, f"a webhook for {topic}")
 
 
+@pytest.mark.slow
 async def test_one_trace_reaches_from_the_request_to_the_webhook(tmp_path: Path) -> None:
     """Each span has its cause as parent, an unsampled trace has no spans, and none has a value."""
     port = free_ports().client
@@ -145,6 +144,7 @@ async def test_one_trace_reaches_from_the_request_to_the_webhook(tmp_path: Path)
     assert not any(SECRET.encode() in request.body for request in collector.received)
 
 
+@pytest.mark.slow
 async def test_a_collector_that_never_responds_delays_nothing(tmp_path: Path) -> None:
     """Without a limit on the final flush, the node would not exit within the test's timeout."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -176,6 +176,7 @@ async def test_doctor_reports_a_collector_that_refuses_spans(tmp_path: Path) -> 
             await until(is_reported)
 
 
+@pytest.mark.slow
 async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> None:
     """It still passes a traceparent on."""
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['opentelemetry'] = None")
@@ -189,6 +190,7 @@ async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> 
         assert page.events[0].traceparent == f"00-{SAMPLED}-{CALLER}-01"
 
 
+@pytest.mark.slow
 def test_nothing_is_imported_while_tracing_is_off() -> None:
     """That holds for nodes and gateways."""
     code = """

@@ -32,6 +32,7 @@ on_failure = "{1}"
 """
 
 
+@pytest.mark.slow
 def test_rule_that_did_not_run_rejects_the_write(tmp_path: Path) -> None:
     """A coroutine returned by a rule is awaited, and a returned generator rejects the write."""
     (tmp_path / "veto_kinds.py").write_text(RULES)

@@ -62,6 +62,7 @@ def test_nodes_that_disagree_about_conditions_have_one_state(
     SimulatedCluster(1).run(scenario, hooks=[copy])
 
 
+@pytest.mark.slow
 def test_unsupported_condition_stays_but_cannot_be_added(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stored rule or filter survives a restart with a warning, and only new ones are refused."""
 

@@ -107,6 +107,7 @@ async def is_allowed(client: Client, key: str, value: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_a_rule_from_one_file_applies_on_all_nodes(tmp_path: Path) -> None:
     """The rule applies from the first write and after a leader kill, until it is removed from the
     file."""

@@ -2,10 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.harness.ports import HOST, free_ports
 from tests.harness.processes import RealCluster
 
 
+@pytest.mark.slow
 async def test_a_repeated_unnamed_webhook_is_reported(tmp_path: Path) -> None:
     """A webhook for other events is no duplicate."""
     url = f"http://{HOST}:{free_ports().client}/hook"

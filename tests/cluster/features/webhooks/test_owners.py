@@ -48,6 +48,7 @@ def tenant(connect: Connect, owner: str) -> BlockingClient:
     return connect(f"webhooks.manage:{owner}", f"topics.read:{owner}.>")
 
 
+@pytest.mark.slow
 def test_an_owner_sees_a_failure_and_recovers_from_it(connect: Connect) -> None:
     """The error stays readable after the secret has changed."""
     answers = responding(500, b"broken"), responding(204)
@@ -69,6 +70,7 @@ def test_an_owner_sees_a_failure_and_recovers_from_it(connect: Connect) -> None:
         assert a.webhooks.test("main")["status"] == 204
 
 
+@pytest.mark.slow
 def test_a_foreign_webhook_looks_like_one_that_does_not_exist(connect: Connect) -> None:
     """Neither errors nor lists change when others create webhooks, and the names stay free."""
     requests: list[tuple[Any, ...]] = [

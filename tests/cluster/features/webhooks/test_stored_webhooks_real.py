@@ -26,6 +26,8 @@ from tests.harness.waiting import until
 from tremula.client import Client
 from tremula.errors import Malformed, Rejected
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def one_node(folder: Path) -> AsyncIterator[Client]:
@@ -98,7 +100,6 @@ async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
             await cluster.until_converged()
 
 
-@pytest.mark.slow
 async def test_dead_lettered_events_can_be_recovered(tmp_path: Path) -> None:
     """One command resends all failed events.
 
@@ -198,7 +199,6 @@ async def test_an_unverified_receiver_gets_no_events(tmp_path: Path) -> None:
                 await client.webhooks.test(webhook, {"data": {"id": 7}})
 
 
-@pytest.mark.slow
 async def test_enable_verifies_and_resumes_at_the_start_position(tmp_path: Path) -> None:
     """Events before the start position are not sent, although verification enables the webhook."""
     secrets: list[str] = []
@@ -213,7 +213,6 @@ async def test_enable_verifies_and_resumes_at_the_start_position(tmp_path: Path)
             assert (await deliveries(client, made["webhook"], 1))[-1]["revision"] == start
 
 
-@pytest.mark.slow
 async def test_a_key_pair_signs_for_the_id(tmp_path: Path) -> None:
     """The standardwebhooks package verifies the v2a signature with the key that `create` prints."""
     with running_receiver() as receiver:
@@ -231,7 +230,6 @@ async def test_a_key_pair_signs_for_the_id(tmp_path: Path) -> None:
             WebhookAsymmetric("ep_shop", [public]).verify(request.body, request.headers)
 
 
-@pytest.mark.slow
 async def test_gone_receiver_disables_the_webhook_on_request(tmp_path: Path) -> None:
     """With `disable_on_gone`, a 410 disables the webhook, and its event is sent after `enable`."""
     with running_receiver(responding(410), responding(204)) as receiver:

@@ -136,6 +136,7 @@ def test_an_event_is_received_whenever_it_arrives(moment: str, tmp_path: Path) -
     driver.connection.close()
 
 
+@pytest.mark.slow
 def test_a_broadcast_wakes_in_slices_and_other_writes_cost_no_query() -> None:
     """Waits whose event is still being delivered do not time out."""
     driver, count = Driver(), 2 * WORKFLOW_SLICE_MAX + 1

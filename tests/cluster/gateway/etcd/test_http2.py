@@ -52,6 +52,7 @@ def test_refused_uploads_return_their_window(grpc: GrpcClient) -> None:
     assert grpc.call("KV/Range", GET).count == 0
 
 
+@pytest.mark.slow
 def test_cancelled_calls_leave_the_connection_usable(grpc: GrpcClient) -> None:
     """A contended lock cancels one stream for each acquisition."""
     for _ in range(500):
@@ -148,6 +149,7 @@ def test_concurrent_reads_get_their_own_keys(grpc: GrpcClient) -> None:
         assert response.count == len(values[key])
 
 
+@pytest.mark.slow
 def test_padding_does_not_use_up_the_windows(grpc: GrpcClient) -> None:
     """Neither the stream's nor the connection's."""
     stream = watch(grpc)
@@ -199,6 +201,7 @@ def test_curl_gets_the_pages_of_http1(
     assert text in body
 
 
+@pytest.mark.slow
 def test_curl_uploads_beyond_the_window(port: LivePort, grpc: GrpcClient, tmp_path: Path) -> None:
     """It gets the response even if that does not depend on the body."""
     (body := tmp_path / "body").write_text(
@@ -232,6 +235,7 @@ def test_protobuf_with_too_many_values_is_not_decoded(grpc: GrpcClient) -> None:
     assert grpc.error("KV/Txn", b"\xff" + many)[0] == 13
 
 
+@pytest.mark.slow
 def test_largest_transaction_is_below_the_limit_on_values(port: LivePort, grpc: GrpcClient) -> None:
     """It has 1,000 parts, and sets every field in both encodings."""
     numbers = ("limit", "min_mod_revision", "max_mod_revision", "min_create_revision")

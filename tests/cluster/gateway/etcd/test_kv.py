@@ -84,6 +84,7 @@ def test_nested_transaction_has_one_revision(port: LivePort) -> None:
     assert read["kvs"][0]["mod_revision"] == header["revision"]
 
 
+@pytest.mark.slow
 def test_range_without_limit_joins_pages(port: LivePort, grpc: GrpcClient) -> None:
     """The largest values fit, and a response may exceed a node's page and every window."""
     size = WRITE_BYTES_MAX - 100

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from benchmarks.peers.grpc_wire import (
     DATA,
     END_HEADERS,
@@ -107,6 +109,7 @@ async def converse(kind: type[Http2Connection], seed: int) -> tuple[bytes, bool]
     return transport.output, transport.is_closed
 
 
+@pytest.mark.slow
 def test_the_client_receives_the_same_bytes() -> None:
     """Responses, resets and connection errors are all the same."""
     with asyncio.Runner() as runner:

@@ -81,6 +81,7 @@ def test_a_start_below_the_compaction_is_created_and_then_cancelled(
     assert [event.type for event in call.receive().events] == [1]
 
 
+@pytest.mark.slow
 def test_only_a_watch_that_asks_for_it_gets_fragments(port: LivePort, call: WatchCall) -> None:
     """Each is below the limit, and the last is not marked."""
     for fragment in (False, True):

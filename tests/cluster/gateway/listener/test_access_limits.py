@@ -154,6 +154,7 @@ def test_a_renewed_certificate_is_reloaded(endpoint: str, tmp_path: Path) -> Non
         stays.close()
 
 
+@pytest.mark.slow
 def test_cors_allows_only_configured_origins(small: int) -> None:
     """An allowed origin passes the preflight and can read the ETag. Other origins are refused."""
     path = f"{PREFIX}/kv/cors"
@@ -228,6 +229,7 @@ def test_connections_are_limited_per_address(small: int) -> None:
     wait_for_status(small, f"{PREFIX}/status", 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("proxy", "statuses"), [("127.0.0.0/8", {401}), ("10.0.0.1", {401, 429})])
 def test_only_configured_proxies_are_trusted(endpoint: str, proxy: str, statuses: set[int]) -> None:
     """Otherwise any caller could spoof its address with X-Forwarded-For."""

@@ -97,6 +97,7 @@ def test_a_complete_request_is_served_after_a_half_close(live: LiveGateway) -> N
         assert connection.read_all() == [200, 200]
 
 
+@pytest.mark.slow
 def test_no_route_acts_on_an_incomplete_body(live: LiveGateway) -> None:
     """This holds even if the partial body is valid by itself, or the route takes no body."""
     examples = [parse_example(route, {}) for route in ROUTES if route.method != "GET"]

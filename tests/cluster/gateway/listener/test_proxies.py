@@ -108,6 +108,7 @@ class ProxyClient:
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
 def test_a_proxy_is_transparent(name: str, tmp_path: Path) -> None:
     """Keys, tokens, large bodies, streams and WebSockets pass through unchanged and unbuffered."""

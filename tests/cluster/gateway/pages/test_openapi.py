@@ -21,6 +21,8 @@ from tests.harness.paths import ROOT
 from tests.harness.ports import free_port_numbers
 from tests.harness.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 CHECKS = (
     "not_a_server_error", "status_code_conformance", "content_type_conformance",
@@ -88,7 +90,6 @@ def test_the_document_is_valid() -> None:
     assert len(operations) == len(set(operations)) == len(ROUTES)
 
 
-@pytest.mark.slow
 def test_the_gateway_conforms_to_the_document(api: Api, token: str) -> None:
     """Valid and invalid requests cause no server error and no undocumented status, type or field,
     and invalid ones are refused."""

@@ -56,6 +56,7 @@ def test_a_file_needs_nothing_from_outside(name: str) -> None:
             assert "/".join(part for part in parts if part not in ("", ".")) in dashboard.pages()
 
 
+@pytest.mark.slow
 def test_the_reference_has_every_route() -> None:
     """Each route appears with its example and required grant, and there is no inline script."""
     scope: dict[str, Any] = {"type": "http", "headers": []}

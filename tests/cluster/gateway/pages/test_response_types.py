@@ -20,6 +20,7 @@ from tests.strict_schema import StrictSchemas
 from tremula.jobs.options import JobOptions, QueueOptions
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="install curl")
 def test_every_response_matches_its_schema(tmp_path: Path) -> None:
     """Undeclared fields fail, so an untyped object cannot pass."""

@@ -74,6 +74,7 @@ def send_request(
     return response.status, json.loads(content) if is_json else content
 
 
+@pytest.mark.slow
 def test_callers_do_not_have_the_rights_of_the_gateway(guarded: SecuredGateway) -> None:
     """The gateway's certificate has full access, but callers have only their own grants."""
     port = guarded.port

@@ -54,6 +54,7 @@ def planted(folder: Path) -> Iterator[LiveGateway]:
             yield live
 
 
+@pytest.mark.slow
 def test_a_bug_fails_only_its_request(planted: LiveGateway, folder: Path) -> None:
     """Each bug is logged and counted, whether in a request, a stream or a WebSocket."""
     after = planted.client.publish("news", b"") - 1

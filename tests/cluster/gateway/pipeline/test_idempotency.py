@@ -78,6 +78,7 @@ def test_every_route_repeats_its_response_or_refuses_the_key(
     assert not {"put", "delete", "txn", "publish", "job.submit", "lease.grant"} & refusing
 
 
+@pytest.mark.slow
 def test_keys_belong_to_a_token_whose_grants_are_checked_again(
     secured: tuple[LiveGateway, str],
 ) -> None:
@@ -243,6 +244,7 @@ def test_a_reply_is_repeated_after_the_cluster_has_deleted_it(live: LiveGateway)
     assert content(live.api(*ask, Idempotency_Key="price")) == content(first)
 
 
+@pytest.mark.slow
 def test_an_incoming_webhook_refuses_another_body_with_the_same_key(live: LiveGateway) -> None:
     """The header is not signed, so a new key does not make a replayed delivery new."""
 

@@ -99,6 +99,7 @@ def test_the_charset_of_json(live: LiveGateway, encoding: str, charset: str, sta
     assert (stored and stored.value) == ("é".encode() if status == 200 else None)
 
 
+@pytest.mark.slow
 def test_no_route_ignores_a_safeguard_or_a_body(live: LiveGateway) -> None:
     """A client that sends one relies on it."""
     with live.unchanged():

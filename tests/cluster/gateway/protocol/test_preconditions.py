@@ -34,6 +34,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 def test_every_form_on_every_method(live: LiveGateway) -> None:
     """A read of a missing key is 404 whatever its preconditions are."""
     for match, none_match, read, if_present, if_absent in CASES:
@@ -78,6 +79,7 @@ def test_a_list_is_evaluated_atomically(live: LiveGateway) -> None:
     assert write(", ".join(f'"{number}"' for number in range(1, 100))) == 400
 
 
+@pytest.mark.slow
 def test_pages_and_lists_take_preconditions_too(live: LiveGateway) -> None:
     """Proxies that compress a page weaken its ETag. A list of keys exists but has no ETag."""
     tag = live.api("GET", "/docs").headers["etag"]

@@ -122,6 +122,7 @@ def test_a_triggered_event_keeps_its_numbers() -> None:
     assert b"[1.10,1e400]" in dumps(event_of(event))
 
 
+@pytest.mark.slow
 def test_a_large_trigger_is_returned_unchanged(live: LiveGateway) -> None:
     """It is parsed and encoded in a thread, for pages, fetches and streams alike."""
     payload = b'{"a":[%b1e400]}' % (b"1.10," * 11_000)
@@ -178,6 +179,7 @@ def test_a_transaction_past_the_limit_is_refused(live: LiveGateway, operations: 
     assert response.json["actual"] == operations
 
 
+@pytest.mark.slow
 def test_too_many_values_are_refused_before_they_are_decoded(live: LiveGateway) -> None:
     """Commas and brackets inside strings do not count, and arrays count twice."""
     for payload, status in (

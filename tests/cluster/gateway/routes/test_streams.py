@@ -130,6 +130,7 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
 
 
+@pytest.mark.slow
 def test_a_reader_behind_retention_gets_compacted(tmp_path: Path) -> None:
     """The error names the first retained revision, from which the reader continues."""
     (port,) = free_port_numbers(1)

@@ -7,6 +7,7 @@ import pytest
 from tests.cluster.gateway.ui.dashboard import DashboardWithTokens
 
 
+@pytest.mark.slow
 def test_a_token_is_required_and_stored_only_in_the_tab(guarded: DashboardWithTokens) -> None:
     """The form rejects an invalid token. A valid one opens the requested screen and its streams."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page

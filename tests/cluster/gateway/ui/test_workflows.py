@@ -172,6 +172,7 @@ def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     assert page.unnamed_controls() == page.console_errors == page.failed_requests == []
 
 
+@pytest.mark.slow
 def test_each_route_needs_one_grant_for_its_queue(tmp_path: Path) -> None:
     """Another verb, or the same verb for another queue, is refused."""
     with live_gateway(tmp_path) as live:

@@ -88,6 +88,7 @@ async def serving(cluster: RealCluster, *labels: str) -> None:
         await until(lambda label=label: serves(label), f"the gateway of {label}")  # type: ignore[misc]
 
 
+@pytest.mark.slow
 async def test_each_line_of_a_secret_file_is_a_valid_secret(tmp_path: Path) -> None:
     """Each whole line is a secret, whatever the file's encoding.
 

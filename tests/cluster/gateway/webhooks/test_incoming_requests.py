@@ -185,6 +185,7 @@ async def test_unanswered_autocomplete_gets_no_choices(tmp_path: Path) -> None:
     assert json.loads(bytes(response.body)) == {"type": 8, "data": {"choices": []}}
 
 
+@pytest.mark.slow
 async def test_github_gets_its_response_within_ten_seconds(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -10,6 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -20,6 +21,8 @@ from tests.harness.ports import free_ports
 from tests.harness.processes import RealCluster
 from tests.harness.servers.receiver import LOOPBACK
 from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
 
 SECRET = "s3cret"
 SHARED = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

@@ -1,5 +1,6 @@
 """Tests for the hook service as a group member: takeover, handover, leases and shutdown."""
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -8,6 +9,7 @@ from tests.hooks.fleet import assert_in_order, returns_immediately, running_flee
 from tremula.runtime.api.context import HookContext
 
 
+@pytest.mark.slow
 async def test_a_killed_node_is_taken_over_and_little_runs_again(clock: MockClock) -> None:
     """After a kill every event has run, and the number of repeats is within the stated bound."""
     async with running_fleet(unsettled_events_max=8, checkpoint_events=8) as fleet:
@@ -63,6 +65,7 @@ async def test_a_restart_of_the_only_node_continues_where_it_stopped(clock: Mock
         assert sorted(fleet.revisions("h")) == list(range(1, 51))
 
 
+@pytest.mark.slow
 async def test_a_new_member_gets_its_share_without_repeats(clock: MockClock) -> None:
     """A partition moves between two live members after its owner has drained it."""
     async with running_fleet() as fleet:
@@ -113,6 +116,7 @@ async def test_tokens_rise_with_each_owner(clock: MockClock) -> None:
         assert fleet.ended[1].token > fleet.ended[0].token
 
 
+@pytest.mark.slow
 async def test_a_partitioned_member_stops_before_its_successor_starts(clock: MockClock) -> None:
     """Without a keepalive its attempts are cancelled, and its checkpoints are fenced when it
     returns."""

@@ -1,5 +1,6 @@
 """Handler scopes: every node, the leader, or nodes with certain labels."""
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -20,6 +21,7 @@ def members(fleet: Fleet, handler: str) -> list[str]:
     return [each["member"] for each in described.get("members", ())]
 
 
+@pytest.mark.slow
 async def test_every_node_handles_each_event_once(clock: MockClock) -> None:
     """With scope `node`, each node has its own position and catches up after downtime."""
     async with running_fleet() as fleet:
@@ -73,6 +75,7 @@ async def test_a_selector_chooses_the_nodes(clock: MockClock) -> None:
         assert {run.node for run in fleet.ended} == {"a", "c"}
 
 
+@pytest.mark.slow
 async def test_leader_scope_runs_only_on_the_leader(clock: MockClock) -> None:
     """The handler moves to each new leader with a higher token.
 
@@ -153,6 +156,7 @@ async def test_partitioned_old_leader_is_evicted_and_fenced(clock: MockClock) ->
         assert fleet.cluster.describe_group("h")["completed"] == 2
 
 
+@pytest.mark.slow
 async def test_deposed_leader_cancels_a_long_attempt(clock: MockClock) -> None:
     """After losing leadership, a node cancels a long attempt following a grace period, before the
     new leader restarts it."""
@@ -212,6 +216,7 @@ async def test_a_restarted_leader_does_not_wait_for_its_former_self(clock: MockC
         assert trio.current_time() - began < 3
 
 
+@pytest.mark.slow
 async def test_disabled_handler_keeps_its_position(clock: MockClock) -> None:
     """A re-enabled handler resumes at its old position, or at the requested one."""
     async with running_fleet() as fleet:
@@ -238,6 +243,7 @@ async def test_disabled_handler_keeps_its_position(clock: MockClock) -> None:
         assert fleet.revisions("h") == [first, second, third, fourth]
 
 
+@pytest.mark.slow
 async def test_handler_waits_for_its_predecessors(clock: MockClock) -> None:
     """A handler starts after its predecessor has finished the event on any node, with any outcome.
 

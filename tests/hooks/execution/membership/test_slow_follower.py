@@ -18,6 +18,8 @@ from tremula import HookContext, hook
 from tremula.client import Client
 from tremula.errors import Overloaded
 
+pytestmark = pytest.mark.slow
+
 Fault = Callable[[Cluster, str], None]
 
 

@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import Any
 
+import pytest
 from trio.testing import MockClock
 
 from hooks.execution.events.partition import Item
@@ -91,6 +92,7 @@ def test_executions_per_checkpoint_are_bounded() -> None:
         progress.on_confirmed(0)
 
 
+@pytest.mark.slow
 async def test_each_execution_is_reported_once_despite_node_failures(clock: MockClock) -> None:
     """Attempts are repeated after a node dies, but each success is logged once.
 

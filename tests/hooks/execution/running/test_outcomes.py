@@ -1,5 +1,6 @@
 """How the hook service handles attempt outcomes: retries, dead letters and effects."""
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -60,6 +61,7 @@ async def test_a_handler_may_skip_what_it_cannot_handle(clock: MockClock) -> Non
         assert a.service.works[0].metrics.skipped == 1
 
 
+@pytest.mark.slow
 async def test_blocked_key_does_not_block_other_keys(clock: MockClock) -> None:
     """With on_failure = "block", a poison key is retried until it succeeds while others proceed."""
     healed = False

@@ -42,6 +42,7 @@ async def start_warm(fleet: Fleet, body: Body, **options: object) -> Node:
     return node
 
 
+@pytest.mark.slow
 async def test_a_failure_holds_only_the_later_events_of_its_key(clock: MockClock) -> None:
     """Only the failed event gets a second attempt, and the counters and history have each one."""
 
@@ -64,6 +65,7 @@ async def test_a_failure_holds_only_the_later_events_of_its_key(clock: MockClock
         assert (metrics.attempts, metrics.failures, metrics.cancelled) == (WARM_UP + 11, 1, 0)
 
 
+@pytest.mark.slow
 async def test_an_event_waits_only_once_behind_a_slow_one(clock: MockClock) -> None:
     """When a quick handler turns slow, all keys run at once, each with its whole timeout."""
 
@@ -79,6 +81,7 @@ async def test_an_event_waits_only_once_behind_a_slow_one(clock: MockClock) -> N
         assert fleet.begun[-1].began - fleet.begun[0].began == pytest.approx(SERIES_MS_MAX / 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "reload"])
 async def test_a_handover_in_a_series_repeats_nothing(end: str, clock: MockClock) -> None:
     """Each event runs once, in order, although its partition moves."""
@@ -177,6 +180,7 @@ def test_returned_events_stay_in_the_log_if_their_partition_has_stopped(is_lost:
     assert take(work) == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("takes_s", [0, 0.05])
 async def test_a_backlog_gives_full_batches(takes_s: float, clock: MockClock) -> None:
     """Only the last batch of each partition is incomplete, and it does not wait."""

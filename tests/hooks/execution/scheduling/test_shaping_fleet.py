@@ -11,6 +11,7 @@ from tremula.runtime.api.context import HookContext
 KEYS = [f"k{number}" for number in range(12)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.parametrize("shape", [{"debounce_ms": 2_000}, {"throttle_ms": 3_000}])
 async def test_newest_held_event_survives_the_loss_of_its_node(
@@ -36,6 +37,7 @@ async def test_newest_held_event_survives_the_loss_of_its_node(
         assert_in_order(fleet, "h")
 
 
+@pytest.mark.slow
 async def test_rate_limit_applies_across_nodes(clock: MockClock) -> None:
     """Three nodes together stay within the rate, apart from one initial start each."""
     async with running_fleet() as fleet:

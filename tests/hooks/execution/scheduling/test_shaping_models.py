@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from fractions import Fraction
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -85,6 +86,7 @@ class Wait:
         return began_ms is None or now_ms >= began_ms + self.apart_ms
 
 
+@pytest.mark.slow
 @given(arrivals, st.integers(1, 20), st.integers(1, 15), st.integers(1, 40))
 def test_debounce_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, calm_ms: int, more_ms: int
@@ -96,6 +98,7 @@ def test_debounce_matches_the_model(
     assert sorted(seen) == sorted(model_per_key(events, takes_ms, "abc", wait))
 
 
+@pytest.mark.slow
 @given(arrivals, st.integers(1, 20), st.integers(1, 30))
 def test_throttle_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, apart_ms: int
@@ -129,6 +132,7 @@ def model_batches(
     return started
 
 
+@pytest.mark.slow
 @given(arrivals, st.integers(1, 20), st.integers(2, 6), st.integers(0, 30))
 def test_batching_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
@@ -165,6 +169,7 @@ def test_per_key_rate_matches_a_token_bucket(
             assert later >= 1 > later - Fraction(starts, period_ms)
 
 
+@pytest.mark.slow
 @given(
     st.integers(1, 6),
     st.lists(st.tuples(st.integers(0, 300), st.integers(0, 7), st.integers(0, 2)), max_size=60),
@@ -200,6 +205,7 @@ def test_a_node_that_loses_its_partitions_loses_its_unused_rate() -> None:
     assert rate.due_ms(5_000) == 5_100
 
 
+@pytest.mark.slow
 @given(st.integers(1, 8), st.integers(1, 20), st.sampled_from([100, 1_000]))
 def test_a_node_that_owns_everything_uses_the_whole_rate(
     partitions: int, starts: int, period_ms: int
@@ -215,6 +221,7 @@ def test_a_node_that_owns_everything_uses_the_whole_rate(
     assert started == 1 + 3 * starts
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 20)), max_size=80))
 def test_recent_keys_evicts_only_the_oldest(puts: list[tuple[int, int]]) -> None:
     """`RecentKeys` is bounded and keeps the latest value of its newest keys until they expire."""

@@ -57,6 +57,7 @@ class Hook:
         assert not any(self.is_done(key, name) for key in self.written if key not in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("late_keys", "late_every", "batch_max"), [(1, 300, 1), (1, 2, 1), (300, 2, 1), (300, 2, 4)]
 )
@@ -83,6 +84,7 @@ async def test_other_keys_continue(
         assert hook.handled == hook.written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 20))]
 )

@@ -37,6 +37,7 @@ def store_of(cluster: Cluster) -> Store:
     return Store(lambda: None, values, is_async=False)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(st.tuples(*[CHANGES] * 4), BOUNDS, BOUNDS, st.none() | st.integers(1, 5))
 def test_a_range_agrees_with_a_model(layers: Any, start: str, end: str, limit: int | None) -> None:
@@ -80,6 +81,7 @@ def test_only_what_was_read_can_conflict() -> None:
     assert cluster.do(CHECK, reads_of(store)).code == CONFLICT
 
 
+@pytest.mark.slow
 def test_the_limits_hold_for_all_ranges_together() -> None:
     """The largest range commits, and a checkpoint with several of them must be split."""
     owner = Owner()

@@ -10,6 +10,8 @@ from tests.hooks.manual import load
 from tremula import Index, UniqueViolation, current_step, hook, job, publish, workflow
 from tremula.testing import Cluster, SimulatedCluster
 
+pytestmark = pytest.mark.slow
+
 EMAIL = [Index("email", lambda user: user["email"], unique=True)]
 
 

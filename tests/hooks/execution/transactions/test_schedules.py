@@ -113,6 +113,7 @@ class Schedule:
         check_once("h", [*dead, *(event.revision for event in committed)], wanted.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1_000, in_ci=30))
 def test_programs_commit_in_a_serial_order(seed: int) -> None:
     """Each event commits once and in the order of its key, unless its program gives up."""

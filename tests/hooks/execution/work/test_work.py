@@ -344,6 +344,7 @@ class Schedule:
             member.assign()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(100, in_ci=20))
 def test_a_random_schedule_loses_nothing_and_keeps_the_order(seed: int) -> None:
     """Under any schedule, floors are correct, keys stay in order and every event is handled."""

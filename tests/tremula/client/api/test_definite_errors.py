@@ -176,6 +176,7 @@ async def test_a_write_that_a_close_cuts_short_is_unknown(name: str) -> None:
         cluster.node.release()
 
 
+@pytest.mark.slow
 def test_every_function_that_continues_after_a_write_is_guarded() -> None:
     """Put the later requests of a new method or route into `partly_applied_if`."""
     found = {

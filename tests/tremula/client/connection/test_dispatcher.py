@@ -45,6 +45,7 @@ def put_many(client: Client, results: list[object], timeout_ms: int | None = Non
         client.request_nowait("put", args, results.append, timeout_ms=timeout_ms)
 
 
+@pytest.mark.slow
 async def test_a_busy_client_resumes_after_an_election(autojump_clock: MockClock) -> None:
     """Writes refused with `no_leader` are retried before new ones, which get no sequence number
     until then. All complete soon after the election."""
@@ -59,6 +60,7 @@ async def test_a_busy_client_resumes_after_an_election(autojump_clock: MockClock
         assert sorted(map(str, results)) == sorted(map(str, range(2, BUSY + 2)))
 
 
+@pytest.mark.slow
 async def test_a_new_session_does_not_hold_up_the_old_one(autojump_clock: MockClock) -> None:
     """If the session expired during an outage, writes that wait for a new session do not block
     writes that still use the old one."""
@@ -73,6 +75,7 @@ async def test_a_new_session_does_not_hold_up_the_old_one(autojump_clock: MockCl
         assert sorted(map(str, results)) == sorted(map(str, range(2, BUSY + 2)))
 
 
+@pytest.mark.slow
 async def test_a_first_put_names_the_lost_majority(autojump_clock: MockClock) -> None:
     """A partitioned node is first silent and then reports no leader.
 
@@ -91,6 +94,7 @@ async def test_a_first_put_names_the_lost_majority(autojump_clock: MockClock) ->
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_queued_writes_report_why_earlier_ones_failed(autojump_clock: MockClock) -> None:
     """Writes that never got a sequence number fail with the reason that blocked the earlier
     ones."""
@@ -112,6 +116,7 @@ async def test_queued_writes_report_why_earlier_ones_failed(autojump_clock: Mock
         assert {type(result) for result in results} == {NoLeader}
 
 
+@pytest.mark.slow
 async def test_a_client_that_sends_too_much_is_overloaded(autojump_clock: MockClock) -> None:
     """If the cluster is making progress, writes that were never sent fail with `Overloaded`."""
     async with client_and_node() as (client, node):

@@ -124,11 +124,13 @@ def until_a_thread_reads(client: Client) -> None:
     until_sync(lambda: client._direct(BlockingDriver).driver._reader)
 
 
+@pytest.mark.slow
 def test_requests_need_no_thread_and_no_trio(endpoint: str) -> None:
     """Resolving a name and closing the client need neither of them."""
     assert output_of(ONLY_REQUESTS, endpoint.replace("127.0.0.1", "localhost")) == "[] False\n"
 
 
+@pytest.mark.slow
 def test_a_slow_call_holds_up_no_other_thread(client: Client, pool: ThreadPoolExecutor) -> None:
     """Its thread receives for the others, and sends what did not fit the socket's buffer."""
     request = client.emit("slow", 1, reply_within="1h")
@@ -174,6 +176,7 @@ def interrupt_at(point: int, function: Callable[[], object]) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("threads", [0, 2])
 def test_ctrl_c_anywhere_in_a_call(client: Client, pool: ThreadPoolExecutor, threads: int) -> None:
@@ -262,6 +265,7 @@ def test_reading_the_node_does_not_block_an_event_loop(endpoint: str) -> None:
     assert until_sync(lambda: asyncio.run(read_after_opening())) == "solo"
 
 
+@pytest.mark.slow
 def test_a_fork_keeps_no_connection_of_its_parent(endpoint: str) -> None:
     """A process pool that outlives a killed worker would hide its death from the node."""
     command = [sys.executable, "-c", FORKING, endpoint]
@@ -308,6 +312,7 @@ def test_a_hanging_token_function_does_not_delay_a_timeout(endpoint: str) -> Non
     release.set()
 
 
+@pytest.mark.slow
 def test_a_hanging_name_lookup_delays_no_timeout_and_no_other_endpoint(endpoint: str) -> None:
     """The lookup never returns."""
     assert output_of(HANGING_DNS, endpoint) == "unreachable\nNone\n"
@@ -355,6 +360,7 @@ def test_loops_share_a_client(endpoint: str, pool: ThreadPoolExecutor, run: Call
     run(client.aclose())
 
 
+@pytest.mark.slow
 def test_a_thread_that_cannot_start_is_reported(endpoint: str) -> None:
     """A later call tries again."""
     assert "Too many open files" in output_of(OUT_OF_DESCRIPTORS, endpoint)

@@ -105,6 +105,7 @@ async def test_a_cut_connection_repeats_and_applies_once(driver: str) -> None:
         assert cluster.node.machine.duplicates == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_random_faults_apply_nothing_twice(driver: str, seed: int) -> None:
     """Under disconnects, elections, lost entries and timeouts, an acknowledged write applies once,
@@ -479,6 +480,7 @@ async def test_a_retry_into_an_expired_session_is_unknown(driver: str) -> None:
         assert outcomes[0].reason == "session_expired"
 
 
+@pytest.mark.slow
 async def test_an_untrusted_ca_is_reported(driver: str, tmp_path: Path) -> None:
     """A client that does not trust the node's certificate reports that and sends nothing."""
     ours, theirs = CertificateAuthority(tmp_path, "ours"), CertificateAuthority(tmp_path, "theirs")

@@ -33,6 +33,7 @@ def test_a_lease_survives_the_failure_of_any_node(node: str) -> None:
     SimulatedCluster(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_that_cannot_renew_reports_the_loss_before_the_cluster() -> None:
     """The loss is final, although the cluster still has the lease after its outage."""
 
@@ -50,6 +51,7 @@ def test_a_client_that_cannot_renew_reports_the_loss_before_the_cluster() -> Non
     SimulatedCluster(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_a_failed_renewal_of_a_long_lease_does_not_delay_a_new_one() -> None:
     """The pause before the retry is longer than the TTL of the new lease."""
 
@@ -66,6 +68,7 @@ def test_a_failed_renewal_of_a_long_lease_does_not_delay_a_new_one() -> None:
     SimulatedCluster(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_leases_share_renewals_and_are_lost_separately() -> None:
     """Closing a lease revokes it, even after a cancellation, unless it was only kept alive."""
 

@@ -108,6 +108,7 @@ def test_a_blocking_consumer_has_a_problem_attribute(host_and_port: Endpoint) ->
             assert consumer.problem is None
 
 
+@pytest.mark.slow
 def test_blocking_reads_and_writes(host_and_port: Endpoint) -> None:
     """Results and errors match those of the trio client."""
     with blocking.open_client([host_and_port]) as client:
@@ -186,6 +187,7 @@ def test_a_collection_is_shared_by_the_blocking_and_asyncio_clients(
             users.update(1, lambda _: client.get("other"))
 
 
+@pytest.mark.slow
 def test_every_error_is_exported() -> None:
     """Programs import the errors of the reference from `tremula`."""
     for error in REGISTRY.values():
@@ -362,6 +364,7 @@ def test_asyncio_consumes(host_and_port: Endpoint, mode: str) -> None:
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
+@pytest.mark.slow
 def test_first_requests_import_no_unused_features(host_and_port: Endpoint) -> None:
     """Imports take most of the time of a short program."""
     program = (

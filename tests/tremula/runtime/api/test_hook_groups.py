@@ -115,6 +115,7 @@ def test_another_module_cannot_add_a_function() -> None:
         exec("wrapped.hook('b')", {"wrapped": wrapped})
 
 
+@pytest.mark.slow
 def test_no_withdrawal_overtakes_its_deposit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,6 +134,7 @@ def test_no_withdrawal_overtakes_its_deposit(
     SimulatedCluster(1).run(scenario, hooks=[importlib.import_module("guide_accounts")])
 
 
+@pytest.mark.slow
 def test_calls_and_timers_reach_their_functions() -> None:
     """A call waits for the earlier events of its key."""
     accounts = HookGroup("accounts")

@@ -133,6 +133,7 @@ print(json.dumps({name: choose_loop(vars(main)[name]) for name in names}))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("project", [MIXED, WITHOUT_TRIO, WITHOUT_ASYNCIO, UNRELATED_TRIO])
 def test_each_function_gets_the_loop_that_it_needs(project: dict[str, str], tmp_path: Path) -> None:
     """The choice follows the user's code, and neither runs nor imports any of it."""

@@ -122,6 +122,7 @@ async def run_job(host: PythonRunner, name: str, revision: int = 1) -> Outcome:
     return await host.execute(attempt(handler, deliveries=(delivery,), job_output=lambda *_: None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_begun", [True, False])
 async def test_a_cancellation_waits_for_no_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool
@@ -147,6 +148,7 @@ async def test_a_cancellation_waits_for_no_check(
         assert await host.execute(job) == Succeeded()
 
 
+@pytest.mark.slow
 async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
     """Neither its timeout, at which it cleans up, nor its crash reaches the job."""
 
@@ -165,6 +167,7 @@ async def test_a_hook_cannot_repeat_a_job(tmp_path: Path) -> None:
         assert await run_job(host, "once") == Succeeded()
 
 
+@pytest.mark.slow
 async def test_code_that_needs_one_process_and_its_main_thread(tmp_path: Path) -> None:
     """A job joins the hooks if its own process cannot start. That one imports the loaded code."""
     log = ListLog()
@@ -176,6 +179,7 @@ async def test_code_that_needs_one_process_and_its_main_thread(tmp_path: Path) -
     assert "jobs share a process" in str(log.lines)
 
 
+@pytest.mark.slow
 async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path) -> None:
     """They queue in one process, and each runs once even behind a crash or a held GIL."""
     outcomes: dict[int, Outcome] = {}
@@ -197,6 +201,7 @@ async def test_quick_jobs_do_not_suffer_from_the_one_before_them(tmp_path: Path)
     assert len(begun) == len(set(begun))
 
 
+@pytest.mark.slow
 async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
     """Jobs that share state keep their process, as do async jobs and a hook's own jobs."""
 
@@ -221,6 +226,7 @@ async def test_code_that_relies_on_its_globals(tmp_path: Path) -> None:
     assert warning.startswith("quotes: the job shares globals with hooks (prices)")
 
 
+@pytest.mark.slow
 async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) -> None:
     """The process of the suspect has taken the lock, so it must also run the other jobs."""
     async with running(files=write(tmp_path, app=ONLY_JOBS)) as host:
@@ -231,6 +237,7 @@ async def test_jobs_that_need_one_process_go_on_after_a_crash(tmp_path: Path) ->
     assert outcomes[-1] == Succeeded()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_last", "hangs"), [(True, False), (False, False), (True, True)])
 async def test_the_hooks_process_stops_last(tmp_path: Path, is_last: bool, hangs: bool) -> None:
     """Its saved count stands after a stop or a reload, even if a job's process uses up its time."""

@@ -86,6 +86,7 @@ async def neighbour(
         (folder / "go").touch()
 
 
+@pytest.mark.slow
 async def test_only_the_retry_waits_for_a_slow_neighbour(tmp_path: Path) -> None:
     """The old process may hold the locks of the first attempt."""
 
@@ -115,6 +116,7 @@ async def test_a_neighbour_that_fails_afterwards_loses_no_attempt(tmp_path: Path
     assert starts(tmp_path) == 2
 
 
+@pytest.mark.slow
 async def test_code_that_starts_only_once_waits_without_backoff(tmp_path: Path) -> None:
     """No hook runs in the successor whose start-up has failed."""
     log = ListLog()
@@ -127,6 +129,7 @@ async def test_code_that_starts_only_once_waits_without_backoff(tmp_path: Path) 
         assert (host.restarts, starts(tmp_path)) == (1, 1)
 
 
+@pytest.mark.slow
 async def test_a_hook_that_keeps_overrunning_is_isolated(tmp_path: Path) -> None:
     """Each timeout would otherwise leave another process behind."""
     async with running(files=write(tmp_path, app=APP)) as host, neighbour(host, tmp_path):
@@ -151,6 +154,7 @@ async def test_at_the_limit_the_oldest_process_makes_way(
     assert starts(tmp_path) == 2
 
 
+@pytest.mark.slow
 async def test_a_successor_starts_up_after_the_shutdown(tmp_path: Path) -> None:
     """It may load what that has saved."""
     async with running(files=write(tmp_path, app=APP + CALLBACKS)) as host:

@@ -71,6 +71,7 @@ def test_a_thread_that_waits_for_a_lock_does_not_keep_it(shared: Any) -> None:
     lock.release()
 
 
+@pytest.mark.slow
 def test_a_running_thread_does_not_keep_a_lock(shared: Any) -> None:
     """The thread is preempted at a random place. That may be just before the release."""
     lock, use = shared

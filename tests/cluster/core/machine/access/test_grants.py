@@ -36,6 +36,7 @@ def test_prefix_covers_a_range_only_if_it_covers_every_key(
         assert not end or end > prefix_end
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_pattern_covers_another_only_if_it_covers_every_topic(data: st.DataObject) -> None:
     """A pattern covered by a grant matches only topics that the grant also matches."""

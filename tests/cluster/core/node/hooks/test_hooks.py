@@ -18,6 +18,8 @@ from tests.harness.cli_node import running_node
 from tests.harness.ports import free_ports
 from tests.hooks.workbench import ListLog
 
+pytestmark = pytest.mark.slow
+
 HANDLER = """
 [hooks]
 modules = ["counted"]

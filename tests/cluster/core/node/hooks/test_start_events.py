@@ -8,6 +8,8 @@ from simulation.testing.handlers import HookModules
 from tests.harness.waiting import until
 from tremula import HookContext, hook
 
+pytestmark = pytest.mark.slow
+
 STARTED = "hooks.system.node_started"
 ELECTED = "hooks.cluster.leader_elected"
 

@@ -45,6 +45,7 @@ def backlog(driver: Driver, group: str = "hook.h") -> Backlog:
         return count_backlog(group)
 
 
+@pytest.mark.slow
 def test_filtered_events_are_not_lag() -> None:
     """One for which the filter fails is, because it will become a dead letter."""
     driver = with_handler(filter="json.n > 0")

@@ -189,6 +189,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "simulated"])
 @settings(max_examples=40)
 @given(steps=STEPS)

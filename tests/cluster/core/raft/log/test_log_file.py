@@ -141,6 +141,7 @@ def recovered_log(folder: Path) -> Content | None:
         directory.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["raft.db", "raft.db-wal"])
 def test_a_flipped_byte_is_noticed_or_harmless(tmp_path: Path, name: str) -> None:
     """After a byte flip in either file, a node reads its whole log or detects the damage."""

@@ -118,6 +118,7 @@ def test_a_flip_before_the_last_transaction_is_noticed(
                     assert after is None, f"byte {place} of frame {number} with mask {mask}"
 
 
+@pytest.mark.slow
 def test_a_flip_in_the_header_of_the_file_is_noticed(tmp_path: Path) -> None:
     """A flipped byte in the file header is detected, because SQLite would ignore the whole file."""
     for sizes in ([3, 4, 5], [1]):

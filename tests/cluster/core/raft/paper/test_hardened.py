@@ -66,6 +66,7 @@ class _ResendsAndTruncates(NoTrimming):
             progress.__class__ = _MovesBack
 
 
+@pytest.mark.slow
 def test_a_without_its_rules_writes_are_lost() -> None:
     """A: without trimming and a `next` that never moves back, acknowledged writes are lost."""
     lost = []

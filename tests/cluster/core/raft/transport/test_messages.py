@@ -130,6 +130,7 @@ def test_messages_from_a_newer_release_are_accepted() -> None:
     assert check([GROUP + 1, {"type": "timeout_now", "term": 3}]) is None
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_check_never_raises_on_garbage(frame: Any) -> None:
     """`check` never raises for any value that msgpack can decode."""
@@ -144,6 +145,7 @@ def garbled(data: st.DataObject) -> list[Any]:
     return framed(kind, **changes)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_check_never_raises_on_garbled_messages(data: st.DataObject) -> None:
     """`check` never raises for a message with a few invalid values."""
@@ -151,6 +153,7 @@ def test_check_never_raises_on_garbled_messages(data: st.DataObject) -> None:
     assert checked is None or isinstance(checked["type"], str)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["a", "b"])
 @settings(max_examples=40)
 @given(data=st.data())

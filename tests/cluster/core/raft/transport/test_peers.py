@@ -59,12 +59,14 @@ GARBAGE = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(GARBAGE)
 def test_decode_never_raises_on_garbage(value: Any) -> None:
     """`decode` never raises, whatever an unauthenticated peer sends."""
     assert decode(value) is None or isinstance(decode(value), Hello | PeerRefusal)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 6), GARBAGE)
 def test_every_hello_field_is_validated(position: int, value: Any) -> None:
     """A `Hello` with an arbitrary value in one field is either rejected or well-formed."""

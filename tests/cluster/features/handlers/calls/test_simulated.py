@@ -33,7 +33,10 @@ def simulated(
         async with cluster.client() as client:
             await test(cluster, client)
 
-    return lambda: SimulatedCluster(1).run(scenario, hooks=[module], nodes=nodes)
+    def run() -> None:
+        SimulatedCluster(1).run(scenario, hooks=[module], nodes=nodes)
+
+    return run
 
 
 async def total(client: TrioClient, key: str = "a", **step: Any) -> int:
@@ -44,6 +47,7 @@ async def dead_letters(client: TrioClient, handler: str = "desk") -> list[dict[s
     return list((await client.hooks.info(handler))["letters"])
 
 
+@pytest.mark.slow
 @simulated
 async def test_results_are_typed_and_ordered_behind_events(
     cluster: Cluster, client: TrioClient
@@ -58,6 +62,7 @@ async def test_results_are_typed_and_ordered_behind_events(
     assert await total(client) == 12, "only the event runs again"
 
 
+@pytest.mark.slow
 @simulated
 async def test_failures_reach_the_caller_at_once(cluster: Cluster, client: TrioClient) -> None:
     """None changes anything, becomes a dead letter or blocks its key."""
@@ -86,6 +91,7 @@ async def test_failures_reach_the_caller_at_once(cluster: Cluster, client: TrioC
     assert await dead_letters(client) == await dead_letters(client, "picky") == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_an_expired_call_changes_nothing(cluster: Cluster, client: TrioClient) -> None:
     """The last call reads the first one's uncommitted write. The others do not hold it up."""
@@ -100,6 +106,7 @@ async def test_an_expired_call_changes_nothing(cluster: Cluster, client: TrioCli
     assert await dead_letters(client) == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_refusal_with_an_outdated_read_runs_again(
     cluster: Cluster, client: TrioClient
@@ -109,6 +116,7 @@ async def test_a_refusal_with_an_outdated_read_runs_again(
     assert await total(client, add=-1, sleep_s=2) == 4
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_key_keeps_results_and_refusals_only(cluster: Cluster, client: TrioClient) -> None:
     """A repetition joins a waiting call, and runs an expired one again."""
@@ -130,6 +138,7 @@ async def test_a_key_keeps_results_and_refusals_only(cluster: Cluster, client: T
     assert await total(client) == 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_erasure_reaches_the_payload_and_the_result(
     cluster: Cluster, client: TrioClient
@@ -148,6 +157,7 @@ async def test_erasure_reaches_the_payload_and_the_result(
         await call()
 
 
+@pytest.mark.slow
 @partial(simulated, nodes=3)
 async def test_results_agree_with_the_state_after_a_crash(
     cluster: Cluster, client: TrioClient
@@ -178,6 +188,7 @@ async def test_a_slow_commit_leaves_no_unknown_outcome(
     assert await client.call(desk, Step(1), key="a", timeout="1s") == Total(1)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_timer_is_replaced_and_can_set_itself(cluster: Cluster, client: TrioClient) -> None:
     """Timers are listed in pages, and can be cancelled by their id."""
@@ -196,6 +207,7 @@ async def test_a_timer_is_replaced_and_can_set_itself(cluster: Cluster, client: 
         await total(client, timer_s=1, timer_topic="other")
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_timer_can_be_cancelled_after_it_has_fired(
     cluster: Cluster, client: TrioClient
@@ -209,6 +221,7 @@ async def test_a_timer_can_be_cancelled_after_it_has_fired(
     assert await dead_letters(client) == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_cancelled_timer_ends_its_snooze(cluster: Cluster, client: TrioClient) -> None:
     """Until then it holds its key."""
@@ -222,6 +235,7 @@ async def test_a_cancelled_timer_ends_its_snooze(cluster: Cluster, client: TrioC
     assert await total(client) == 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_redrive_does_not_revive_a_cancelled_timer(
     cluster: Cluster, client: TrioClient
@@ -241,6 +255,7 @@ async def test_a_redrive_does_not_revive_a_cancelled_timer(
     assert (await client.timers("desk")).timers == []
 
 
+@pytest.mark.slow
 def test_a_hook_at_the_limit_of_dead_letters_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """It stops exactly there, although its checkpoints have more events than fit."""
     for name in ("pubsub.consumer_groups.checkpoint", "hooks.control.queries"):

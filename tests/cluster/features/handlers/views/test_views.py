@@ -25,7 +25,10 @@ def simulated(test: Callable[[TrioClient], Awaitable[None]]) -> Callable[[], Non
         async with cluster.client() as client:
             await test(client)
 
-    return lambda: SimulatedCluster(1).run(scenario, hooks=[shop], nodes=1)
+    def run() -> None:
+        SimulatedCluster(1).run(scenario, hooks=[shop], nodes=1)
+
+    return run
 
 
 async def edges(client: TrioClient, handler: str | None = None) -> dict[str, int]:
@@ -44,6 +47,7 @@ async def outline(client: TrioClient, key: str) -> list[str]:
     return [f"{each['kind']}: {', '.join(map(handling, each['handled']))}" for each in entries]
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_map_has_declared_inputs_and_recent_outputs(client: TrioClient) -> None:
     """Outputs leave the map with the window."""
@@ -72,6 +76,7 @@ async def test_the_map_has_declared_inputs_and_recent_outputs(client: TrioClient
     assert await edges(client) == declared
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_story_has_handlers_writes_and_timers(client: TrioClient) -> None:
     """It pages back, and names the hook that wrote an event."""
@@ -103,6 +108,7 @@ async def test_a_story_has_handlers_writes_and_timers(client: TrioClient) -> Non
     assert await outline(client, "carts/ann") == announced
 
 
+@pytest.mark.slow
 @simulated
 async def test_failures_are_shown_until_they_are_erased(client: TrioClient) -> None:
     """An error may quote the payload, and a redrive has a copy of it."""
@@ -156,6 +162,7 @@ async def test_views_show_only_what_the_grants_cover(teams: Teams) -> None:
         await reader.hooks.story("k")
 
 
+@pytest.mark.slow
 @workers.simulated()
 async def test_the_map_shows_failures_without_dead_letters(teams: Teams) -> None:
     """A call fails, an event never ends, and the worker leaves."""

@@ -279,6 +279,7 @@ async def test_deleting_a_group_stops_its_consumers(mode: str) -> None:
         assert raised.value.code == "unknown_group"
 
 
+@pytest.mark.slow
 async def test_two_members_share_the_partitions() -> None:
     """A second member gets its partitions once the first has settled their in-flight events."""
     async with cluster_with_group("partitioned", 60) as (_, client):

@@ -247,6 +247,7 @@ def test_leases_are_renewed_while_a_function_blocks_the_event_loop(
         assert second[0].wait() == 1
 
 
+@pytest.mark.slow
 def test_a_function_that_holds_the_gil_is_named_as_the_cause(
     worker: Worker, client: BlockingClient, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -145,6 +145,7 @@ def test_unique_jobs_are_deduplicated(client: blocking.BlockingClient) -> None:
         client.submit("unique", "report", {"day": 1}, unique=True, if_exists="refuse")
 
 
+@pytest.mark.slow
 def test_bulk_operations(client: blocking.BlockingClient) -> None:
     """Jobs submitted in bulk keep their order and can be counted, listed, changed and cancelled."""
     handles = client.submit_many(submit("many", "a", n, tags=["t"]) for n in range(1_100))

@@ -247,6 +247,7 @@ class _Crash(Exception):
     """The program stops between two requests."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_indexes_stay_consistent_in_any_interleaving(
     seed: int, monkeypatch: pytest.MonkeyPatch
