@@ -233,12 +233,12 @@ def generations_are_ignored(patch: pytest.MonkeyPatch) -> None:
     """A checkpoint is accepted with any token, regardless of the partition's owner."""
     refusal = pubsub.consumer_groups.checkpoint._refusal
 
-    def lenient(apply: Apply, row: Any, member: Any, progress: Any, stored: Any, units: Any) -> Any:
+    def lenient(apply: Apply, row: Any, member: Any, progress: Any, stored: Any, *rest: Any) -> Any:
         forged = {}
         for number, each in stored.items():
             owned = each.row._replace(owner=member, token=progress[number].token)
             forged[number] = each._replace(row=owned)
-        return refusal(apply, row, member, progress, forged, units)
+        return refusal(apply, row, member, progress, forged, *rest)
 
     patch.setattr(pubsub.consumer_groups.checkpoint, "_refusal", lenient)
 
