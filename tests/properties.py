@@ -30,3 +30,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         patch = pytest.MonkeyPatch()
         patch.setattr(providers, "is_local_module_file", lambda path: False)
         session.config.add_cleanup(patch.undo)
+    if session.config.getoption("hypothesis_seed", None) is not None:
+        settings.register_profile("given-seed", derandomize=False)  # or the seed would be ignored
+        settings.load_profile("given-seed")

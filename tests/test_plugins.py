@@ -78,6 +78,19 @@ def test_only_the_full_profile_explores(tmp_path: Path, profile: str, repeats: b
 
 
 @pytest.mark.slow
+def test_a_given_seed_chooses_the_examples(tmp_path: Path) -> None:
+    """It replaces the seed that each test has by default."""
+    (tmp_path / "test_property.py").write_text(PROPERTY)
+    (tmp_path / "literals.py").touch()
+    runs = []
+    for seed in "12":
+        arguments = "-s", "-p", "_hypothesis_pytestplugin", f"--hypothesis-seed={seed}"
+        _, output = run_pytest(tmp_path, *arguments, plugin="tests.properties")
+        runs.append(re.findall(r"drew (\S+)", output))
+    assert runs[0] != runs[1]
+
+
+@pytest.mark.slow
 def test_the_costs_include_an_orphaned_process(tmp_path: Path) -> None:
     """The handler host of a killed node is such a process."""
     try:
