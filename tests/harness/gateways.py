@@ -56,5 +56,8 @@ def gateway_process(
             yield process
         finally:
             process.terminate()
-            exit_code = process.wait(TIMEOUT_S)
+            try:
+                exit_code = process.wait(TIMEOUT_S)
+            finally:
+                process.kill()
         assert exit_code == 0
