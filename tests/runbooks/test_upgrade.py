@@ -26,6 +26,8 @@ def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path
         pip.chmod(0o755)
     site.start("abc")
     site.wait_until_ready("abc")
+    # The hold of an earlier upgrade may still be in the file.
+    site.run(r"sed -i '/^\[cluster\]/a hold_entry_version = 13' /etc/tremula/node.toml", "a")
     site.follow("upgrade", "Upgrade the nodes")
     site.run("cluster kv put greeting hello")
     assert "cluster upgrade confirm" in site.run("cluster doctor || true")
