@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import shutil
 import subprocess
@@ -32,6 +33,7 @@ def main() -> int:
         "--skip-unchanged", action="store_true", help="skip what the current suite runs unchanged"
     )
     options, arguments = parser.parse_known_args()
+    gc.disable()  # the syntax trees of all tests stay in memory, and have no cycles
     command = [sys.executable, "-m", "pytest", "-m", "not full"]
     for test in SCOPE["not_programs"]:
         command.append(f"--deselect={test}" if "::" in test else f"--ignore={test}")

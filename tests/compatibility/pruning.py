@@ -20,12 +20,15 @@ PUBLIC_MODULES: Final = (
     "tremula.outbox", "tremula.outbox.inbox", "tremula.testing", "cluster.client", "cluster.errors",
     "hooks", "hooks.effects",
 )  # fmt: skip
-DOCUMENTED_VALUES: Final = ("cluster.gateway.requests.route_call.PREFIX",)
-"""Internal constants that stand for something public, and that many tests use."""
+DOCUMENTED_VALUES: Final = (
+    "cluster.cli.console.output.Output",  # makes the sessions of the guides print as on a terminal
+    "cluster.gateway.requests.route_call.PREFIX",
+)
+"""Internal names that stand for something public, and that many tests use."""
 MOVED_VALUES: Final = {
     ("cluster.gateway.call", "PREFIX"): ("cluster.gateway.requests.route_call", "PREFIX"),
 }
-"""The module and name of such a constant in a release, and today."""
+"""The module and name of such a value in a release, and today."""
 PRIVATE_ATTRIBUTE: Final = re.compile(r"_(?!_|asdict$|exit$|fields$|replace$)")
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 

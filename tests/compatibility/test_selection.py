@@ -13,6 +13,8 @@ from tests.compatibility.pruning import Pruner
 RELEASE = {
     "tremula/__init__.py": 'from tremula.inner import Blocking as Client\n__all__ = ["Client"]',
     "tests/conftest.py": "from cluster.core import Machine\ndef machine(): return Machine()",
+    "tests/assertions.py": 'register("tests.a.program")',
+    "tests/a/conftest.py": 'pytest_plugins = ["tests.assertions"]',
     "tests/a/helper.py": "from pubsub import log\ndef peek(): log\ndef wait(): pass",
     "tests/a/program.py": '"""Its purpose."""\nLIMIT = 1',
     "tests/a/project/settings.toml": "debug = true",
@@ -89,6 +91,15 @@ def test_a_change_brings_back_the_tests_that_it_can_affect(
     """The current suite runs the others as they were released."""
     (current / name).write_text(RELEASE[name].replace(old, new))
     assert selected(root, current) == set(tests.split())
+
+
+def test_a_folder_of_test_folders_is_no_sample_project(root: Path, current: Path) -> None:
+    """A string such as "cluster" would otherwise make a test depend on all of `tests/cluster`."""
+    for checkout, body in ((root, "pass"), (current, "other()")):
+        (checkout / "tests/test_command.py").write_text('def test_command(): run("cluster")')
+        (checkout / "tests/cluster/core").mkdir(parents=True)
+        (checkout / "tests/cluster/core/test_core.py").write_text(f"def test_core(): {body}")
+    assert selected(root, current) == {"core"}
 
 
 def test_a_helper_may_move(root: Path, current: Path) -> None:

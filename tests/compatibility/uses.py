@@ -14,6 +14,8 @@ from tests.compatibility.pruning import FUNCTIONS, defined_names
 
 APPLIES_TO_ALL: Final = re.compile(r"pytestmark|autouse|^(def )?pytest_", re.MULTILINE)
 LOADS_OWN_MODULE: Final = re.compile(r"(?<!\.)__name__(?! ==)|__file__(?!\)\.(parent|with_name))")
+MODULE_LIST: Final = "tests/assertions.py"
+"""A plugin of all tests, which names helpers without using them."""
 SLOW_MARKER: Final = re.compile(r"^(@|pytestmark = )pytest\.mark\.slow$", re.MULTILINE)
 """CI runs a test with or without it."""
 TEST_MODULE: Final = re.compile(r"\btests(?:\.\w+)+")
@@ -127,6 +129,8 @@ def _imported(root: Path, name: str) -> list[Statement]:
 
 def _mentioned_files(root: Path, statement: Statement) -> Iterator[Statement | Path]:
     """Yield what the strings name: modules, the entries of the same folder, and paths."""
+    if statement.file == root / MODULE_LIST:
+        return
     for module in TEST_MODULE.findall(statement.strings):
         yield from _imported(root, module)
     words = set(WORD.findall(statement.strings))
@@ -138,7 +142,7 @@ def _mentioned_files(root: Path, statement: Statement) -> Iterator[Statement | P
     for path in paths:
         if not path.is_relative_to(root / "tests"):
             yield path
-        elif not any(path.glob("test_*.py")):  # a file, or a sample project
+        elif not any(path.rglob("test_*.py")):  # a file, or a sample project
             for file in filter(Path.is_file, (path, *path.rglob("*"))):
                 yield from statements(file) if file.suffix == ".py" else [file]
 
