@@ -60,7 +60,7 @@ def test_dev_lists_every_program(command: str, folder: str) -> None:
     assert [file.name for file in modules if '== "__main__"' not in file.read_text()] == []
 
 
-@pytest.mark.parametrize("name", ["dev", ".ci/run", ".ci/newest-python", ".ci/release"])
+@pytest.mark.parametrize("name", ["dev", ".ci/run", ".ci/full", ".ci/newest-python", ".ci/release"])
 def test_scripts_are_executable_and_parse(name: str) -> None:
     """The scripts are executable and are valid bash."""
     assert os.access(ROOT / name, os.X_OK)

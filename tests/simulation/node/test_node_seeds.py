@@ -32,13 +32,14 @@ def test_the_same_seed_is_the_same_run_in_another_process() -> None:
 
 
 def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
-    """The options of a seed are known without running it."""
+    """This covers all slices. The options of a seed are known without running it."""
     script = (ROOT / ".ci" / "run").read_text()
-    sweeps = re.findall(r"--level node --seeds (\d+):(\d+) --nodes (\d+)", script)
+    (slices,) = re.findall(r"commits % (\d+)", script)
+    sweeps = re.findall(r"--level node \$\(seeds (\d+) (\d+)\) --nodes (\d+)", script)
     selections = [
         workloads
-        for first, end, nodes in sweeps
-        for seed in range(int(first), int(end))
+        for first, length, nodes in sweeps
+        for seed in range(int(first), int(first) + int(slices) * int(length))
         for workloads in (World(seed, int(nodes)).options.workloads, *choose_small_subsets(seed))
     ]
     runs = Counter(name for workloads in selections for name in workloads)
