@@ -191,6 +191,9 @@ class ClusterPort(Keys, Protocol):
         `topic` and `hops` are those of the event that it ran for.
         """
 
+    def record_hazard(self, handler: str, function: str, kind: str, message: str) -> None:
+        """Store a hazard in the cluster, without waiting."""
+
     def monotonic_ms(self) -> int:
         """Return a monotonic time that keeps advancing while the process is stopped."""
 

@@ -73,6 +73,7 @@ IO_MODULES = {
     "tremula/runtime": "project",
     "tremula/jobs": "definition",  # logs a warning
     "tremula/outbox": "metrics relay response_timeout table term urls",
+    "tremula/values": "hazards",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_attempt fake_cluster fake_driver fake_hooks fake_log fake_server"
     " fake_state local_cluster node_program redirection worker_main",
@@ -80,7 +81,7 @@ IO_MODULES = {
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",
     "tremula/private_names": "of_asyncio of_trio",
-    "tremula/runtime/calls": "context deadlines logs tracebacks",
+    "tremula/runtime/calls": "context deadlines hazard_reporter logs tracebacks",
     "tremula/runtime/tasks": "asyncio_thread callables callback_result cancel_signal causes"
     " clock interruption signal_handlers",
 }
@@ -125,6 +126,7 @@ READS_ENVIRONMENT = (
     "tremula/runtime/compat/child_processes.py",  # passes it on to the children of a hook
     "tremula/testing/",
     "tremula/runtime/project.py",
+    "tremula/values/hazards.py",  # one of those settings, which every client obeys
     "tremula/runtime/loading/saved_code.py",  # a descriptor from the parent process
     "cluster/cli/daemon.py",
     "cluster/gateway/__main__.py",

@@ -93,6 +93,7 @@ if TYPE_CHECKING:
     from tremula.runtime.calls.async_contexts import AsyncHookContext, AsyncJobContext
     from tremula.runtime.calls.context import JobContext
     from tremula.runtime.calls.middleware import hook_middleware, job_middleware
+    from tremula.values.hazards import HazardError
     from tremula.version import VERSION as __version__
     from tremula.workflows.blocking_run import BlockingRun
     from tremula.workflows.decorator import workflow
@@ -137,6 +138,7 @@ __all__ = [
     "Fenced",
     "Forbidden",
     "GiveUp",
+    "HazardError",
     "HeldLock",
     "HistoryChanged",
     "HookContext",
@@ -241,6 +243,7 @@ _NAMES_BY_MODULE = {
     "tremula.runtime.api.store": "Store",
     "tremula.runtime.api.decorators": "hook job on_shutdown on_startup",
     "tremula.runtime.api.exceptions": "Decline GiveUp Retry Snooze Stopped Veto",
+    "tremula.values.hazards": "HazardError",
     "tremula.events.calls": "CallExpired CallFailed",
     "tremula.jobs.periodic": "Schedule",
     "tremula.net.identity": "CertificateError",

@@ -29,6 +29,7 @@ from typing import (
 from tremula.groups.steps import operation_steps
 from tremula.jobs.functions import DEFINITION, WORKFLOW, Submittable, shows_first_overload
 from tremula.limits.events import INTEGER_MAX
+from tremula.values import hazards
 from tremula.values.lease_ids import parse_lease_id
 from tremula.values.units import Duration, in_ms
 
@@ -198,11 +199,10 @@ def publish_later(
     if name is None:
         return Effect("publish_later", arguments)
     if key is None:
-        from tremula.values.typed_json.changes import warn_once  # slow to import
-
-        warn_once(
+        hazards.report(
+            "timer_without_key",
             "a timer without a key is replaced by the events of all keys: pass key=context.key, or"
-            " a constant key to share it"
+            " a constant key to share it",
         )
     return Effect("timer.set", (*arguments, _text("name", name)))
 

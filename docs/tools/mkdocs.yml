@@ -162,6 +162,7 @@ nav:
           - reference/django.md
           - reference/celery.md
           - reference/workflows.md
+          - reference/hazards.md
           - reference/values.md
       - Rules for clients:
           - reference/client.md

@@ -155,6 +155,11 @@ class HooksConfig:
         "Import the code once and fork the processes, instead of importing it in each. By default"
         " it is `TREMULA_PRELOAD`, and the plain default is `true`.",
     )
+    strict: bool | None = setting(
+        boolean,
+        None,
+        "Make [hazards](hazards.md) errors. By default it is `TREMULA_STRICT`, or else `false`.",
+    )
     required: bool = setting(
         boolean,
         False,

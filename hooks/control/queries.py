@@ -22,7 +22,7 @@ from hooks.control import key_progress
 from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
-from hooks.replicated import registrations, settings
+from hooks.replicated import hazards, registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.failure_state import count_failing
@@ -175,8 +175,10 @@ def handler_history(
 def cluster_settings(service: HookService) -> dict[str, Any]:
     """Return the cluster's hook settings, the nodes that differ from them, and load errors."""
     connection = service.port.connection
+    job_hazards = hazards.of_queues(connection, service.port.wall_ms())
     return {
         **settings.load(connection),
+        **({"job_hazards": job_hazards} if job_hazards else {}),
         "differing": [item._asdict() for item in settings.differing(connection)],
         "load_problems": [item._asdict() for item in registrations.load_problems(connection)],
         "webhooks_on_demand": sleeping.count(connection),
@@ -231,6 +233,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
     connection = service.port.connection
     counts = counted.get(handler.name) or stored_counts(connection, handler.groups_in_use)
     job_queue = job_queue_of(connection, handler.name) if definition.queue else None
+    seen = hazards.listing(connection, handler.name, service.port.wall_ms())
     of_workers: dict[str, Any] = {}
     if (hook := handler.worker_hook) is not None:
         of_workers = {"owner": hook.owner, "workers": members, "key_prefixes": [*hook.key_prefixes]}
@@ -262,6 +265,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "dead_letters_ever": counts.dead_letters_ever,
         "dead_letters_held": counts.dead_letters_held,
         "problem": "; ".join(_problems(service, handler, described)) or None,
+        **({"hazards": seen} if seen else {}),
         **of_workers,
         **({"job_queue": job_queue} if job_queue else {}),
     }

@@ -42,10 +42,12 @@ from hooks.ports import ClientFactory, ClusterPort, Spawn
 from hooks.processes.watchdog import Watchdog
 from hooks.webhooks.loader import webhook_factory
 from tremula.runtime.api.context import Clients
+from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.loading.registry import Registry
 from tremula.runtime.loading.sources import CodeSources
 from tremula.runtime.project import to_variables
 from tremula.values.encoding import keep_tail
+from tremula.values.hazards import Hazard, log_once
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
 
@@ -98,6 +100,7 @@ class Generation:
         self.queues: list[str] | None = None  # the job queues of its handlers, once all have loaded
         self._may_serve, self._serving = trio.Event(), trio.Event()
         self._is_last = False  # the node is stopping
+        self._hazards: HazardReporter | None = None  # set by `run`
         self._env = env
         self._boot_id = boot_id
         self._registry = registry
@@ -148,7 +151,22 @@ class Generation:
                 **env.built_in,
             },
         )
-        return PythonRunner(code, env.port.log)
+        return PythonRunner(code, env.port.log, self._on_hazard)
+
+    def _on_hazard(self, hazard: Hazard) -> None:
+        assert self._hazards is not None, "handlers run only during `run`"
+        self._hazards.add(hazard)
+
+    def _log_hazard(self, hazard: Hazard) -> None:
+        self._env.port.log.warning(
+            "hazard",
+            handler=hazard.handler,
+            function=hazard.function,
+            kind=hazard.kind,
+            reason=hazard.text,
+        )
+        if self._registry is not None:  # this is the user's process, such as that of a test
+            log_once(hazard)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the handlers and report started, then serve from `serve` until `stop`.
@@ -156,6 +174,7 @@ class Generation:
         Raises HostNotStarted or HooksRefused, instead of reporting started, if the configuration
         cannot be run. Loading does not contact the cluster.
         """
+        self._hazards = HazardReporter(self._env.port.record_hazard, self._log_hazard)
         refusal: HostNotStarted | HooksRefused | None = None
         async with self._watchdog, trio.open_nursery() as nursery:
             try:
@@ -289,7 +308,15 @@ class Generation:
         elif self._registry is not None:
             clients = None if self._env.clients is None else self._env.clients(nursery)
             port = self._env.port
-            inline = InlineRunner(self._registry, port.log, self._env.limits, clients, port)
+            inline = InlineRunner(
+                self._registry,
+                port.log,
+                self._env.limits,
+                clients,
+                port,
+                on_hazard=self._on_hazard,
+                is_strict=self.config.strict,
+            )
             runners |= dict.fromkeys(_IN_HOST, inline)
         return runners
 

@@ -12,6 +12,7 @@ The main class has two roles. As a `Runner`, it takes attempts from the hook ser
 `Observer`, it is notified by the pools when a child starts, dies or has to be replaced.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
@@ -30,6 +31,7 @@ from hooks.limits import HookLimits
 from tremula.errors import unwrap_single
 from tremula.jobs.definition import Policy
 from tremula.runtime.api.context import Log
+from tremula.runtime.calls.hazard_reporter import OnHazard
 from tremula.runtime.calls.outcomes import Outcome, Postponed, outcome_from_wire
 from tremula.runtime.loading.plans import FunctionPlan
 from tremula.runtime.loading.program import WorkerError
@@ -44,6 +46,7 @@ from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 from tremula.runtime.supervisor.template import Template
 from tremula.runtime.tasks.callback_result import CallbackResult
+from tremula.values.hazards import Hazard, log_once
 
 _NAME: Final = "main"  # in the log
 
@@ -64,6 +67,7 @@ class _HostCall(SupervisedCall):
         on_end: OnEnd,
         pool: Pool,
         limits: HookLimits,
+        on_hazard: OnHazard,
     ) -> None:
         super().__init__(request, self._end)
         self.job_id = attempt.delivery.event.revision if attempt.is_job else None
@@ -73,6 +77,7 @@ class _HostCall(SupervisedCall):
         self._attempt = attempt
         self._safe_until = -inf
         self._caller: OnEnd | None = on_end
+        self._on_hazard = on_hazard
         self._pool = pool
         self._limits = limits
 
@@ -90,6 +95,9 @@ class _HostCall(SupervisedCall):
         super().report(text, percent)
         if self._attempt.job_output is not None:
             self._attempt.job_output(text, percent)
+
+    def on_hazard(self, hazard: Hazard) -> None:
+        self._on_hazard(hazard)
 
     def on_advance(self, successes: Sequence[Any]) -> None:
         """Record the attempts of the series that the child has completed so far."""
@@ -124,17 +132,24 @@ def _ignore(outcome: Outcome | None) -> None:
     pass
 
 
+def _split_level(line: str) -> tuple[str, str]:
+    """Return the level and the text of a printed line, which may be one of our own log records."""
+    record = re.match(r"(WARNING|ERROR):tremula(?:\.[\w.]+)?:", line)
+    return ("info", line) if record is None else (record[1].lower(), line[record.end() :])
+
+
 class PythonRunner(Runner, Observer):
     """Runs Python handlers. Start `run` first."""
 
     hooks: HookPool
     _jobs: JobPool
 
-    def __init__(self, code: HostCode, log: Log) -> None:
+    def __init__(self, code: HostCode, log: Log, on_hazard: OnHazard = log_once) -> None:
         self.code = code
+        self._on_hazard = on_hazard
         self._log = log
         self._limits = code.limits
-        self._output = OutputForwarder(log, _NAME, code.limits)
+        self._output = OutputForwarder(log, _NAME, code.limits, split_level=_split_level)
         self._pools: list[Pool] = []
         self._is_wanted = trio.Event()
         self._is_running = True
@@ -315,7 +330,7 @@ class PythonRunner(Runner, Observer):
         _, function_id = request.route
         plan = self.code.plan_of(function_id) if is_job else None
         pool = self.hooks if plan is None or plan.placement == "none" else self._jobs
-        call = _HostCall(attempt, request, on_end, pool, self._limits)
+        call = _HostCall(attempt, request, on_end, pool, self._limits, self._on_hazard)
         if plan is not None:
             call.placement = plan.placement
             call.may_move = not plan.is_declared

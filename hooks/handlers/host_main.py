@@ -8,6 +8,7 @@ A job's *isolation* says where it runs: "process" alone, "shared" with other job
 process of the hooks. Built-in handlers, such as webhooks, are wrapped as ordinary functions.
 """
 
+import logging
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -142,6 +143,16 @@ def _built_in(opened: _Lazy) -> Callable[..., Any]:
     return run
 
 
+def _print_own_levels() -> None:
+    """Print our warnings as `basicConfig` would, so that the node can log them at their level."""
+    handler = logging.StreamHandler()
+    handler.setLevel(logging.WARNING)
+    handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+    handler.addFilter(lambda _: not logging.root.handlers)  # or the user's code prints them
+    logging.getLogger("tremula").addHandler(handler)
+
+
 if __name__ == "__main__" and (given := given_role()):
     sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")  # type: ignore[union-attr]
+    _print_own_levels()
     given.take(_NodeSite(given))

@@ -36,6 +36,7 @@ from tremula.runtime.calls.attempt import call_async, call_sync
 from tremula.runtime.calls.context import JobContext, attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.failures import failure_of
+from tremula.runtime.calls.hazard_reporter import OnHazard
 from tremula.runtime.calls.limits import within_limits
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.series import SERIES_MS_MAX
@@ -45,6 +46,7 @@ from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.tasks.callables import is_async
 from tremula.runtime.tasks.cancel_signal import CancelSignal
+from tremula.values.hazards import log_once
 from tremula.values.traceparent import normalized
 
 INLINE_ADVICE: Final = (
@@ -62,7 +64,12 @@ class InlineRunner(Runner):
         limits: HookLimits = DEFAULT_LIMITS,
         clients: Clients | None = None,
         keys: Keys | None = None,
+        *,
+        on_hazard: OnHazard = log_once,
+        is_strict: bool | None = None,
     ) -> None:
+        self._on_hazard = on_hazard
+        self._is_strict = is_strict
         self._keys = keys
         self._functions = registry.functions
         members = [each for group in registry.groups.values() for each in group]
@@ -141,6 +148,7 @@ class InlineRunner(Runner):
             is_batch=attempt.handler.batch_max > 1,
             traceparent=attempt.traceparent or normalized(attempt.delivery.event.traceparent),
             clients=self._clients,
+            on_hazard=self._on_hazard,
             earlier=attempt.earlier
             if self._keys is None or not _has_sync_code(function)
             else attempt.earlier._replace(values=_LocalValues(attempt.earlier, self._keys)),
@@ -148,6 +156,7 @@ class InlineRunner(Runner):
             if attempt.job_output is None
             else _InlineJobChannel(attempt.job_output, attempt.cancel_signal),
         )
+        context.usage.is_strict = self._is_strict
         outcome = await _in_own_context(_call(function, context, attempt))
         if isinstance(outcome, Failed) and isinstance(outcome.cause, KeyboardInterrupt):
             raise outcome.cause  # this is the user's own process

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from hooks.configuration.definition import group_name
 from hooks.limits import REASON_BYTES_MAX
-from hooks.replicated import abandoned, deploys, handler_groups, key_outcomes, worker_hooks
+from hooks.replicated import abandoned, deploys, handler_groups, hazards, key_outcomes, worker_hooks
 from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from pubsub import groups
 from pubsub.apply import Apply
@@ -110,6 +110,7 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))
     deploys.forget(apply, handler)
+    hazards.dismiss(apply, handler)
     timer_table.transfer(connection, group_name(handler), None)
     record_change(connection)
     return True

@@ -245,6 +245,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "hook.release": ["gone"],
     "hook.resync": ["gone"],
     "hook.dismiss": ["gone"],
+    "hook.dismiss_hazards": ["gone"],
+    "job.hazard": ["mail", "send", "null_value", "use delete"],
     "hooks.attach": ["w", [{"name": "own", "pattern": "unused.b", "timeout": "1s"}], False],
     "hooks.report": [1, [["heartbeat", 1]]],
     "hooks.info": [Id.HOOK],

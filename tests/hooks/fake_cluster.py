@@ -262,6 +262,9 @@ class FakePort:
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000)
 
+    def record_hazard(self, handler: str, function: str, kind: str, message: str) -> None:
+        """Do nothing: the log has it."""
+
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
         """Ignore the notification."""
 

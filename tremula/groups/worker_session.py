@@ -19,6 +19,7 @@ DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 HEARTBEAT: Final = "heartbeat"  # stamp
 BEGUN: Final = "begun"
 DRAIN: Final = "drain"
+HAZARD: Final = "hazard"  # handler, function, kind, message
 
 Reason = Literal["invalid", "forbidden", "on_nodes", "owned", "conflict", "limit_exceeded"]
 

@@ -1,6 +1,7 @@
 """Encode the payload of a job or an event, or the value of a key."""
 
 from tremula.jobs.options import JSON, as_json
+from tremula.values import hazards
 
 
 def encode_payload(payload: object, content_type: str | None = None) -> tuple[bytes, str | None]:
@@ -23,11 +24,10 @@ def encode_value(value: object) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if value is None:
-        from tremula.values.typed_json.changes import warn_once  # slow to import
-
-        warn_once(
+        hazards.report(
+            "null_value",
             'put(key, None) stores the same bytes as the string "null", and the key still exists:'
-            " use delete(key) to remove it"
+            " use delete(key) to remove it",
         )
     return _as_json(value)
 

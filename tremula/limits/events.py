@@ -193,6 +193,13 @@ STORY_EXAMINED_MAX: Final = 2_000  # events scanned for the writes of one entry
 STORY_TEXT_CHARS_MAX: Final = 200  # of a payload or a value in a story
 VIEW_BYTES_MAX: Final = 16 * 1024 * 1024  # of the map's window, and of a page of a story
 
+# Hazards.
+HAZARDS_PER_HANDLER_MAX: Final = 32  # or per queue; the most recent ones are kept
+HAZARD_KEPT_MS: Final = 7 * 24 * 60 * 60 * 1000  # after it was last seen
+HAZARD_TEXT_BYTES_MAX: Final = 1_024  # a longer message is cut
+HAZARD_REPEAT_MS: Final = 10_000  # between two reports of a hazard by one node or worker
+HAZARDS_TRACKED_MAX: Final = 4_096  # that a process remembers having logged
+
 # Internal limits.
 INTEGER_MAX: Final = 2**63 - 1  # what SQLite stores; msgpack would carry one bit more
 

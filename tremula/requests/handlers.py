@@ -392,6 +392,34 @@ def hooks_trigger(
     encoded as JSON."""
 
 
+# --- hazards ---
+
+_HAZARDS: Final = "hooks.replicated.hazards"
+
+
+@Request("hook.hazard", INTERNAL, f"{_HAZARDS}:record_of_hook", "", BOUNDED, since=15)
+def hook_hazard(handler: str, function: str, kind: str, message: str) -> Done:
+    """Record a hazard of a handler."""
+
+
+@Request("job.hazard", MUTATION, f"{_HAZARDS}:record_of_job", "jobs.work queue", BOUNDED, since=15)
+def job_hazard(queue: str, function: str, kind: str, message: str) -> Done:
+    """Record a hazard of a worker's job. Callers with `observe` can read it."""
+
+
+@Request(
+    "hook.dismiss_hazards",
+    MUTATION,
+    f"{_HAZARDS}:dismiss",
+    "handlers",
+    BOUNDED,
+    since=15,
+    for_deployer="handler",
+)
+def hook_dismiss_hazards(handler: str) -> Changed:
+    """Clear the hazards of a handler, or with `queue:NAME` those of a queue's workers."""
+
+
 # --- calls and timers ---
 
 _CALLS: Final = "cluster.features.handlers.calls"

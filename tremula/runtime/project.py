@@ -7,6 +7,8 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple, get_args
 
+from tremula.values.hazards import STRICT_VARIABLE
+
 Runtime = Literal["declared", "guessed"]
 Loop = Literal["asyncio", "trio"]
 Isolation = Literal["process", "shared", "none"]
@@ -16,6 +18,7 @@ SETTINGS: Final = {
     "loop": ("TREMULA_LOOP", get_args(Loop)),
     "isolation": ("TREMULA_ISOLATION", get_args(Isolation)),
     "preload": ("TREMULA_PRELOAD", ("true", "false")),
+    "strict": (STRICT_VARIABLE, ("true", "false")),
 }
 """The environment variable and the values of each key of `[hooks]`."""
 

@@ -93,6 +93,7 @@ class HookAttempt(FakeAttempt[HookRun]):
             coalesced=newest.coalesced,
             clients=self,
             job=self,
+            on_hazard=state.hazards.add,
         )
         function = handler.policy.function_for(context.topic)
         if function is None or newest.refusal is not None:

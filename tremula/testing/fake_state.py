@@ -20,6 +20,7 @@ from tremula.errors import LimitExceeded, Malformed, Rejected
 from tremula.events import calls
 from tremula.events.topics import is_reserved
 from tremula.outbox import rows
+from tremula.runtime.calls.hazard_reporter import HazardLog
 from tremula.testing.fake_calls import FakeCalls
 from tremula.testing.fake_jobs import FakeJobs
 from tremula.testing.fake_log import NO_TRACE, FakeLog, WriteCause, unsupported
@@ -38,6 +39,7 @@ class FakeState:
         self.cluster_id = uuid4().hex
         self.lock = threading.RLock()
         self.effects: list[Effect] = []
+        self.hazards = HazardLog()
         self.log = FakeLog()
         self.store = FakeStore(self.log)
         self.topics = FakeTopics(self.log)

@@ -59,6 +59,7 @@ class JobAttempt(FakeAttempt[SubmittedJob]):
             log=WorkerLog(job.id, self),
             clients=self,
             job=self,
+            on_hazard=state.hazards.add,
             queue=job.queue,
         )
         super().__init__(state, client, function, context)

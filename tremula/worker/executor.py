@@ -27,6 +27,7 @@ from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.job_pool import RESTART_DELAY_MS, JobPool
 from tremula.runtime.supervisor.settings import WorkerSettings
 from tremula.runtime.supervisor.template import Route, Template
+from tremula.values.hazards import Hazard
 
 
 class _JobCall(SupervisedCall):
@@ -66,6 +67,9 @@ class _JobCall(SupervisedCall):
 
     def report(self, text: str, percent: int | None) -> None:
         self._attempt.report(text, percent)
+
+    def on_hazard(self, hazard: Hazard) -> None:
+        self._attempt.on_hazard(hazard)
 
     def set_policy(self, policy: Policy) -> None:
         self._attempt.set_policy(policy)

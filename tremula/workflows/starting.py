@@ -18,8 +18,7 @@ from tremula.jobs.definition import definition_of
 from tremula.jobs.functions import WORKFLOW
 from tremula.jobs.options import JobOptions
 from tremula.jobs.payloads import encode_payload
-from tremula.values import typed_json
-from tremula.values.typed_json.changes import warn_once
+from tremula.values import hazards, typed_json
 from tremula.workflows.targets import (
     Definition,
     Input,
@@ -74,9 +73,10 @@ def start_workflow(
     job = definition_of(target)
     uses_defaults = input is None and job is not None and job.arguments.are_optional
     if uses_defaults and job is not None and job.arguments.is_none_ambiguous:
-        warn_once(
+        hazards.report(
+            "none_as_input",
             f'start_workflow takes None as no input, so "{job.name}" runs with its default: pass'
-            " that value, or use submit to pass None"
+            " that value, or use submit to pass None",
         )
     inputs = [] if uses_defaults else [input]
     return _submission(target, inputs, arguments={}, run_id=id, options=given)

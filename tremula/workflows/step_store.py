@@ -41,6 +41,11 @@ class StepTransaction:
                 store.close(self._store)
         return self._store
 
+    def prepare(self) -> None:
+        """Check the transaction for hazards. Raises HazardError."""
+        if self._store is not None:
+            store.prepare(self._store)
+
     def close(self, returned: list[Effect]) -> list[Effect]:
         """End the transaction, and return its effects, which end with those in `returned`."""
         self._has_ended = True
@@ -50,12 +55,12 @@ class StepTransaction:
     def reads(self) -> list[Read]:
         return [] if self._store is None else store.reads_of(self._store)
 
-    def _warn_of_client_reads(self) -> None:
+    def _check_client_reads(self) -> None:
         if isinstance(self._context, HookContext):
-            self._context._warn_of_client_reads(ignored=self._earlier_client_reads)
+            self._context._check_client_reads(ignored=self._earlier_client_reads)
 
     def _new_store(self) -> Store:
-        new_store = partial(Store, on_writes=self._warn_of_client_reads)
+        new_store = partial(Store, on_writes=self._check_client_reads)
         if self._running.is_async:
             return new_store(lambda: _AsyncReader(self._runtime), {}, is_async=True)
         if not isinstance(self._runtime, LoopRuntime):

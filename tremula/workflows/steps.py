@@ -142,6 +142,7 @@ class StepCall(JournaledCall):
         try:
             returned = await self._call_function(number, running, transaction)
             result, effects = results.split(returned, self._result_type)
+            transaction.prepare()
         except (Exception, SystemExit) as error:
             transaction.close([])
             if isinstance(error, GiveUp | NotRun):

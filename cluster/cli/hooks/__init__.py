@@ -16,7 +16,7 @@ from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
-from cluster.features.support.diagnosis import format_load_problem, lacks_worker
+from cluster.features.support.diagnosis import format_load_problem, hazard_findings, lacks_worker
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.spellings import MAX_ATTEMPTS
@@ -48,7 +48,7 @@ METRICS_COLUMNS = (
 
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
-    "defined_here", "failing_keys", "warnings",
+    "defined_here", "failing_keys", "warnings", "hazards",
     "enabled", "registered", "removed", "groups", "key_progress", "functions",
 )  # fmt: skip
 
@@ -62,11 +62,15 @@ async def _list(
     async with cli.client() as client:
         handlers = await client.hooks.list(after=after, limit=limit, search=search)
         handlers = list(map(_with_missing_worker, handlers))
-        load_problems = []
-        if await has_grant(client, OBSERVE):
-            load_problems = (await client.hooks.settings())["load_problems"]
+        settings = await client.hooks.settings() if await has_grant(client, OBSERVE) else {}
+    load_problems = settings.get("load_problems", [])
+    job_hazards = settings.get("job_hazards", {})
     cli.out.show_table(
-        {"handlers": handlers, "load_problems": load_problems},
+        {
+            "handlers": handlers,
+            "load_problems": load_problems,
+            **({"job_hazards": job_hazards} if job_hazards else {}),
+        },
         LIST_COLUMNS,
         _rows(handlers, LIST_COLUMNS),
         first=("handler", "state", "lag", "dead_letters_held", "problem"),
@@ -74,6 +78,10 @@ async def _list(
     )
     for item in load_problems:
         cli.out.note(format_load_problem(item), style="yellow")
+    for handler in handlers:
+        _note_hazards(cli, handler["handler"], handler.get("hazards", []))
+    for subject, hazards in job_hazards.items():
+        _note_hazards(cli, subject, hazards)
     if queues := sorted({each["queue"] for each in handlers if each.get("queue")}):
         cli.out.note(
             f"for job handlers, lag, completed and dead letters count the whole queue"
@@ -84,6 +92,11 @@ async def _list(
             "no handlers; define one with @hook in a worker, or [[hooks.handlers]] on a node"
         )
     note_next_page(cli.out, handlers, "handler", limit)
+
+
+def _note_hazards(cli: Cli, subject: str, hazards: list[dict[str, Any]]) -> None:
+    for finding in hazard_findings(subject, hazards):
+        cli.out.note(finding.detail, style="yellow")
 
 
 async def _info(cli: Cli, name: HandlerName) -> None:
@@ -120,6 +133,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
                 cli.out.table(columns, _rows(rows, columns))
         for warning in handler.get("warnings", ()):
             cli.out.note(warning, style="yellow")
+        _note_hazards(cli, name, handler.get("hazards", []))
 
     cli.out.show(handler, print_text)
 

@@ -65,11 +65,21 @@ async def _resync(cli: Cli, name: HandlerName) -> None:
     cli.out.print_result(f"{name} gets all of its keys again", {"handler": name})
 
 
-async def _dismiss(cli: Cli, name: HandlerName) -> None:
+async def _dismiss(
+    cli: Cli,
+    name: HandlerName,
+    hazards: Annotated[
+        bool,
+        typer.Option(
+            "--hazards", help="Clear the hazards of a handler, or of queue:NAME, instead."
+        ),
+    ] = False,
+) -> None:
     """Clear the report that a hook on keys needs a resync, because its results are right."""
     async with cli.client() as client:
-        await _require_handler(client, name)
-        was_reported = await client.hooks.dismiss(name)
+        if not (hazards and name.startswith("queue:")):
+            await _require_handler(client, name)
+        was_reported = await client.hooks.dismiss(name, hazards=hazards)
     text = f"{name} is no longer reported" if was_reported else f"{name} was not reported"
     cli.out.print_result(text, {"handler": name, "changed": was_reported})
 

@@ -20,6 +20,7 @@ from hooks.configuration.definition import group_name
 from hooks.replicated import (
     deploys,
     handler_groups,
+    hazards,
     key_feeds,
     key_passes,
     registering,
@@ -59,6 +60,7 @@ PLUGIN: Final = MachinePlugin(
         deploys.SCHEMA,
         worker_hooks.SCHEMA,
         key_feeds.SCHEMA,
+        hazards.SCHEMA,
     ),
     owner_columns=(("worker_hooks", "owner"), ("calls", "caller")),
     internal_effects=("hook.refuse", *HOOK_EFFECTS),

@@ -128,6 +128,10 @@ class WorkerSession:
                     self._has_output.set()
                 case [messages.BEGUN, *_]:
                     self._has_begun = True
+                case [messages.HAZARD, str(handler), str(function), str(kind), str(text), *_]:
+                    own = self._service.handlers if self._service else ()
+                    if any(each.name == handler for each in own):
+                        self._node.hooks.record_hazard(handler, function, kind, text)
                 case [messages.DRAIN, *_]:
                     self._is_leaving = True
                     self.drain()

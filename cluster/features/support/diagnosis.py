@@ -244,6 +244,8 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
             "settings", "warning", text, "`cluster hook settings` shows the active settings."
         )
     yield from state_findings(rows)
+    for subject, hazards in settings.get("job_hazards", {}).items():
+        yield from hazard_findings(subject, hazards)
     listed = sum(bool(row.get("on_demand") and row["dead_letters_held"]) for row in rows)
     if (more := settings.get("webhooks_with_dead_letters", 0) - listed) > 0:
         text = f"further webhooks with dead letters: {more}"
@@ -276,9 +278,19 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("handlers", "warning", text, remedy)
         elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
             yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
+        yield from hazard_findings(name, row.get("hazards", []))
         if row["dead_letters_held"] and (finding := _dead_letter_finding(row)) not in reported:
             reported.add(finding)
             yield finding
+
+
+def hazard_findings(subject: str, hazards: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report the hazards of a handler, or of `queue:NAME`."""
+    remedy = f"Correct the code, check its data, and run: cluster hook dismiss {subject} --hazards"
+    for hazard in hazards:
+        seen = datetime.fromtimestamp(hazard["last_seen_ms"] / 1000, UTC)
+        summary = f"hazard {hazard['kind']} in {hazard['function']}, last seen {seen:%F %R} UTC"
+        yield Finding("handlers", "warning", f"{subject}: {summary}: {hazard['message']}", remedy)
 
 
 def lacks_worker(row: dict[str, Any]) -> bool:

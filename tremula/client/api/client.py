@@ -201,6 +201,7 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         has_hops = trace is not None and any(trace[2:3])  # their limit depends on the source
         if (name in TRACED or has_hops) and (cause := causes.current() or self._cause) is not None:
             trace = causes.CausedTrace(trace, cause)
+            causes.check_request(name, args)
         if name in causes.KEY_READS:
             causes.note_key_read()
         if self._override is not None:

@@ -18,6 +18,15 @@ Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, 
 Source = Annotated[str, Doc("What wrote it: `hook:NAME`, `job:QUEUE/NAME` or `group:NAME`.")]
 
 
+class Hazard(TypedDict):
+    """Something that a function was seen to do, and that can give wrong data."""
+
+    function: str
+    kind: str
+    message: Annotated[str, Doc("Names the correct form.")]
+    last_seen_ms: int
+
+
 class _HandlerFields(TypedDict):
     handler: str
     pattern: str
@@ -41,6 +50,7 @@ class _HandlerFields(TypedDict):
     dead_letters_ever: Annotated[int, Doc("All dead letters so far, including removed ones.")]
     dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
     problem: str | None
+    hazards: NotRequired[list[Hazard]]
     stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
@@ -186,6 +196,9 @@ class ActiveSettings(HookSettings):
     webhooks_on_demand: int
     webhooks_with_dead_letters: Annotated[int, Doc("Counts only on-demand webhooks.")]
     webhooks_failing: NotRequired[Annotated[int, Doc("Those whose deliveries keep failing.")]]
+    job_hazards: NotRequired[
+        Annotated[dict[str, list[Hazard]], Doc("Those of workers' jobs, by `queue:NAME`.")]
+    ]
 
 
 class EventType(TypedDict):

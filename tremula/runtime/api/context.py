@@ -11,19 +11,23 @@ waits at a `Barrier` until they have committed.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from tremula.effects import Effect
 from tremula.events.ancestry import event_id
 from tremula.events.decoded import Event
 from tremula.groups.barrier import Barrier
+from tremula.runtime.api import write_back
 from tremula.runtime.api.client_types import Client
 from tremula.runtime.api.delivery import Delivery, Exchange
 from tremula.runtime.api.earlier import NOTHING_EARLIER, Earlier
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks.callables import ON_ASYNCIO
 from tremula.runtime.tasks.causes import Cause, child_environment
-from tremula.values.typed_json.changes import warn_once
+from tremula.values import hazards
+from tremula.values.hazards import Hazard
 
 if TYPE_CHECKING:
     import trio
@@ -91,6 +95,8 @@ class Usage:
     in_workflow = False  # the store belongs to its steps
     changes: tuple[Any, ...] = ()  # the arguments of a hook on keys
     continues_reset = False
+    function: object = None  # the user's function, for reports
+    is_strict: bool | None = None  # replaces the environment, where one process has several nodes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +119,7 @@ class HookContext:
     clients: Clients | None = None  # see `client`
     job: JobChannel | None = None  # gets log records and `progress`, and knows `cancelled`
     earlier: Earlier = NOTHING_EARLIER  # the uncommitted effects that this attempt must see
+    on_hazard: Callable[[Hazard], None] = field(default=hazards.log_once, repr=False)  # reports it
     # request records that a webhook adds
     exchange: list[Exchange] = field(default_factory=list, repr=False)
     usage: Usage = field(default_factory=Usage, repr=False, compare=False)  # see `store`
@@ -166,7 +173,7 @@ class HookContext:
                 self._ordered_client if values is None else self._plain_client,
                 {} if values is None else values,
                 is_async=self.scope is not None or ON_ASYNCIO.get(),
-                on_writes=self._warn_of_client_reads,
+                on_writes=self._check_client_reads,
             )
         return self.usage.store
 
@@ -179,13 +186,23 @@ class HookContext:
     def _note_key_read(self) -> None:
         self.usage.client_reads += 1
 
-    def _warn_of_client_reads(self, ignored: int = 0) -> None:
+    def _check_client_reads(self, ignored: int = 0) -> None:
         if self.usage.client_reads > ignored:
-            warn_once(
-                f'"{self.handler}" reads keys with a client and writes with its store. The commit'
+            hazards.report(
+                "unvalidated_read",
+                "the function reads keys with a client and writes with its store. The commit"
                 " does not validate those reads, so they may be stale: use store.get, store.range,"
-                " store.count or store.collection"
+                " store.count or store.collection",
             )
+
+    def _check_request(self, name: str, arguments: Sequence[Any]) -> None:
+        write_back.check_writes(self.deliveries, [Effect(name, tuple(arguments))], self.usage.store)
+
+    def _report_hazard(self, hazard: Hazard) -> None:
+        function = self.handler  # one function may run many jobs, as it does for Django
+        if not self.delivery.is_job:
+            function = getattr(self.usage.function, "__name__", function)
+        self.on_hazard(hazard._replace(handler=self.handler, function=function))
 
     def _ordered_client(self) -> Any:
         """Return a client that first waits for the effects of the earlier events."""

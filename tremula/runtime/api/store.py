@@ -380,8 +380,6 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     if store._is_closed:
         return returned
     store._is_closed = True
-    if store._writes and store._on_writes is not None:
-        store._on_writes()
     store._values.check_returned(returned)
     writes = (*store._writes, *returned)
     # Without writes, a single response is a consistent snapshot, and needs no check.
@@ -391,6 +389,21 @@ def close(store: Store, returned: tuple[Effect, ...] = ()) -> tuple[Effect, ...]
     took_ms = int(1000 * (store._clock() - store._began))
     check = Effect(read_sets.CHECK, (reads_of(store), read_sets.reservation_ms(took_ms)))
     return (check, *writes)
+
+
+def prepare(store: Store) -> list[Effect]:
+    """Call `on_writes`, which may refuse the transaction, and return its writes."""
+    if store._writes and store._on_writes is not None:
+        store._on_writes()
+    return store._writes
+
+
+def has_read(store: Store, key: str) -> bool:
+    """Return whether the commit validates the value of a key."""
+    return key in store._reads or any(
+        read_sets.is_within(key, start, found.end) and found.size_bytes is not None
+        for start, found in store._ranges
+    )
 
 
 def reads_of(store: Store) -> list[read_sets.Read]:

@@ -23,7 +23,7 @@ from tremula.events.key_changes import CONTINUES
 from tremula.jobs.arguments import UnknownArgument
 from tremula.jobs.definition import definition_of
 from tremula.runtime import project
-from tremula.runtime.api import store
+from tremula.runtime.api import store, write_back
 from tremula.runtime.api.change import read_flags
 from tremula.runtime.api.context import HookContext, Usage
 from tremula.runtime.api.exceptions import (
@@ -70,6 +70,7 @@ def call_sync(
         if returned is not None and inspect.isawaitable(returned):
             return call_async(function, context, is_overdue, begun=returned)
         attempt.accept(returned)
+        attempt.check_hazards()
     return attempt.outcome
 
 
@@ -85,6 +86,7 @@ async def call_async(
         attempt.is_async = True
         attempt.enter_middleware()
         attempt.accept(await resolve(attempt.call(function) if begun is None else begun))
+        attempt.check_hazards()
     return attempt.outcome
 
 
@@ -131,6 +133,7 @@ class _Attempt:
         self.outcome: Outcome = DONE
         self._function = function
         self._context = context
+        context.usage.function = function
         self._is_overdue = is_overdue
         self._entered: ExitStack | None = None
         self._outer_context = CURRENT.get()
@@ -154,6 +157,16 @@ class _Attempt:
         if returned is not None:
             _raise_if_outcome(returned)
             self.outcome = hook_outcome(returned)
+
+    def check_hazards(self) -> None:
+        """Check the writes that are about to commit. Raises HazardError. Hot path."""
+        transaction = self._context.usage.store
+        if transaction is None and self.outcome is DONE:
+            return
+        if isinstance(self.outcome, Succeeded):
+            stored = () if transaction is None else store.prepare(transaction)
+            writes = (*stored, *self.outcome.effects)
+            write_back.check_writes(self._context.deliveries, writes, transaction)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         is_stopped = error is not None and not isinstance(error, Exception | SystemExit)

@@ -27,6 +27,7 @@ from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.tracebacks import error_text
 from tremula.runtime.tasks.callables import leaves
 from tremula.values import typed_json
+from tremula.values.hazards import HazardError
 
 if TYPE_CHECKING:
     from tremula.runtime.calls.context import JobContext
@@ -66,6 +67,8 @@ def job_outcome(function: Callable[..., Any], job: JobContext, returned: object)
         return Succeeded(tuple(only_effects))
     try:
         return Succeeded(tuple(effects), result=encode_job_result(function, returned))
+    except HazardError as error:
+        raise Refused(f"the result cannot be stored: {error}") from None
     except Exception as error:  # properties and serializers may raise anything
         if any(isinstance(value, Effect) for value in leaves(returned)):
             raise Refused(

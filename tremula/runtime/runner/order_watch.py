@@ -1,4 +1,4 @@
-"""Warn of separate hooks that share stored keys, and so probably expect to share an order.
+"""Report separate hooks that share stored keys, and so probably expect to share an order.
 
 Each hook gets the events of a key in order, but separate hooks do not wait for each other. Suppose
 that one hook writes "orders/7" when the order is placed, and another reads it when the order is
@@ -6,8 +6,8 @@ paid. The second may run first, and find nothing.
 
 Two kinds of key are involved: the *event's key* orders events, and a *stored key* is one that a
 hook reads or writes. For each pair of them, `OrderWatch` remembers the last event of each hook. It
-warns if another hook has already handled a later event, and one of the two has read what the other
-writes.
+reports a hazard if another hook has already handled a later event, and one of the two has read what
+the other writes.
 """
 
 import threading
@@ -20,6 +20,7 @@ from tremula.runtime.api import store
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.values import read_sets
+from tremula.values.hazards import Hazard
 
 KEYS_MAX: Final = 4096  # the pairs of an event's key and a stored key that it remembers
 _WRITES: Final = ("put", "delete", "increment")
@@ -29,11 +30,10 @@ _Uses = dict[tuple[str, bool], int]
 
 
 class OrderWatch:
-    """Sees the attempts of one process, and warns once for each pair of hooks."""
+    """Sees the attempts of one process."""
 
     def __init__(self) -> None:
         self._uses = OrderedDict[tuple[str, str], _Uses]()
-        self._warned: set[frozenset[str]] = set()
         self._lock = threading.Lock()
 
     def note(self, context: HookContext, outcome: Outcome | None) -> None:
@@ -68,19 +68,18 @@ class OrderWatch:
                 self._uses.popitem(last=False)
         for (other, was_write), later in uses.items():
             if later > revision and was_write != is_write and other != context.handler:
-                self._warn(context, other, later)
+                _report(context, other, later)
         uses[context.handler, is_write] = revision
 
-    def _warn(self, context: HookContext, other: str, later: int) -> None:
-        """Warn once. The message names no key, because keys may be personal data."""
-        pair = frozenset((context.handler, other))
-        if pair not in self._warned:
-            self._warned.add(pair)
-            context.log.warning(
-                f'the hooks "{other}" and "{context.handler}" read and wrote the same stored key'
-                f" out of order: event {later} ran before event {context.delivery.revision} of the"
-                " same key. Separate hooks are independent; a HookGroup keeps them in one order"
-            )
+
+def _report(context: HookContext, other: str, later: int) -> None:
+    """Only warn, even under `strict`: the later event has run, so a failure repairs nothing."""
+    message = (
+        f'the hooks "{other}" and "{context.handler}" read and wrote the same stored key'
+        f" out of order: event {later} ran before event {context.delivery.revision} of the"
+        " same key. Separate hooks are independent; a HookGroup keeps them in one order"
+    )
+    context._report_hazard(Hazard("unordered_hooks", message))
 
 
 def _reads(context: HookContext, effects: Sequence[Effect]) -> Any:

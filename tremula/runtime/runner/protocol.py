@@ -29,6 +29,7 @@ From a runner:
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]
     [LOG, id or 0, level, message, fields]
+    [HAZARD, id, hazard]
     [NEXT, id, [outcome, ...]]      attempts of a series have succeeded, and the next one is current
     [CUT, id]               no more attempts of the series will start
     [STUCK, id]             all that is left of it is a thread that it cannot stop; if that ends
@@ -57,7 +58,7 @@ QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE = range(9, 18)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD = range(9, 19)
 
 
 RouteKey = tuple[str | None, str | None]

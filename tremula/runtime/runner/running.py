@@ -16,7 +16,7 @@ from contextvars import Context
 from functools import partial, partialmethod
 from math import inf
 from types import coroutine
-from typing import Any
+from typing import Any, Final
 
 from tremula.events.ancestry import ClusterId
 from tremula.jobs.definition import Policy
@@ -28,6 +28,7 @@ from tremula.runtime.calls.attempt import Function, call_sync
 from tremula.runtime.calls.context import attach, context_class
 from tremula.runtime.calls.deadlines import Deadline
 from tremula.runtime.calls.failures import failure_of
+from tremula.runtime.calls.hazard_reporter import HazardThrottle
 from tremula.runtime.calls.logs import format_line
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.calls.tracebacks import error_line, error_text
@@ -40,8 +41,11 @@ from tremula.runtime.runner.series import SeriesQueue
 from tremula.runtime.runner.signals import STOP_SIGNAL
 from tremula.runtime.runner.site import Site
 from tremula.runtime.tasks.interruption import Interruption
-from tremula.values.encoding import keep_tail
+from tremula.values.encoding import keep_tail, shorten
+from tremula.values.hazards import Hazard, log_once
 from tremula.values.traceparent import normalized
+
+_HAZARDS: Final = HazardThrottle(1.0)  # a message for each attempt would slow a series down
 
 
 class Running:
@@ -94,6 +98,7 @@ class Running:
             traceparent=traceparent or normalized(newest.event.traceparent),
             clients=site.clients(request.queue),
             job=self,
+            on_hazard=self._report_hazard,
             is_batch=request.is_batch,
             earlier=series.state.current if series else Earlier(request.follows, request.values),
         )
@@ -227,6 +232,12 @@ class Running:
     def report_stuck(self, is_running: Callable[[], bool]) -> None:
         """Tell the supervisor that only a thread which cannot be stopped is left of the attempt."""
         self._send(protocol.STUCK)
+
+    def _report_hazard(self, hazard: Hazard) -> None:
+        if self._channel.is_in_fork:
+            log_once(hazard)
+        elif _HAZARDS.admit(hazard):
+            self._send(protocol.HAZARD, [shorten(each, protocol.READ_BYTES) for each in hazard])
 
     def _send(self, kind: int, *fields: object) -> None:
         if self.series is not None:

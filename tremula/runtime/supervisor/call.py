@@ -17,6 +17,7 @@ from tremula.jobs.definition import Policy
 from tremula.runtime.calls.outcomes import Outcome
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.tasks.cancel_signal import CancelSignal
+from tremula.values.hazards import Hazard, log_once
 
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
@@ -98,6 +99,10 @@ class SupervisedCall:
 
     def report(self, text: str, percent: int | None) -> None:
         self.output = (self.output + text)[-self.output_max :]
+
+    def on_hazard(self, hazard: Hazard) -> None:
+        """Take a hazard of its function, in any thread."""
+        log_once(hazard)
 
     def set_policy(self, policy: Policy) -> None:
         """Take the time limit and the retries that the function has set while it runs."""

@@ -52,6 +52,7 @@ from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
 from tremula.runtime.supervisor.keeper import KeeperLink
 from tremula.runtime.supervisor.settings import ProcessLimits
 from tremula.runtime.supervisor.template import Template
+from tremula.values.hazards import Hazard
 from tremula.values.units import format_size
 
 _CALL_IDS: Final = count(1)
@@ -544,6 +545,9 @@ class Child:
             self.calls[fields[0]].must_finish = True
         elif kind == protocol.SET_POLICY:
             self.calls[fields[0]].set_policy(Policy(*fields[1]))
+        elif kind == protocol.HAZARD:
+            if call := self.calls.get(fields[0]):  # a thread may outlast its attempt
+                call.on_hazard(Hazard(*fields[1]))
         elif call := self.calls.get(fields[0]):
             call.report(*fields[1:])
 

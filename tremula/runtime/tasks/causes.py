@@ -18,6 +18,7 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol
 
 from tremula.events.event import Event, is_source
+from tremula.values.hazards import CURRENT_CONTEXT
 
 VARIABLE: Final = "TREMULA_HOOK_CAUSE"
 """The environment variable that passes a cause to a command."""
@@ -74,9 +75,10 @@ class Hook(Protocol):
 
     def _cause(self) -> Cause: ...
     def _note_key_read(self) -> None: ...
+    def _check_request(self, name: str, arguments: Sequence[Any]) -> None: ...
 
 
-CURRENT: Final[ContextVar[Hook | None]] = ContextVar("hook", default=None)
+CURRENT: Final[ContextVar[Hook | None]] = CURRENT_CONTEXT
 
 
 def current() -> Cause | None:
@@ -89,6 +91,12 @@ def note_key_read() -> None:
     """Report to the running hook or job that a client reads keys outside of its transaction."""
     if (hook := CURRENT.get()) is not None:
         hook._note_key_read()
+
+
+def check_request(name: str, arguments: Sequence[Any]) -> None:
+    """Let the running hook or job check a client's write for hazards."""
+    if (hook := CURRENT.get()) is not None:
+        hook._check_request(name, arguments)
 
 
 def child_environment(cause: Cause) -> dict[str, str]:

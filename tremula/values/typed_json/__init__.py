@@ -7,8 +7,8 @@ writer reads its own data back, and refuses or reports a value that would arrive
 from contextlib import suppress
 from typing import Any
 
-from tremula.values import zoned_json
-from tremula.values.typed_json.changes import Severity, ValueChanged, report, warn_once
+from tremula.values import hazards, zoned_json
+from tremula.values.typed_json.changes import Severity, ValueChanged, report
 from tremula.values.typed_json.comparison import find_changes
 from tremula.values.typed_json.decoding import decode
 from tremula.values.typed_json.encoding import encode, is_json
@@ -70,14 +70,16 @@ def _with_encoded_records(value: Any) -> Any:
 
 
 def report_lost_zones(value: Any, data: Any, subject: str) -> None:
-    """Warn if `data`, the stored form of a value, has only the offsets of its times.
+    """Report a hazard if `data`, the stored form of a value, has only the offsets of its times.
 
     Adding the zones would break the untyped readers of older workers.
     """
     has_zones = zoned_json.has_exact_time
     if data is not value and has_zones(encode(value, exact_times=True)) and not has_zones(data):
-        warn_once(
-            f"{subject} keeps only the UTC offset of a time: use a dataclass to keep its zone"
+        hazards.report(
+            "lost_time_zone",
+            "a value keeps only the UTC offset of a time: use a dataclass to keep its zone",
+            detail=subject,
         )
 
 

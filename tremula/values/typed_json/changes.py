@@ -5,6 +5,8 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final
 
+from tremula.values import hazards
+
 log: Final = logging.getLogger("tremula.jobs")
 
 
@@ -26,13 +28,17 @@ class ValueChanged(TypeError):
 
 
 def report(changes: list[ValueChanged], tolerated: Severity, hint: object) -> None:
-    """Raise the worst change, or log it if it is tolerated."""
+    """Raise the worst change, or report it if it is tolerated."""
     worst = max(changes, key=lambda change: change.severity)
     if worst.severity > tolerated:
         raise worst
     name = hint.__name__ if isinstance(hint, type) else hint
-    warn = warn_once if worst.severity is Severity.CONVERTED else log.warning
-    warn(f"a value annotated as {name} is stored with a change: {worst}")
+    summary = f"a value annotated as {name} is stored with a change"
+    if worst.severity is Severity.CONVERTED:
+        warn_once(f"{summary}: {worst}")
+    else:
+        message = f"{summary}, and loses content: annotate its exact type, and use plain fields"
+        hazards.report("incomplete_result", message, detail=str(worst))
 
 
 @lru_cache(256)

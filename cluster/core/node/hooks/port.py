@@ -8,8 +8,9 @@ them once the node has a state, and `stop` lets running attempts finish.
 
 from __future__ import annotations
 
-from collections import ChainMap
+from collections import ChainMap, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Protocol
 
@@ -35,21 +36,22 @@ from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
-from hooks.ports import Spawn
-from hooks.replicated import deploys
+from hooks.ports import Spawn, Unavailable
+from hooks.replicated import deploys, hazards
 from pubsub import chains
 from pubsub.consumer_groups import idle_floors
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.api.jobs.consumer import Jobs
 from tremula.events.event import Event
-from tremula.limits.events import EFFECT_HOPS_MAX
+from tremula.limits.events import EFFECT_HOPS_MAX, HAZARD_TEXT_BYTES_MAX, HAZARDS_TRACKED_MAX
 from tremula.protocol import prefix_range
 from tremula.requests.features import load_plugins
 from tremula.runtime.api.context import Clients
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.loading.registry import Registry
 from tremula.values import read_sets
+from tremula.values.encoding import shorten
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
 DELIVERIES_SINCE = 9  # and the one that introduced the log of delivery attempts
@@ -95,6 +97,7 @@ class HookPort:
         self._token = token
         self._reporting: NodeReporter | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
+        self._unsent_hazards: deque[list[str]] = deque()
         self.skipped_ms = 0  # by `Cluster.advance`, in simulated tests
         self.is_loaded = False
         self.registered = trio.Event()  # the handlers with which the node started have their groups
@@ -409,6 +412,22 @@ class HookPort:
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
         if self._reporting is not None:
             self._reporting.command_ended(handler, topic, hops, failed=failed)
+
+    def record_hazard(self, handler: str, function: str, kind: str, message: str) -> None:
+        """Queue a report. If it gets lost, the hazard's next occurrence repeats it."""
+        unsent = self._unsent_hazards
+        is_supported = self._replica.machine.entry_version >= hazards.SINCE
+        if is_supported and self._nursery is not None and len(unsent) < HAZARDS_TRACKED_MAX:
+            if not unsent:
+                self._nursery.start_soon(self._send_hazards)
+            texts = [shorten(each, HAZARD_TEXT_BYTES_MAX) for each in (function, kind, message)]
+            unsent.append([handler, *texts])
+
+    async def _send_hazards(self) -> None:
+        while self._unsent_hazards:
+            with suppress(Unavailable):
+                await self.submit("hook.hazard", self._unsent_hazards[0])
+            self._unsent_hazards.popleft()
 
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000) + self.skipped_ms

@@ -81,12 +81,21 @@ function stateBadge({ state, type, workers }) {
   return badge(state, type === "webhook" && state === "enabled" ? "" : undefined);
 }
 
+function listBadges(handler) {
+  const state = handler.problem ? badge("problem") : stateBadge(handler);
+  return handler.hazards ? inline(state, badge("hazard", "warning")) : state;
+}
+
+function hazardNote(hazard) {
+  return h("p", { class: "caution" }, `Hazard ${hazard.kind} in ${hazard.function}: ${hazard.message}`);
+}
+
 function handlerTable(view, rows) {
   return table(
     [
       ["handler", (item) => item.handler, "breaks"],
       ["pattern", (item) => item.pattern, "mono breaks wide"],
-      ["state", (item) => (item.problem ? badge("problem") : stateBadge(item)), "tight"],
+      ["state", listBadges, "tight"],
       ["lag", (item) => number(item.lag), "number"],
       ["done", (item) => number(item.completed), "number wide"],
       [
@@ -117,6 +126,7 @@ function handlerPage(view, state, onChange) {
     problem && errorAlert(problem),
     handler.problem && h("p", { class: "problem" }, handler.problem),
     handler.warnings?.map((warning) => h("p", { class: "caution" }, warning)),
+    handler.hazards?.map(hazardNote),
     history?.activity && activityTiles(history),
     h("div", { key: "summary", class: "side-by-side" }, summary(state, onChange), keyProgress(handler)),
     h(

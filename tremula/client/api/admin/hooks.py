@@ -126,9 +126,15 @@ class Hooks:
             for warning in (await self.info(name, **wait)).get("warnings", ()):
                 logging.getLogger("tremula").warning("%s: %s", name, warning)
 
-    async def dismiss(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
-        """Clear the report that a hook on keys needs a resync. Return False if there was none."""
-        return bool(await self._requesting.request("hook.dismiss", [name], **wait))
+    async def dismiss(
+        self, name: str, *, hazards: bool = False, **wait: Unpack[TimeoutOptions]
+    ) -> bool:
+        """Clear the report that a hook on keys needs a resync. Return False if there was none.
+
+        With `hazards`, clear the hazards of any handler, or of `queue:NAME`, instead.
+        """
+        request = "hook.dismiss_hazards" if hazards else "hook.dismiss"
+        return bool(await self._requesting.request(request, [name], **wait))
 
     async def settings(self, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the cluster-wide hook settings."""

@@ -38,6 +38,7 @@ from tremula.errors import ConnectionLost, DefiniteError, Malformed, partly_appl
 from tremula.limits.events import REPLY_MS_MAX
 from tremula.protocol import CALL, LINEARIZABLE
 from tremula.runtime.tasks import causes, tracing
+from tremula.values import hazards
 from tremula.values.traceparent import normalized
 from tremula.values.units import Duration
 
@@ -276,12 +277,11 @@ class Calling(Requesting):
         args = [options.get("topic"), *event.arguments[1:], handler, timeout_ms]
         key = options.get("idempotency_key")
         if key is None and causes.CURRENT.get() is not None:
-            from tremula.values.typed_json.changes import warn_once  # slow to import
-
-            warn_once(
+            hazards.report(
+                "nested_call",
                 "a hook or a job makes a call without an idempotency_key. The call commits"
                 " separately, and again with each retry or conflict: derive a key from"
-                " context.event_id"
+                " context.event_id",
             )
         sender = self if key is None else self._with_key(key, b"")
         send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)

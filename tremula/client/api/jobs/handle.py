@@ -32,6 +32,7 @@ from tremula.limits.events import OLDER_RESULT_BYTES_MAX, REDELIVERY_DELAY_MS_MA
 from tremula.runtime.api.context import Log
 from tremula.runtime.api.exceptions import GiveUp, Snooze, retry_delay_ms
 from tremula.runtime.calls.context import LeasedJobType
+from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import CURRENT, WorkerLog
 from tremula.runtime.calls.logs import log as log
 from tremula.runtime.calls.outcomes import (
@@ -59,6 +60,9 @@ class JobHolder(Protocol):
 
     queue: str
     cluster_id: str
+
+    def hazard_reporter(self) -> HazardReporter:
+        """Return the reporter for the hazards of its jobs. Call this on the client's loop."""
 
     def settle_job(
         self,

@@ -16,6 +16,7 @@ fetches and settles. Jobs add these concerns:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
@@ -48,6 +49,7 @@ from tremula.jobs.states import SUSPECT_HEADER
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SETTLE_ITEMS_MAX
+from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import warn_of_lost_output
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.read_sets import RETRIED
@@ -319,9 +321,16 @@ class QueueMember(Consumer):
         self.cluster_id = ""
         self.large_results = LargeResults(requesting, self)
         self.registration = Registration(requesting, queue, self.member)
+        self._hazards: HazardReporter | None = None
         self._cut_short: dict[Delivery, float] = {}  # the deadlines of cancelled jobs
 
     # --- JobHolder ---
+
+    def hazard_reporter(self) -> HazardReporter:
+        """Create it on first use, because a blocking client constructs this off the loop."""
+        if self._hazards is None:
+            self._hazards = HazardReporter(self._send_hazard)
+        return self._hazards
 
     def settle_job(
         self,
@@ -400,6 +409,11 @@ class QueueMember(Consumer):
         return await self._requesting.request(name, args)
 
     # --- other methods ---
+
+    def _send_hazard(self, _handler: str, *fields: str) -> None:
+        """Ignore a refusal, such as that of an older cluster, because the log has the hazard."""
+        with suppress(TremulaError):
+            self._requesting.request_nowait("job.hazard", [self.queue, *fields], lambda _: None)
 
     def cancel(self, job_id: int) -> None:
         """Signal the cancellation of a job, if this worker has it."""

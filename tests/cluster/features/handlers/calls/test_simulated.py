@@ -23,7 +23,6 @@ from tremula import (
     hook,
     publish_later,
 )
-from tremula.values.typed_json.changes import warn_once
 
 
 def simulated(
@@ -285,5 +284,4 @@ def test_forgotten_keys_are_reported(caplog: pytest.LogCaptureFixture) -> None:
                 assert caplog.text.count("without an idempotency_key") == warnings
                 assert caplog.text.count("a timer without a key") == warnings
 
-    warn_once.cache_clear()
     SimulatedCluster(1).run(scenario, hooks=[outer, desk], nodes=1)

@@ -72,6 +72,7 @@ class ClaimedAttempt:
         self.was_interrupted = False
         self.has_left_threads: Callable[[], bool] = lambda: False  # see `report_stuck`
         self.margin_s = margin_s(job)
+        self.on_hazard = job._holder.hazard_reporter().add
         self._on_end = on_end
 
     @property

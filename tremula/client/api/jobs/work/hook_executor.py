@@ -85,6 +85,7 @@ class _Attempt:
             traceparent=request.traceparent or normalized(event.traceparent),
             clients=clients,
             job=self,
+            on_hazard=call.on_hazard,
             is_batch=request.is_batch,
             earlier=Earlier(request.follows, request.values),
         )

@@ -25,11 +25,13 @@ from tremula.client.connection.link import Link
 from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
 from tremula.groups import worker_session
 from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal
+from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
+from tremula.values.hazards import Hazard
 
 REPORT_MESSAGES_MAX: Final = 500  # in one request
 
@@ -80,6 +82,9 @@ class _HookCall(SupervisedCall):
         self.send_successes()
         self._session.send(protocol.CUT, self._attempt_id)
 
+    def on_hazard(self, hazard: Hazard) -> None:
+        self._session.hazards.add(hazard)
+
     def send_successes(self) -> None:
         if self._successes:
             self._session.send(protocol.NEXT, self._attempt_id, self._successes, self._first_output)
@@ -103,6 +108,7 @@ class HookSession:
         self.error: TremulaError | None = None  # why it is over, unless it has drained
         self.lease_until = -inf
         self.link: Link | None = None
+        self.hazards = HazardReporter(partial(self.send, worker_session.HAZARD))
         self._executor = executor
         self._on_attach = on_attach
         self._hooks = hooks

@@ -230,6 +230,7 @@ class ThreadExecutor:
             traceparent=job.traceparent,
             clients=self._clients,
             job=attempt,
+            on_hazard=attempt.on_hazard,
             queue=job.queue,
         )
 

@@ -1,0 +1,75 @@
+"""Hazards and `strict` work alike on a node, in `tremula-worker` and in the user's program."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import pytest
+
+from tests.conformance import hazardous
+from tests.conformance.outcomes import LONG
+from tests.harness.cli_node import run_at
+from tests.harness.waiting import until_sync
+from tests.harness.worker_processes import SUPERVISED, WorkerProcess
+from tremula import Client, JobFailed
+from tremula.testing import LocalCluster
+
+APP = hazardous.__name__
+
+
+@contextmanager
+def running(
+    place: str, strict: str, folder: Path
+) -> Iterator[tuple[LocalCluster, Callable[[], str]]]:
+    """Yield the cluster, and a function that reads the log of the place."""
+    if place == "node":
+        with LocalCluster(hooks=[APP], config=f"strict = {strict}") as cluster:
+            yield cluster, cluster.log
+        return
+    command = [*SUPERVISED, "--concurrency=2"] if place == "supervised" else ["-m"]
+    with (
+        LocalCluster() as cluster,
+        WorkerProcess(cluster.endpoint, folder, *command, APP, TREMULA_STRICT=strict) as worker,
+    ):
+        yield cluster, lambda: worker.log
+
+
+def kinds(client: Client) -> dict[str, list[str]]:
+    found = {row["handler"]: row["hazards"] for row in client.hooks.list() if "hazards" in row}
+    found |= client.hooks.settings().get("job_hazards", {})
+    return {name: [each["kind"] for each in hazards] for name, hazards in found.items()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strict", ["false", "true"])
+@pytest.mark.parametrize("place", ["node", "supervised", "threads"])
+def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Path) -> None:
+    """Under `strict`, nothing of its attempt is written."""
+    is_strict = strict == "true"
+    of_job = "clear" if place == "node" else "queue:chores"
+    with running(place, strict, tmp_path) as (cluster, read_log):
+        client = cluster.client
+        for name in ("ann", "bob"):
+            client.put(f"users/{name}", {})
+        for submitted in [client.submit(hazardous.clear) for _ in range(3)]:
+            with pytest.raises(JobFailed, match="HazardError") if is_strict else nullcontext():
+                submitted.wait(timeout=LONG)
+        until_sync(lambda: kinds(client) == {"complete": ["blind_write"], of_job: ["null_value"]})
+        assert (client.get("before") is None) == is_strict
+        if is_strict:
+            until_sync(lambda: len(client.hooks.info("complete")["failing_keys"]) == 2)
+            assert client.get("users/bob").value == b"{}"
+            return
+        until_sync(lambda: all(b"free" in client.get(f"users/{n}").value for n in ("ann", "bob")))
+        for text in ("blind_write", "null_value", "does not get the payload"):
+            until_sync(lambda text=text: text in read_log())
+            (line,) = (each for each in read_log().splitlines() if text in each)
+            assert place == "threads" or "warning" in line.lower()  # that one has no log format
+        for command in (["hook", "list"], ["doctor"]):
+            shown = run_at(cluster.endpoint, *command)
+            assert shown.code == 0
+            assert "complete: hazard blind_write in complete" in shown.out + shown.err
+            assert f"{of_job}: hazard null_value in clear" in shown.out + shown.err
+        for name in ("complete", of_job):
+            run_at(cluster.endpoint, "hook", "dismiss", name, "--hazards")
+        assert kinds(client) == {}

@@ -1,0 +1,110 @@
+"""Which code has a hazard, and what `strict` does with it."""
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+import pytest
+import trio
+
+from tremula import (
+    Change,
+    HazardError,
+    HookContext,
+    delete,
+    hook,
+    increment,
+    publish_later,
+    put,
+)
+from tremula.limits.events import HAZARD_REPEAT_MS
+from tremula.runtime.calls.hazard_reporter import HazardReporter
+from tremula.testing import FakeCluster
+from tremula.values.hazards import Hazard
+
+Action = Callable[[HookContext, Change], Any]
+HAZARDS: list[tuple[str, Action]] = [
+    ("blind_write", lambda context, change: context.store.put(change.key, 2)),
+    ("blind_write", lambda context, change: context.store.delete(change.key)),
+    ("blind_write", lambda context, change: context.client.put(change.key, 2) and None),
+    ("blind_write", lambda context, change: put(change.key, 2)),
+    ("blind_write", lambda context, change: increment(change.key)),
+    ("blind_write", lambda context, change: put(change.key, 1 + context.store.count(prefix="k/"))),
+    ("unvalidated_read", lambda context, change: context.client.get("absent")),
+    ("null_value", lambda context, change: put("other", None)),
+]
+CORRECT: list[Action] = [
+    lambda context, change: put(change.key, 1 + context.store.get(change.key)),
+    lambda context, change: put(change.key, 1 + context.store.range(prefix="k/")[change.key]),
+    lambda context, change: delete(change.key, expected_revision=1),
+    lambda context, change: put(f"copy/{change.key}", change.new),
+]
+
+
+def handle_one_key(cluster: FakeCluster, action: Action, key: str = "k/a") -> None:
+    @hook(keys="k/")
+    def on_key(context: HookContext, change: Change[int]) -> Any:
+        context.store.put("ran", 1)
+        return action(context, change) if change.new == 1 else None
+
+    cluster.client.put(key, 1)
+    cluster.run_hooks(on_key)
+
+
+@pytest.mark.parametrize(("kind", "action"), HAZARDS, ids=count())
+def test_a_hazard_is_logged_once_and_commits(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, kind: str, action: Action
+) -> None:
+    """The message names the function, and no key."""
+    handle_one_key(fake_cluster, action, "k/ann")
+    handle_one_key(fake_cluster, action, "k/bob")
+    (record,) = caplog.records
+    assert record.levelname == "WARNING"
+    assert record.message.startswith(f"hazard {kind} in on_key: ")
+    assert "k/ann" not in record.message
+    assert fake_cluster.client.get("ran")
+
+
+@pytest.mark.parametrize(("kind", "action"), HAZARDS, ids=count())
+def test_strict_refuses_a_hazard_every_time(
+    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, kind: str, action: Action
+) -> None:
+    """Nothing is written."""
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    for key in ("k/a", "k/b"):
+        with pytest.raises(HazardError) as caught:
+            handle_one_key(fake_cluster, action, key)
+        assert caught.value.kind == kind
+        assert fake_cluster.client.get(key).value == b"1"
+    assert fake_cluster.client.get("ran") is None
+
+
+@pytest.mark.parametrize("action", CORRECT, ids=count())
+def test_strict_accepts_the_correct_forms(
+    fake_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, action: Action
+) -> None:
+    """The commit validates the key, or the hook leaves it alone."""
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    handle_one_key(fake_cluster, action)
+    assert fake_cluster.client.get("ran")
+
+
+def test_strict_also_applies_outside_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A unit test may call a hook's function directly."""
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    with pytest.raises(HazardError, match="a timer without a key"):
+        publish_later("t", b"", delay="1s", name="n")
+
+
+async def test_a_report_is_repeated_but_not_its_log_line(autojump_clock: object) -> None:
+    """Each function counts separately, and details stay out of the cluster."""
+    sent: list[tuple[str, ...]] = []
+    logged: list[Hazard] = []
+    reporter = HazardReporter(lambda *fields: sent.append(fields), logged.append)
+    first, second = (Hazard("kind", "message", "data", "group", name) for name in "fg")
+    for _ in range(2):
+        for hazard in (first, second, first):
+            reporter.add(hazard)
+        await trio.sleep(HAZARD_REPEAT_MS / 1000)
+    assert logged == [first, second]
+    assert sent == [("group", name, "kind", "message") for name in "fgfg"]

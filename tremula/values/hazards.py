@@ -1,0 +1,68 @@
+"""Hazards: things that users' code was seen to do, and that can give wrong data (ADR 0107).
+
+The code that sees one calls `report`, before anything is written. In a hook or a job, the context
+passes it to the `HazardReporter` of its node or worker, which logs it and tells the cluster.
+docs/reference/hazards.md lists the kinds.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextvars import ContextVar
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+STRICT_VARIABLE: Final = "TREMULA_STRICT"
+CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
+"""The `HookContext` of the running hook or job, if any. Its class is in a higher layer."""
+
+
+class HazardError(Exception):
+    """The code has done something that can give wrong data, and `strict` is set."""
+
+    kind: str = ""  # as in the table of hazards
+
+
+class Hazard(NamedTuple):
+    """One observation."""
+
+    kind: str
+    message: str  # names the correct form; the cluster stores it, so it has no keys or values
+    detail: str = ""  # only for the log, so it may have them
+    handler: str = ""  # in a worker, the name of a job
+    function: str = ""
+
+    @property
+    def text(self) -> str:
+        return f"{self.message} ({self.detail})" if self.detail else self.message
+
+
+def report(kind: str, message: str, *, detail: str = "", only_warns: bool = False) -> None:
+    """Report a hazard of the running code. Under `strict`, also raise HazardError."""
+    hazard = Hazard(kind, message, detail)
+    context = CURRENT_CONTEXT.get()
+    is_strict = None
+    if context is None:
+        log_once(hazard)
+    else:
+        context._report_hazard(hazard)
+        is_strict = context.usage.is_strict
+    if is_strict is None:
+        is_strict = os.environ.get(STRICT_VARIABLE, "") not in ("", "false")
+    if is_strict and not only_warns:
+        error = HazardError(hazard.text)
+        error.kind = kind
+        raise error
+
+
+def log_hazard(hazard: Hazard) -> None:
+    """Write a hazard to Python's log."""
+    where = f" in {hazard.function}" if hazard.function else ""
+    if hazard.handler != hazard.function:
+        where += f' of "{hazard.handler}"'
+    logging.getLogger("tremula.jobs").warning("hazard %s%s: %s", hazard.kind, where, hazard.text)
+
+
+log_once: Final = lru_cache(256)(log_hazard)
+"""For code that no node or worker runs."""
