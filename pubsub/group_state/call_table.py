@@ -60,6 +60,11 @@ def find_waiting(connection: apsw.Connection, call_id: int) -> tuple[str, int, b
     return found
 
 
+def deadline_ms(connection: apsw.Connection, call_id: int) -> int:
+    """Return when a waiting call expires, on the steady clock."""
+    return int(connection.execute("SELECT due_ms FROM calls WHERE id = ?", (call_id,)).get)
+
+
 def find(connection: apsw.Connection, call_id: int) -> tuple[str | None, list[Any]] | None:
     """Return a call's caller, and `[id]` or `[id, status, payload, content type]`."""
     query = "SELECT caller, status, payload, content_type FROM calls WHERE id = ?"

@@ -23,6 +23,11 @@ INVALID_PAYLOAD: Final = "invalid_payload"
 FAILED: Final = "call_failed"
 EXPIRED: Final = "call_expired"
 STATUSES: Final = (RETURNED, DECLINED, INVALID_PAYLOAD, FAILED, EXPIRED)
+EXPIRED_WITH_KEY_TEXT: Final = (
+    b"the hook had no result in time, and this request has changed nothing; another request with"
+    b" its idempotency key can still run the hook"
+)
+"""It is replicated, so a change needs an entry version."""
 
 
 class CallFailed(Rejected):
@@ -33,4 +38,7 @@ class CallFailed(Rejected):
 
 
 class CallExpired(Rejected):
-    """A call had no result within its timeout. Nothing was committed, and nothing will be."""
+    """A call had no result within its timeout. This request has changed nothing, and never will.
+
+    Another request with the same `idempotency_key` can still run the hook.
+    """

@@ -328,7 +328,9 @@ class FakeHooks:
     def _call_once(self, key: str, context: bytes, name: str, args: list[Any]) -> list[int]:
         if name != CALL:
             raise unsupported(f'an idempotency key for "{name}"')
-        return self._call(HookCallArguments(*args), key)
+        call = HookCallArguments(*args)
+        first = self._state.calls.recall(key, call)
+        return self._call(call, key) if first is None else [first]
 
     def _list_timers(self, handler: str, *args: Any) -> object:
         return self._state.topics.list_timers(self._find(handler).policy.name, *args)

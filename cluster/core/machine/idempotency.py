@@ -7,6 +7,10 @@ request's *fingerprint* (a hash of it) differs. Otherwise `run_and_record` appli
 Two kinds of request get their outcome later. `settle` replaces the result of a call to a hook when
 the call ends. `idempotency.attach` adds an *attachment* to a record: the reply that a request got.
 
+A call that fails or expires frees its key. But it may have *overtaken* a delayed request of the
+same session and key, whose sender has given up. Such a call leaves a second record, by which the
+delayed request gets its outcome instead of running the hook.
+
 A record is written in the same step as the operation whose result it holds. A rejection changes
 nothing, so it leaves the key unused. A record is valid until `idempotency.expire` deletes it, and
 is never evicted (docs/adr/0053-idempotency-keys.md).
@@ -36,6 +40,7 @@ from tremula.limits.keys import (
     IDEMPOTENCY_EXPIRED_BYTES_MAX,
     IDEMPOTENCY_EXPIRED_MAX,
     IDEMPOTENCY_RECORD_BYTES,
+    INTEGER_MAX,
     TTL_MS_MAX,
 )
 from tremula.protocol import CALL
@@ -69,8 +74,13 @@ WITH_TEXT: Final = (
 ATTACH: Final = "idempotency.attach"
 REPETITIONS_SINCE: Final = 13
 """The entry version from which a session records the requests that repeated a key."""
+REPEATED_CALLS_SINCE: Final = 15
+"""The entry version from which a call's window begins at its end, it can overtake a request, and
+its fingerprint can have several digests."""
+DIGEST_BYTES: Final = 16
 
 _ALL_CALLERS: Final = b""
+_CLIENT_ID_BYTES: Final = 8
 _EXPIRY_DELAY_MS: Final = 1_000  # so that one operation deletes the records of a whole second
 _KEYED: Final = "k"  # prefixes the kind of a message id that came with an idempotency key
 _PUBLISH_KINDS: Final = {
@@ -78,7 +88,7 @@ _PUBLISH_KINDS: Final = {
     "emit": message_ids.PUBLISHED,
     "publish_later": message_ids.DELAYED,
 }
-_REUSED: Final = Rejection(
+_REUSED: Final = Rejection(  # sessions store it, so another text needs an entry version
     "idempotency_key_reused", "this idempotency key was used for a different request; use a new key"
 )
 _TOO_COSTLY: Final = Rejection(
@@ -93,19 +103,41 @@ class OperationKey(NamedTuple):
 
     digest: bytes
     caller: bytes
-    fingerprint: bytes
+    fingerprint: bytes  # one digest for each equivalent form of the request
     window_ms: int
     bytes_max: int
 
 
-def recall_logged(connection: apsw.Connection, fields: Any, name: str) -> Any:
-    """Like `recall`, but reject the key of a logged operation unless it is a valid
-    `OperationKey`."""
+def recall_logged(
+    apply: ApplyContext, fields: Any, client_id: int, seq: int, name: str, args: list[Any]
+) -> Any:
+    """Return NEW, or the response to a logged operation whose key has these `fields`."""
+    if not _is_key(fields):
+        problem = malformed("an item of the operation has a wrong type or value")
+        return _record_repetition(apply, client_id, seq, problem)
+    key = OperationKey(*fields)
+    is_call = apply.version >= REPEATED_CALLS_SINCE and unwrapped(name, args)[0] == CALL
+    known = recall(apply.connection, key, name)
+    if known is NEW and is_call:
+        known = _recall_overtaking(apply.connection, key, client_id, seq)
+    if known is NEW:
+        return NEW
+    if is_call and client_id and not _has_text(known):  # it is the id of a call
+        # A request that has had a response must not get the failure of a later call.
+        first = apply.sessions.lookup(client_id, seq, apply.actor)
+        if first is not NEW:
+            return first
+    response = _record_repetition(apply, client_id, seq, known)
+    if is_call and response == [waiting_call(apply.connection, key)]:
+        _record_overtaking(apply, key, client_id, seq, response[0])
+    return response
+
+
+def _is_key(fields: Any) -> bool:
     match fields:
-        case [bytes(), bytes(caller), bytes(), window_ms, bytes_max]:
-            if caller and is_count(window_ms) and window_ms <= TTL_MS_MAX and is_count(bytes_max):
-                return recall(connection, OperationKey(*fields), name)
-    return malformed("an item of the operation has a wrong type or value")
+        case [bytes(), bytes(caller), bytes(), window_ms, bytes_max] if caller:
+            return is_count(window_ms) and window_ms <= TTL_MS_MAX and is_count(bytes_max)
+    return False
 
 
 def recall(connection: apsw.Connection, key: OperationKey, name: str) -> Any:
@@ -119,12 +151,27 @@ def recall(connection: apsw.Connection, key: OperationKey, name: str) -> Any:
     fingerprint, result, attachment = row
     if name == ATTACH:
         return NEW if attachment is None else [_unpack(attachment)]
-    if fingerprint != key.fingerprint:
+    if fingerprint != key.fingerprint and not _forms(fingerprint) & _forms(key.fingerprint):
         return _REUSED
     return FORGOTTEN if result is None else _unpack(result)
 
 
-def record_repetition(apply: ApplyContext, client_id: int, seq: int, recalled: Any) -> Any:
+def _forms(fingerprint: bytes) -> set[bytes]:
+    starts = range(0, len(fingerprint), DIGEST_BYTES)
+    return {fingerprint[start : start + DIGEST_BYTES] for start in starts}
+
+
+def waiting_call(connection: apsw.Connection, key: OperationKey) -> int | None:
+    """Return the id of the call that has this key, unless it has ended."""
+    query = "SELECT result FROM idempotency_keys WHERE digest = ? AND NOT has_text"
+    packed = connection.execute(query, (key.digest,)).get
+    match packed and _unpack(packed):
+        case [int(call_id)] if call_table.find_waiting(connection, call_id):
+            return call_id
+    return None
+
+
+def _record_repetition(apply: ApplyContext, client_id: int, seq: int, recalled: Any) -> Any:
     """Record in its session that a request got the `recalled` result, and return its response.
 
     The client may resend the request after the key has expired, or has been used again.
@@ -144,9 +191,10 @@ def record_repetition(apply: ApplyContext, client_id: int, seq: int, recalled: A
 
 
 def run_and_record(
-    apply: ApplyContext, key: OperationKey, run: Run, name: str, args: list[Any]
+    apply: ApplyContext, fields: Any, client_id: int, seq: int, run: Run, name: str, args: list[Any]
 ) -> Any:
-    """Apply an operation for which `recall` returned NEW, and store its result."""
+    """Apply an operation for which `recall_logged` returned NEW, and store its result."""
+    key = OperationKey(*fields)
     if refusal := _space_refusal(apply.connection, key):
         return refusal
     result = _run_with_message_id(apply, run, name, args)
@@ -161,39 +209,105 @@ def run_and_record(
             " WHERE digest = ?",
             (packed, size, key.digest),
         )
-    else:
-        packed = msgpack.packb(result)
-        size = len(packed) + IDEMPOTENCY_RECORD_BYTES
-        expires_ms = apply.steady_ms + key.window_ms
-        apply.execute(
-            "INSERT INTO idempotency_keys VALUES(NULL, ?, ?, ?, ?, ?, ?, ?, NULL)",
-            (key.digest, key.caller, key.fingerprint, expires_ms, size, _has_text(result), packed),
-        )
-    if apply.connection.changes():
-        _add_usage(apply.connection, key.caller, size)
+        if apply.connection.changes():
+            _add_usage(apply.connection, key.caller, size)
+        return result
+    start_ms = apply.steady_ms
     if unwrapped(name, args)[0] == CALL:
-        call_table.set_key(apply.connection, result[0], key.digest)
+        (call_id,) = result
+        call_table.set_key(apply.connection, call_id, key.digest)
+        if apply.version >= REPEATED_CALLS_SINCE:
+            start_ms = call_table.deadline_ms(apply.connection, call_id)  # `settle` corrects it
+            _record_overtaking(apply, key, client_id, seq, call_id)
+    _insert(apply.connection, key, result, start_ms + key.window_ms)
     return result
 
 
-def settle(connection: apsw.Connection, digest: bytes, pending: Any, result: Any) -> None:
-    """Replace the `pending` result of a call. None leaves its key unused, as a rejection does."""
-    query = "SELECT id, caller, size_bytes FROM idempotency_keys WHERE digest = ? AND result = ?"
-    row = connection.execute(query, (digest, msgpack.packb(pending))).get
+def _insert(connection: apsw.Connection, key: OperationKey, result: Any, expires_ms: int) -> None:
+    packed = msgpack.packb(result)
+    size = len(packed) + IDEMPOTENCY_RECORD_BYTES
+    connection.execute(
+        "INSERT INTO idempotency_keys VALUES(NULL, ?, ?, ?, ?, ?, ?, ?, NULL)",
+        (key.digest, key.caller, key.fingerprint, expires_ms, size, _has_text(result), packed),
+    )
+    _add_usage(connection, key.caller, size)
+
+
+def _delete(connection: apsw.Connection, first_digest: bytes, last_digest: bytes) -> None:
+    rows: list[Any] = connection.execute(
+        "DELETE FROM idempotency_keys WHERE digest BETWEEN ? AND ? RETURNING caller, size_bytes",
+        (first_digest, last_digest),
+    ).fetchall()
+    for caller, size in rows:
+        _add_usage(connection, caller, -size)
+
+
+def _in_session(digest: bytes, client_id: int) -> bytes:
+    """Return the digest of the record `[seq, call id]` that an overtaking call leaves."""
+    return digest + client_id.to_bytes(_CLIENT_ID_BYTES)
+
+
+def _record_overtaking(
+    apply: ApplyContext, key: OperationKey, client_id: int, seq: int, call_id: int
+) -> None:
+    """Record that a request waits for a call, if earlier ones of its session may still arrive."""
+    connection = apply.connection
+    if not apply.sessions.has_gap_before(client_id, seq) or _space_refusal(connection, key):
+        return
+    own = key._replace(digest=_in_session(key.digest, client_id))
+    newest = [seq, call_id]
+    if isinstance(stored := recall(connection, own, CALL), list):
+        newest = max(newest, stored)
+    _delete(connection, own.digest, own.digest)
+    _insert(connection, own, newest, call_table.deadline_ms(connection, call_id) + key.window_ms)
+
+
+def _recall_overtaking(
+    connection: apsw.Connection, key: OperationKey, client_id: int, seq: int
+) -> Any:
+    """Return NEW, or `[id]` of the call that has overtaken this request."""
+    match recall(connection, key._replace(digest=_in_session(key.digest, client_id)), CALL):
+        case [int(newest_seq), call_id] if seq < newest_seq:
+            return [call_id]
+    return NEW
+
+
+def settle(apply: ApplyContext, digest: bytes, call_id: int, result: Any) -> None:
+    """Store the result of a call that is about to end. None frees its key, as a rejection does."""
+    connection = apply.connection
+    row = connection.execute(
+        "SELECT id, caller, size_bytes, expires_ms FROM idempotency_keys"
+        " WHERE digest = ? AND result = ?",
+        (digest, msgpack.packb([call_id])),
+    ).get
     if row is None:  # it has expired
         return
-    record_id, caller, old_size = row
     if result is None:
-        size = 0
-        connection.execute("DELETE FROM idempotency_keys WHERE id = ?", (record_id,))
-    else:
-        packed = msgpack.packb(result)
-        size = len(packed) + IDEMPOTENCY_RECORD_BYTES
-        connection.execute(
-            "UPDATE idempotency_keys SET result = ?, size_bytes = ?, has_text = 1 WHERE id = ?",
-            (packed, size, record_id),
-        )
+        _delete(connection, digest, digest)
+        return
+    record_id, caller, old_size, expires_ms = row
+    if apply.version >= REPEATED_CALLS_SINCE:
+        expires_ms -= call_table.deadline_ms(connection, call_id) - apply.steady_ms
+        _delete(connection, _in_session(digest, 0), _in_session(digest, INTEGER_MAX))
+    packed = msgpack.packb(result)
+    size = len(packed) + IDEMPOTENCY_RECORD_BYTES
+    connection.execute(
+        "UPDATE idempotency_keys SET result = ?, size_bytes = ?, expires_ms = ?, has_text = 1"
+        " WHERE id = ?",
+        (packed, size, expires_ms, record_id),
+    )
     _add_usage(connection, caller, size - old_size)
+
+
+def migrate(apply: ApplyContext, old_version: int) -> None:
+    """Extend the keys of the calls that wait at the upgrade by the time that they have left."""
+    if old_version < REPEATED_CALLS_SINCE <= apply.version:
+        waiting = apply.execute(
+            "SELECT due_ms - ?1, key_digest FROM calls WHERE status IS NULL AND due_ms > ?1",
+            (apply.steady_ms,),
+        ).fetchall()
+        statement = "UPDATE idempotency_keys SET expires_ms = expires_ms + ? WHERE digest = ?"
+        apply.connection.executemany(statement, waiting)
 
 
 def attach(apply: ApplyContext, value: Any) -> list[Any]:

@@ -391,13 +391,11 @@ class Machine:
                 run = partial(self._loops.run_request, run)
             if key is not None:
                 # Before the gate, which may refuse now what was applied then.
-                known = idempotency.recall_logged(self.connection, key, name)
+                known = idempotency.recall_logged(apply, key, client_id, seq, name, args)
                 if known is not NEW:
-                    add_result(idempotency.record_repetition(apply, client_id, seq, known))
+                    add_result(known)
                     continue
-                run = partial(
-                    idempotency.run_and_record, apply, idempotency.OperationKey(*key), run
-                )
+                run = partial(idempotency.run_and_record, apply, key, client_id, seq, run)
             if apply.gate is not None:
                 passed = apply.gate(apply, name, args)
                 if isinstance(passed, Rejection):

@@ -213,6 +213,14 @@ class Sessions:
             and (window.owner is None or window.owner == actor)
         )
 
+    def has_gap_before(self, client_id: int, seq: int) -> bool:
+        """Check whether a lower number than `seq` may still be applied. Call `lookup` first."""
+        window = self._touched.get(client_id)
+        if window is None:
+            return False
+        firsts = (max(first, window.floor + 1) for first, _ in window.holes)
+        return any(first < seq and window.is_new(first) for first in (*firsts, window.newest + 1))
+
     def record_results(self, client_id: int, first_seq: int, results: list[Any]) -> None:
         """Record the results of consecutive requests, if `is_next_seq` accepted the first. Hot
         path."""

@@ -22,7 +22,13 @@ from typing import Any
 import trio
 
 from cluster.core.machine.access.fingerprints import FINGERPRINTS_SINCE
-from cluster.core.machine.idempotency import KEYS_SINCE, OperationKey, recall
+from cluster.core.machine.idempotency import (
+    KEYS_SINCE,
+    REPEATED_CALLS_SINCE,
+    OperationKey,
+    recall,
+    waiting_call,
+)
 from cluster.core.machine.sessions import NEW
 from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
@@ -30,7 +36,7 @@ from cluster.core.server.caller import Caller, Callers, pack
 from cluster.core.server.cost import check_counts
 from cluster.core.server.dispatch import RequestDispatcher, serve_one_way
 from cluster.core.server.handshake import Handshake, send_and_linger
-from cluster.core.server.idempotency import unwrap
+from cluster.core.server.idempotency import unwrap, with_call_forms
 from cluster.core.server.node import ServedNode
 from cluster.core.server.older_submitters import mark_submissions
 from cluster.core.server.proposer import Proposer
@@ -47,7 +53,6 @@ from tremula.errors import (
 )
 from tremula.jobs.validation import NO_DEFAULTS_SINCE
 from tremula.protocol import (
-    CALL,
     ERROR,
     IDEMPOTENT,
     NO_REQUEST,
@@ -202,7 +207,7 @@ class Connection:
                     raise Stopping
                 key = None
                 if name == IDEMPOTENT:
-                    key, name, args = unwrap(caller, self._callers.limits, args)
+                    key, name, args = self._unwrap(args)
                 if has_backlog and self._must_refuse(name, now):
                     raise Overloaded(WRITE_QUEUE)
                 is_get = name == GET and args and type(args[0]) is str
@@ -256,6 +261,12 @@ class Connection:
         grants = self._caller.authorizer.admitted.grants
         return self._resolvers[name](self._node.machine.connection, name, args, grants)
 
+    def _unwrap(self, wrapped: list[Any]) -> tuple[OperationKey, str, list[Any]]:
+        key, name, args = unwrap(self._caller, self._callers.limits, wrapped)
+        if self._node.machine.entry_version >= REPEATED_CALLS_SINCE:
+            key = with_call_forms(key, name, args, self._resolve_name)
+        return key, name, args
+
     def _recall(self, key: OperationKey, name: str) -> Any:
         """Return NEW, or the response that this node's state has for an idempotency key.
 
@@ -266,7 +277,7 @@ class Connection:
             return UnknownRequest(IDEMPOTENT)  # as from a node of an older release
         known = recall(machine.connection, key, name)
         # A waiting call may still fail and free its key. The session must then know the repetition.
-        is_waiting = name == CALL and type(known) is list and len(known) == 1
+        is_waiting = known is not NEW and waiting_call(machine.connection, key) is not None
         return NEW if is_waiting else known
 
     def _start_local_get(self, request_id: int, key: str) -> None:

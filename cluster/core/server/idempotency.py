@@ -6,13 +6,14 @@ veto rules and quotas need not know about keys.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Final
 
 from cluster.core.config.server_limits import ServerLimits
 from cluster.core.machine.access.secrets import parse_token
-from cluster.core.machine.idempotency import OperationKey, publish_with_id
-from cluster.core.machine.operations import is_text
+from cluster.core.machine.idempotency import DIGEST_BYTES, OperationKey, publish_with_id
+from cluster.core.machine.operations import is_text, unwrapped
 from cluster.core.machine.publishing import MESSAGE_ID
 from cluster.core.server.arguments import check_structure
 from cluster.core.server.caller import Caller, pack
@@ -21,7 +22,6 @@ from tremula.limits.keys import IDEMPOTENCY_KEY_BYTES_MAX
 from tremula.protocol import CALL, IDEMPOTENT
 from tremula.requests import PROPOSED
 
-_DIGEST_BYTES: Final = 16
 _CALLER_BYTES: Final = 8
 
 
@@ -48,6 +48,23 @@ def unwrap(
         bytes_max=limits.idempotency_bytes_max,
     )
     return key, name, inner
+
+
+def with_call_forms(
+    key: OperationKey, name: str, args: list[Any], resolve: Callable[[str, list[Any]], bool]
+) -> OperationKey:
+    """Let a call match its repetitions whatever their context, and with or without its topic.
+
+    A call's arguments describe it fully, whereas a gateway's context includes its timeout. The
+    first digest remains, because records from before an upgrade have no other.
+    """
+    name, args = unwrapped(name, args)
+    if name != CALL:
+        return key
+    resolved = list(args)
+    resolve(CALL, resolved)
+    forms = key.fingerprint, _fingerprint(b"", CALL, args), _fingerprint(b"", CALL, resolved)
+    return key._replace(fingerprint=b"".join(dict.fromkeys(forms)))
 
 
 def _fingerprint(context: bytes, name: str, args: list[Any]) -> bytes:
@@ -79,4 +96,4 @@ def _identity(caller: Caller) -> list[str]:
 
 
 def _digest(value: object) -> bytes:
-    return blake2b(pack(value), digest_size=_DIGEST_BYTES).digest()
+    return blake2b(pack(value), digest_size=DIGEST_BYTES).digest()

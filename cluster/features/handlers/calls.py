@@ -110,7 +110,10 @@ def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
     expired = deleted_bytes = 0
     for call_id, key_digest, size in rows:
         if size is None:
-            _end(apply, [call_id, calls.EXPIRED, _EXPIRED_TEXT, None], key_digest)
+            text = _EXPIRED_TEXT
+            if key_digest is not None and apply.version >= idempotency.REPEATED_CALLS_SINCE:
+                text = calls.EXPIRED_WITH_KEY_TEXT
+            _end(apply, [call_id, calls.EXPIRED, text, None], key_digest)
             expired += 1
         elif deleted_bytes < REPLACED_BYTES_MAX:
             deleted.append(call_id)
@@ -122,9 +125,9 @@ def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
 def _end(apply: ApplyContext, outcome: list[Any], key_digest: bytes | None) -> None:
     """Store an outcome for a while, also under the call's idempotency key if it has one."""
     call_id, status = outcome[:2]
-    kept_until_ms = apply.steady_ms + REPLY_KEPT_MS
-    call_table.end(apply.connection, outcome, kept_until_ms + -kept_until_ms % _DELETION_STEP_MS)
     if key_digest is not None:
         result = outcome if status in (calls.RETURNED, calls.DECLINED) else None
-        idempotency.settle(apply.connection, key_digest, [call_id], result)
+        idempotency.settle(apply, key_digest, call_id, result)
+    kept_until_ms = apply.steady_ms + REPLY_KEPT_MS
+    call_table.end(apply.connection, outcome, kept_until_ms + -kept_until_ms % _DELETION_STEP_MS)
     apply.states[EndedCalls].append(call_id)

@@ -14,6 +14,7 @@ from typing import Final
 import apsw
 import msgpack
 
+from cluster.core.machine import idempotency
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
 from hooks.configuration.definition import group_name
@@ -65,7 +66,7 @@ PLUGIN: Final = MachinePlugin(
     owner_columns=(("worker_hooks", "owner"), ("calls", "caller")),
     internal_effects=("hook.refuse", *HOOK_EFFECTS),
     data_operations=(CALL,),
-    on_upgrade=(registering.migrate, key_passes.migrate),
+    on_upgrade=(registering.migrate, key_passes.migrate, idempotency.migrate),
     on_node_removed=(registering.remove_node,),
     on_members_replaced=(_inherit_groups,),
     views={"handler": _handler_view, "worker_hook": _worker_hook_view},

@@ -244,8 +244,9 @@ class Calling(Requesting):
         """Call a hook, given as its function or as its handler's name, and return its result.
 
         The result commits together with the hook's writes, and has the type of the function's
-        annotation. `Decline`, `CallFailed` and `CallExpired` mean that nothing was changed. After
-        `OutcomeUnknown`, repeat the call with the same `idempotency_key`.
+        annotation. `Decline`, `CallFailed` and `CallExpired` mean that this request has changed
+        nothing. After `OutcomeUnknown`, repeat the call with the same `idempotency_key` until it
+        returns or raises `Decline`.
         """
         if isinstance(hook, str):
             from tremula.values import zoned_json

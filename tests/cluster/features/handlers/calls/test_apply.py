@@ -1,36 +1,15 @@
 """Calls and timers in the state machine: whose they are, and what they cost."""
 
-from typing import Any
-
 import pytest
 
 from cluster.core.machine import newer_writes
 from cluster.features.handlers.timers import next_purge
-from pubsub import groups
 from pubsub.group_state import call_table, timer_table
+from tests.cluster.features.handlers.calls.scenarios import commit, deploy
 from tests.harness.entries import Driver
-from tests.hooks.workbench import definition
 from tremula import Effect, cancel_timer, publish_later, put
 
 CALL = ("hook.call", "t", "k", b"", None, None, "h", 1_000)
-
-
-def deploy(driver: Driver, *names: str, **policy: Any) -> None:
-    handlers = [definition(name=name, pattern="t", partitions=1, **policy) for name in names]
-    driver.do("hook.register", "node", [[each.policy(), True, None] for each in handlers])
-    for name in names:
-        driver.do("group.define", f"hook.{name}", "t", 1, "latest", 0)
-
-
-def commit(driver: Driver, name: str, *effects: Effect) -> None:
-    """Complete a new event with these effects."""
-    revision = driver.do("publish", "t", None, b"")
-    driver.do("group.join", f"hook.{name}", name, 60_000)
-    (owned,) = groups.assignments(driver.connection, name)
-    row = [0, owned.token, revision, [], False, 1, []]
-    unit = [0, revision, [each.to_wire() for each in effects]]
-    assert driver.do("group.checkpoint", f"hook.{name}", name, [row], [unit]) == []
-    driver.do("group.leave", name)
 
 
 def timer(key: str) -> Effect:

@@ -1,6 +1,5 @@
 """Calls and timers on simulated nodes."""
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, assert_type
@@ -9,8 +8,8 @@ import pytest
 import trio
 
 from simulation.testing import Cluster, SimulatedCluster
-from tests.cluster.features.handlers.calls import desk as module
 from tests.cluster.features.handlers.calls.desk import Step, Total, batched, desk, picky
+from tests.cluster.features.handlers.calls.scenarios import simulated, total
 from tremula import (
     AsyncHookContext,
     CallExpired,
@@ -23,23 +22,6 @@ from tremula import (
     hook,
     publish_later,
 )
-
-
-def simulated(
-    test: Callable[[Cluster, TrioClient], Awaitable[None]], nodes: int = 1
-) -> Callable[[], None]:
-    async def scenario(cluster: Cluster) -> None:
-        async with cluster.client() as client:
-            await test(cluster, client)
-
-    def run() -> None:
-        SimulatedCluster(1).run(scenario, hooks=[module], nodes=nodes)
-
-    return run
-
-
-async def total(client: TrioClient, key: str = "a", **step: Any) -> int:
-    return (await client.call(desk, Step(**step), key=key)).value
 
 
 async def dead_letters(client: TrioClient, handler: str = "desk") -> list[dict[str, Any]]:
