@@ -19,7 +19,7 @@ from hooks.limits import FAILING_KEYS_LISTED_MAX, KEY_FENCE_MARGIN_MS, KEYS_COUN
 from hooks.ports import ClusterPort
 from hooks.replicated import failing_keys, key_feeds, key_passes
 from hooks.routing import view_warning
-from tremula.events.key_changes import NO_RESET_WARNING
+from tremula.events.key_changes import NO_RESET_WARNING, RESYNCED_WITHOUT_RESET
 
 
 def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
@@ -101,12 +101,26 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
     if any(feed.is_over_quota for feed in feeds):
         yield "its pass waits, because the daily quota of its owner is used up"
     reasons = (key_passes.resync_reason(connection, feed) for feed in feeds)
-    if reason := next(filter(None, reasons), None):
-        first = "" if handler.definition.on_reset else "add on_reset and "
-        yield (
-            f"its results may be wrong, because {reason}: {first}run `cluster hook resync {name}`,"
-            f" or `cluster hook dismiss {name}` if they are right"
-        )
+    serious = (each for each in reasons if each and each != RESYNCED_WITHOUT_RESET)
+    if reason := next(serious, None):
+        yield _report(handler, reason)
+
+
+def warning_fields(connection: apsw.Connection, handler: KnownHandler) -> dict[str, str]:
+    """Return the report of a resync without `on_reset`. As a problem, it would fail `doctor`."""
+    feeds = [] if handler.definition.keys is None else _feeds_of(connection, handler)
+    if any(key_passes.resync_reason(connection, each) == RESYNCED_WITHOUT_RESET for each in feeds):
+        return {"resync_warning": _report(handler, RESYNCED_WITHOUT_RESET)}
+    return {}
+
+
+def _report(handler: KnownHandler, reason: str) -> str:
+    name = handler.name
+    first = "" if handler.definition.on_reset else "add on_reset and "
+    return (
+        f"its results may be wrong, because {reason}: {first}run `cluster hook resync {name}`,"
+        f" or `cluster hook dismiss {name}` if they are right"
+    )
 
 
 def _feeds_of(connection: apsw.Connection, handler: KnownHandler) -> list[key_feeds.Feed]:

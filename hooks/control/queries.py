@@ -253,6 +253,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "registered": registration is not None,
         "removed": handler.is_removed,
         **({"renamed_to": handler.renamed_to} if handler.renamed_to else {}),
+        **key_progress.warning_fields(connection, handler),
         "on_demand": handler.is_on_demand,
         "members": len(members),
         "nodes": sorted(nodes),  # as in earlier releases

@@ -31,6 +31,7 @@ from tremula.protocol import prefix_range
 
 SINCE: Final = 13  # entry version
 EXACT_SINCE: Final = 14  # the entry version that added clean starts and retries without events
+RESYNC_REPORTS_SINCE: Final = 15  # the entry version that reports a resync without `on_reset`
 NOT_RESUMED: Final = INTEGER_MAX  # the `resumed_at` of a key that is still held
 RESET_KEY: Final = ""  # no key is empty, so a pending `on_reset` is held under this one
 SCHEMA: Final = """
@@ -128,6 +129,12 @@ class Feed(NamedTuple):
     def lacks_reset(self) -> bool:
         """Whether a resync would add every key to the hook's results again."""
         return self.reads_old and not self.has_reset
+
+    @property
+    def is_unchecked_repetition(self) -> bool:
+        """Whether this pass repeats keys without `on_reset`, and has had no report."""
+        is_unchecked = self.needs_resync is None and self.checked_revision == self.pass_revision
+        return self.pass_number > 1 and not self.has_reset and is_unchecked
 
     @property
     def round_end(self) -> int:

@@ -30,23 +30,34 @@ import msgpack
 from hooks.configuration.definition import NODE_SEPARATOR, handler_of
 from hooks.configuration.terms import Scope
 from hooks.replicated import failing_keys, key_feeds
-from hooks.replicated.key_feeds import EXACT_SINCE, NOT_RESUMED, RESET_KEY, Feed
+from hooks.replicated.key_feeds import (
+    EXACT_SINCE,
+    NOT_RESUMED,
+    RESET_KEY,
+    RESYNC_REPORTS_SINCE,
+    Feed,
+)
 from pubsub import history
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables, inheritance
 from pubsub.group_state.group_tables import Group, load_group, load_partitions
 from pubsub.group_state.heirs import heirs_of
-from tremula.events.key_changes import KEY_CHANGED, NO_RESET_WARNING
+from tremula.events.key_changes import KEY_CHANGED, NO_RESET_WARNING, RESYNCED_WITHOUT_RESET
 from tremula.groups.assignment import Partition
 
 
 def restart(apply: Apply, feed: Feed) -> None:
-    """Begin a pass."""
+    """Begin a pass. That clears the hook's report, unless it adds to results that stay."""
     connection = apply.connection
     feed = feed.with_new_pass(apply.revision)
     if apply.version >= EXACT_SINCE:
+        reason = None
         if feed.lacks_reset:
             apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
+            if apply.version >= RESYNC_REPORTS_SINCE:
+                reason = resync_reason(connection, feed) or RESYNCED_WITHOUT_RESET
+        elif not feed.has_reset and feed.needs_resync == RESYNCED_WITHOUT_RESET:
+            reason = feed.needs_resync
         _keep_only_removals(connection, feed)
         owned = [each for each in load_partitions(connection, feed.group_id) if each.owner]
         feed = feed._replace(
@@ -54,7 +65,7 @@ def restart(apply: Apply, feed: Feed) -> None:
             clean_revision=apply.revision,
             fence_token=max((each.token for each in owned), default=None),
             is_resetting=feed.has_reset,
-            needs_resync=None,
+            needs_resync=reason,
             round_ends=msgpack.packb([]),
             round_size=0,
             round_ms=apply.elapsed_ms,  # until the first round, this tells when the pass began
@@ -123,7 +134,7 @@ def end_reset(apply: Apply, feed: Feed) -> Feed:
 
 def report(apply: Apply, feed: Feed, reason: str) -> Feed:
     """Note that a hook's results may be wrong. The caller stores the result."""
-    if feed.needs_resync is not None:
+    if feed.needs_resync not in (None, RESYNCED_WITHOUT_RESET):
         return feed
     apply.warn("a hook on keys needs a resync", handler=handler_of(feed.group), reason=reason)
     return feed._replace(needs_resync=reason)

@@ -135,11 +135,12 @@ class FakeHandler:
         changes = [item.delivery for item in self.items.values() if item.delivery.is_change]
         removals = [with_old(each, 0, None) for each in changes if change_in(each).is_removal]
         self.items.clear()
-        for delivery in removals + self.feed.start_pass(str(self.policy.keys)):
+        has_reset = self.policy.on_reset is not None
+        for delivery in removals + self.feed.start_pass(str(self.policy.keys), has_reset=has_reset):
             self._accept(delivery, is_timer=False)
         self._reset_transactions = 0
         self._is_pass_pending = True
-        if self.policy.on_reset is not None:
+        if has_reset:
             self._add_reset()
 
     def key_details(self) -> dict[str, Any]:
@@ -233,7 +234,7 @@ class FakeHandler:
             if state != "scheduled":
                 self._remove(item)
         if isinstance(outcome, Succeeded):
-            self.feed.note_reads(batch[-1].delivery.revision, outcome.key_flags)
+            self.feed.note_success(batch[-1].delivery, outcome)
             if outcome.key_flags & CONTINUES:
                 self._add_reset()
         return state

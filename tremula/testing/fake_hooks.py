@@ -301,10 +301,7 @@ class FakeHooks:
         return self.handlers[name]
 
     def _dismiss(self, name: str) -> bool:
-        feed = self._find_on_keys(name).feed
-        was_reported = feed.needs_resync is not None
-        feed.needs_resync = None
-        return was_reported
+        return self._find_on_keys(name).feed.dismiss()
 
     def _info(self, name: str) -> dict[str, Any]:
         if self._find(name).policy.keys is None:

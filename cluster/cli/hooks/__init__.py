@@ -49,7 +49,7 @@ METRICS_COLUMNS = (
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
     "defined_here", "failing_keys", "warnings", "hazards",
-    "enabled", "registered", "removed", "groups", "key_progress", "functions",
+    "enabled", "registered", "removed", "groups", "key_progress", "functions", "resync_warning",
 )  # fmt: skip
 
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
@@ -207,11 +207,11 @@ async def _trigger(
 
 
 def _with_missing_worker(handler: dict[str, Any]) -> dict[str, Any]:
-    """Add a problem that nodes leave out, because it must not fail `cluster doctor`."""
-    if not lacks_worker(handler):
-        return handler
-    problems = filter(None, ["no worker runs it", handler["problem"]])
-    return {**handler, "problem": "; ".join(problems)}
+    """Add the problems that nodes leave out, because they must not fail `cluster doctor`."""
+    problems = [handler["problem"], handler.get("resync_warning")]
+    if lacks_worker(handler):
+        problems.insert(0, "no worker runs it")
+    return {**handler, "problem": "; ".join(filter(None, problems)) or None}
 
 
 def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:

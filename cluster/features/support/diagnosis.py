@@ -263,6 +263,8 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
     reported: set[Finding] = set()  # the handlers of one queue share its dead letters
     for row in rows:
         name = row["handler"]
+        if warning := row.get("resync_warning"):
+            yield Finding("handlers", "warning", f"{name}: {warning}", f"cluster hook info {name}")
         if row["problem"]:
             remedy = f"cluster hook info {name}"
             yield Finding("handlers", "problem", f"{name}: {row['problem']}", remedy)

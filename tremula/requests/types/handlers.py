@@ -53,6 +53,7 @@ class _HandlerFields(TypedDict):
     hazards: NotRequired[list[Hazard]]
     stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]
+    resync_warning: NotRequired[Annotated[str, Doc("Set if a resync may have added keys twice.")]]
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
     workers: NotRequired[Annotated[list[str], Doc("Those that run it now, as `NODE/WORKER`.")]]
     key_prefixes: NotRequired[Annotated[list[str], Doc("If any, it gets only these keys.")]]

@@ -124,6 +124,7 @@ function handlerPage(view, state, onChange) {
       h("a", { class: "button close", href: view.link({ handler: null }) }, "All handlers"),
     ),
     problem && errorAlert(problem),
+    handler.resync_warning && h("p", { class: "caution" }, handler.resync_warning),
     handler.problem && h("p", { class: "problem" }, handler.problem),
     handler.warnings?.map((warning) => h("p", { class: "caution" }, warning)),
     handler.hazards?.map(hazardNote),
