@@ -199,6 +199,18 @@ def prefix_range(text: str) -> tuple[str, str]:
     return text, ""
 
 
+def range_within(prefix: str, start: str, end: str | None) -> tuple[str, str]:
+    """Return the part of a range whose keys have a prefix. An empty bound is open."""
+    lower, upper = prefix_range(prefix)
+    if start:
+        lower = max(lower, start)
+    if end:
+        upper = min(upper or end, end)
+    if prefix and upper and lower >= upper:
+        return prefix, prefix  # empty, and within a grant for the prefix
+    return lower, upper
+
+
 def encode(value: object) -> bytes:
     """Encode one value. Not meant for hot paths."""
     return bytes(msgpack.packb(value))

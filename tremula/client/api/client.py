@@ -64,7 +64,7 @@ from tremula.client.connection.renewer import Renewer
 from tremula.effects import Effect
 from tremula.errors import Malformed, TremulaError, unwrap_single
 from tremula.lazy_imports import trio
-from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range
+from tremula.protocol import IDEMPOTENT, LINEARIZABLE, REPLY_UNTIL, prefix_range, range_within
 from tremula.requests import PROPOSED, TRACED
 from tremula.runtime.tasks import causes, tracing
 from tremula.values.units import Duration
@@ -327,12 +327,12 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         level: str = LINEARIZABLE,
         **wait: Unpack[TimeoutOptions],
     ) -> Page:
-        """Return one page of the keys with `prefix`, or from `start` up to but excluding `end`.
+        """Return one page of the keys with `prefix`, from `start` up to but excluding `end`.
 
         An empty `end` means no upper bound. For the next page, pass the last key as `after`.
         """
         if prefix is not None:
-            start, end = prefix_range(prefix)
+            start, end = range_within(prefix, start, end)
         args = [start, end, limit, after, keys_only, level]
         rows, more, revision = await self.request("range", args, **wait)
         return Page([entry_from_wire(row) for row in rows], more, revision)
@@ -366,9 +366,9 @@ class Client(AsyncCallTypes, Calling, Publishing, RequestReply, EventStore, Queu
         level: str = LINEARIZABLE,
         **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Count the keys with `prefix`, or from `start` up to but excluding `end`."""
+        """Count the keys with `prefix`, from `start` up to but excluding `end`."""
         if prefix is not None:
-            start, end = prefix_range(prefix)
+            start, end = range_within(prefix, start, end)
         return int(await self.request("count", [start, end, level], **wait))
 
     async def read_events(

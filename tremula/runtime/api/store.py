@@ -26,7 +26,7 @@ from tremula.limits.keys import (
     TRANSACTION_RANGE_KEYS_MAX,
     TRANSACTION_READS_MAX,
 )
-from tremula.protocol import LINEARIZABLE, prefix_range
+from tremula.protocol import LINEARIZABLE, range_within
 from tremula.runtime.api.earlier import LocalValues
 from tremula.runtime.api.stored_values import StoredValues
 from tremula.runtime.tasks import causes
@@ -148,13 +148,13 @@ class Store:
         after: str | None = None,
         type: Any = Any,
     ) -> dict[str, Any]:
-        """Return the keys with `prefix`, or from `start` up to but excluding `end`, in order.
+        """Return the keys with `prefix`, from `start` up to but excluding `end`, in order.
 
         Their values are those of `get`. With `limit`, only the first keys are read, and changes to
         later ones are no conflict. To continue, pass the last key as `after`.
         """
         if prefix is not None:
-            start, end = prefix_range(prefix)
+            start, end = range_within(prefix, start, end)
         if after is not None:
             start = max(start, successor(after))
 
@@ -167,7 +167,7 @@ class Store:
     def count(self, start: str = "", end: str = "", *, prefix: str | None = None) -> int:
         """Count the keys of a range. A change of their values is no conflict."""
         if prefix is not None:
-            start, end = prefix_range(prefix)
+            start, end = range_within(prefix, start, end)
 
         async def read() -> int:
             return len(await self._read_range(start, end, None, keys_only=True))
