@@ -43,11 +43,18 @@ T = TypeVar("T")
 REPLY_MS: Final = 60_000
 """The default time within which a request can be answered."""
 _LISTS: Final = (list, tuple)  # faster than a union
+_SCALARS: Final = frozenset((bytes, str, int))
 Operation = list[object]  # `[name, argument, ...]`, an item of a batch or transaction
 
 
+class _Source:
+    """Lets a `put` keep its unencoded value for the store's checks, outside an effect's fields."""
+
+    __slots__ = ("_unencoded",)
+
+
 @dataclass(frozen=True, slots=True)
-class Effect:
+class Effect(_Source):
     """One replicated operation, with the name and arguments that the state machine expects."""
 
     name: str  # a request of docs/reference/requests.md
@@ -100,16 +107,20 @@ def put(
     integer or in hexadecimal) instead of a `ttl`, the key is deleted when the lease ends.
     With `keep_ttl`, an existing key keeps its TTL or lease, and those two apply only to a new key.
     """
-    arguments = (
+    arguments: tuple[object, ...] = (
         _text("key", key),
         _value(value),
         _number("ttl_ms", in_ms("ttl", ttl, ttl_ms), 1),
         _number("expected_revision", expected_revision, 0),
     )
     if keep_ttl:
-        return Effect("put", (*arguments, None if lease is None else lease_id(lease), True))
-    # Nodes of older releases reject a fifth argument, even if it is null.
-    return Effect("put", arguments if lease is None else (*arguments, lease_id(lease)))
+        arguments += (None if lease is None else lease_id(lease), True)
+    elif lease is not None:  # nodes of older releases reject a fifth argument, even if it is null
+        arguments += (lease_id(lease),)
+    effect = Effect("put", arguments)
+    if type(value) not in _SCALARS:
+        object.__setattr__(effect, "_unencoded", value)
+    return effect
 
 
 def lease_id(lease: SupportsIndex | str) -> int:

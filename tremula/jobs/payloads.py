@@ -29,16 +29,30 @@ def encode_value(value: object) -> bytes:
             'put(key, None) stores the same bytes as the string "null", and the key still exists:'
             " use delete(key) to remove it",
         )
-    return _as_json(value)
+    unreadable: list[type] = []
+    body = _as_json(value, unreadable)
+    if unreadable:
+        report_unreadable(unreadable[0])
+    return body
 
 
-def _as_json(payload: object) -> bytes:
+def report_unreadable(kind: type) -> None:
+    """Report the hazard of storing a value that its own class rejects."""
+    hazards.report(
+        "unreadable_value",
+        f"a put stores a value that its class {kind.__name__} cannot read back, so every typed read"
+        " of the key will fail: check a change against the types and constraints of the class"
+        " before the put, for example with pydantic's validate_assignment=True",
+    )
+
+
+def _as_json(payload: object, unreadable: list[type] | None = None) -> bytes:
     try:
         text = as_json(payload)
     except TypeError:
         from tremula.values import typed_json  # slow to import
 
-        data = typed_json.encode_members(payload)
+        data = typed_json.encode_members(payload, unreadable)
         typed_json.report_lost_zones(payload, data, "a payload without an annotation")
         text = as_json(data)
     return text.encode()

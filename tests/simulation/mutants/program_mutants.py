@@ -65,7 +65,7 @@ PROGRAM_MUTANTS = [
         ("a_range_may_get_new_keys", read_sets._RangeCheck.holds,
          "return False", "return True", "no serial order"),
         ("unknown_fields_are_dropped", StoredValues.to_put,
-         "if alike:", "if False:", "no serial order"),
+         "if keep_unknown is False:", "if True:", "no serial order"),
         ("a_reservation_never_fails", reservations.reserve,
          "if has_failed:", "if False:", "cannot commit, and holds"),
     )

@@ -11,7 +11,6 @@ from pydantic import AliasChoices, BaseModel, Field, RootModel, computed_field, 
 
 from tremula import Effect, HookContext, Store, hook, put
 from tremula.testing import FakeCluster
-from tremula.values.typed_json.changes import warn_once
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,13 +159,12 @@ def test_each_field_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_a_returned_put_warns_that_it_drops_fields(caplog: pytest.LogCaptureFixture) -> None:
-    """The effect has only bytes, and no class."""
+    """The effect is encoded without the transaction."""
 
     @hook("go")
     def run(context: HookContext) -> Effect:
         return put("k", context.store.get("k", Line))
 
-    warn_once.cache_clear()
     with FakeCluster() as cluster:
         cluster.client.put("k", A)
         cluster.client.publish("go", b"")

@@ -55,6 +55,7 @@ class AsyncStore(Protocol):
         ttl: Duration | None = None,
         lease: SupportsIndex | str | None = None,
         keep_ttl: bool = False,
+        keep_unknown: bool | None = None,
     ) -> Awaitable[None]: ...
     def delete(self, key: str) -> Awaitable[None]: ...
     def increment(

@@ -108,7 +108,7 @@ class Store:
         includes this attempt's own writes. Raises ValueError if the value does not fit the type.
         """
         self._check_open()
-        effects.get(key)  # validates it
+        effects._text("key", key)  # validates it
         must_fetch = not self._is_overwritten(key) and not self._read_known(key)
         if self._is_async:
             return self._get_async(key, type, must_fetch)
@@ -191,13 +191,17 @@ class Store:
         ttl: Duration | None = None,
         lease: SupportsIndex | str | None = None,
         keep_ttl: bool = False,
+        keep_unknown: bool | None = None,
     ) -> None:
         """Write a key. Bytes are stored unchanged, a string as UTF-8, and other values as JSON.
 
         With `keep_ttl`, an existing key keeps its TTL or lease, and `ttl` or `lease` applies only
         to a new key.
+
+        `keep_unknown` says whether to keep the stored fields that the class of an earlier `get`
+        does not declare. By default they are kept, with a warning if another object gets them.
         """
-        value = self._values.to_put(key, value)
+        value = self._values.to_put(key, value, keep_unknown)
         return self._write(effects.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl))
 
     def delete(self, key: str) -> None:

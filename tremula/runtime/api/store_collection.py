@@ -13,10 +13,12 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from tremula import effects
 from tremula.effects import Effect
+from tremula.jobs.payloads import report_unreadable
 from tremula.records.indexes import KeyEntry, Layout, Record, UniqueViolation
 from tremula.records.tuples import Key, Subspace
 from tremula.values.read_sets import successor
 from tremula.values.typed_json.changes import warn_once
+from tremula.values.typed_json.records import is_record
 
 T = TypeVar("T")
 
@@ -77,6 +79,8 @@ class StoreCollection:
     def put(self, record_id: Key, value: Any) -> None:
         """Write a record. Raises UniqueViolation, and then writes nothing."""
         data = self._layout.encode(value)
+        if is_record(value) and not self._is_readable(data):
+            report_unreadable(type(value))
         return self._store._run(self._write(record_id, lambda _: data))
 
     def delete(self, record_id: Key) -> None:
@@ -112,6 +116,13 @@ class StoreCollection:
         """
         bounds = self._layout.order(index)[prefix].range(start, end)
         return self._store._run(self._scan(index, bounds, limit))
+
+    def _is_readable(self, data: bytes) -> bool:
+        try:
+            self._layout.codec.loads(data)
+        except Exception:  # validators may raise anything
+            return False
+        return True
 
     async def _get(self, record_id: Key) -> Record | None:
         key = self.records.pack(record_id)

@@ -1,10 +1,13 @@
 """Keep the fields that a class does not know from a transaction's `get` to its `put` (ADR 0100).
 
 During a deploy, old code may read `{"name": ..., "email": ...}` into a class that has only `name`,
-and write it back. That would lose `email`. So `decode` remembers the stored JSON of such a read,
-and `to_put` adds the unknown fields again if the key is written with the same class.
+and write it back. That would lose `email`. So `decode` remembers the unknown fields of a read,
+and `to_put` adds them again if the key is written with the same class. It reports a hazard if they
+go to another object or are dropped, unless the put has asked for that.
 """
 
+import json
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,19 +17,54 @@ from typing import Any, Final
 from tremula.effects import Effect
 from tremula.jobs.payloads import encode_value
 from tremula.runtime.api.value_types import decode_value
-from tremula.values import typed_json, zoned_json
-from tremula.values.exact_json import Number
-from tremula.values.typed_json import unknown_fields
-from tremula.values.typed_json.changes import log, warn_once
-from tremula.values.typed_json.unknown_fields import FieldName, Original
+from tremula.values import hazards, typed_json, zoned_json
+from tremula.values.typed_json.changes import log
+from tremula.values.typed_json.pairing import Node, tree_of
+from tremula.values.typed_json.unknown_fields import (
+    Addition,
+    FieldName,
+    Finder,
+    Original,
+    Restoration,
+    Unknown,
+    is_like,
+    names_of,
+)
 
 _WITHOUT_CLASSES: Final = (int, Any, str, bytes, float, bool, dict, list)
 _LOGGED_FIELDS_MAX: Final = 100  # of one class, because the names may be data
+_REPORTED_FIELDS_MAX: Final = 5
+
+_INHERITED: Final = (
+    "a put gives unknown fields to another object than the one that was read: pass"
+    " keep_unknown=True if it is the same record, or keep_unknown=False if it is a new one"
+)
+_DROPPED: Final = (
+    "a put drops unknown fields: to keep them, change the objects that were read instead of"
+    " replacing them, or pass keep_unknown=False to drop all"
+)
+_NOT_CARRIED: Final = (
+    "a put drops unknown fields of an object from another key or an earlier value: pass"
+    " keep_unknown=True to keep them, or keep_unknown=False"
+)
+_RETURNED: Final = (
+    "a returned put drops unknown fields: use store.put, which keeps them unless you pass"
+    " keep_unknown=False"
+)
+_UNPAIRED: Final = (
+    "a put drops unknown fields that a validator, a constructor or an AliasPath has separated from"
+    " their record: get and put the value as a dict to keep them, or pass keep_unknown=False"
+)
+_NOT_READ: Final = (
+    "a put with keep_unknown=True keeps nothing unless its transaction has read the value as a"
+    " class: call store.get(key, TheClass) first"
+)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Read:
     hint: Any
+    body: bytes
     original: Original
 
 
@@ -35,30 +73,47 @@ class StoredValues:
 
     def __init__(self) -> None:
         self._reads: dict[str, list[_Read]] = {}
+        self._unknown: dict[int, Unknown] = {}  # of all keys, by the identity of the record
+        self._has_typed_read = False
 
     def decode(self, key: str, body: bytes | None, hint: Any) -> Any:
         """Return the value of a key as a type. Raises ValueError if it does not fit. Hot path."""
+        if hint in _WITHOUT_CLASSES:
+            return None if body is None else decode_value(key, body, hint)
+        self._has_typed_read = True
         if body is None:
             return None
-        value = decode_value(key, body, hint)
-        if hint not in _WITHOUT_CLASSES:
-            _log_once(key, self._remember(key, body, hint, value))
+        value, original = self._read(key, body, hint)
+        if original:
+            _log_once(key, names_of(original.unknown))
         return value
 
-    def to_put(self, key: str, value: object) -> object:
+    def to_put(self, key: str, value: object, keep_unknown: bool | None) -> object:
         """Return the value, or its bytes with the unknown fields that were read. Hot path."""
-        reads = self._reads.get(key)
-        if not reads:
+        if keep_unknown and not self._has_typed_read:
+            _report(_NOT_READ)
+        if not (self._unknown or key in self._reads):
             return value
         body = encode_value(value)
-        alike = [each for each in reads if each.original.is_like(value)]
-        if alike:
-            body = _with_unknown_fields(key, value, body, alike)
-        self._reads[key] = alike
+        reads = self._reads.get(key, [])
+        if keep_unknown is False:
+            for read in self._reads.pop(key, ()):
+                for identity in read.original.unknown:
+                    self._unknown.pop(identity, None)
+            return body
+        alike = [each for each in reads if is_like(value, each.original.tree.value)]
+        if reads and _is_plain(value):
+            if keep_unknown:
+                _report_missing(_DROPPED, reads[-1], body)
+        else:
+            body = self._with_unknown_fields(key, value, body, alike, keep_unknown)
+            if reads and not alike:
+                _report_missing(_DROPPED, reads[-1], body)
+        self._reads[key] = list(alike)
         for read in reads:
-            if not read.original.is_like(value):  # a put with its class must not undo this one
+            if read not in alike:  # a put with its class must not undo this one
                 with suppress(Exception):  # the new value need not fit that class
-                    self._remember(key, body, read.hint, decode_value(key, body, read.hint))
+                    self._read(key, body, read.hint)
         return body
 
     def forget(self, key: str) -> None:
@@ -66,53 +121,127 @@ class StoredValues:
         self._reads.pop(key, None)
 
     def check_returned(self, effects: Iterable[Effect]) -> None:
-        """Warn of a returned `put` that drops the unknown fields which were read. Hot path."""
-        for name, arguments in effects if self._reads else ():
-            if name == "put" and self._reads.get(str(arguments[0])):
-                warn_once("a returned put drops the unknown fields of its key: use store.put")
+        """Report a returned `put` that drops the unknown fields which were read. Hot path."""
+        for effect in effects if self._reads or self._unknown else ():
+            name, arguments = effect
+            value = getattr(effect, "_unencoded", None)
+            if name != "put" or _is_plain(value):
+                continue
+            if unknown := self._unknown_in(tree_of(value)):
+                _report(_RETURNED, names_of(unknown))
+            elif reads := self._reads.get(str(arguments[0])):
+                _report_missing(_RETURNED, reads[-1], arguments[1])
 
-    def _remember(self, key: str, body: bytes, hint: Any, value: object) -> list[FieldName]:
+    def _unknown_in(self, tree: Node) -> dict[int, Unknown]:
+        identities = {id(node.value) for node in tree.walk()} & self._unknown.keys()
+        return {identity: self._unknown[identity] for identity in identities}
+
+    def _read(self, key: str, body: bytes, hint: Any) -> tuple[Any, Original | None]:
         if b"{" not in body:
-            return []
-        try:
-            data = zoned_json.loads_exact(body, Number)
-        except ValueError:  # it is text or bytes
-            return []
-        if not unknown_fields.may_exist(value, data):
-            return []
-        original = unknown_fields.find(value, data)
-        if not original.has_unknown:
-            return []
-        self._reads.setdefault(key, []).append(_Read(hint, original))
-        return original.names()
+            return decode_value(key, body, hint), None
+        with Finder() as finder:
+            value = decode_value(key, body, hint)
+        original = finder.original(value)
+        if original:
+            self._reads.setdefault(key, []).append(_Read(hint, body, original))
+            self._unknown |= original.unknown
+        return value, original
+
+    def _with_unknown_fields(
+        self, key: str, value: object, body: bytes, reads: list[_Read], keep_unknown: bool | None
+    ) -> bytes:
+        """Return `body` with the unknown fields of these reads, and report the hazards."""
+        tree = tree_of(value)
+        originals = [each.original for each in reads]
+        foreign = {
+            identity: unknown
+            for identity, unknown in self._unknown_in(tree).items()
+            if not any(identity in each.unknown for each in originals)
+        }
+        if foreign and not keep_unknown:
+            _report(_NOT_CARRIED, names_of(foreign))
+            foreign = {}
+        if not (reads or foreign):
+            return body
+        data = zoned_json.loads(body)
+        restoration = Restoration(tree, data, originals, foreign)
+        own_class = type(value) if tree.is_record else None
+        hint = reads[-1].hint if reads else own_class
+        body, added = _add_fields(key, body, data, restoration.additions, hint)
+        inherited = [each.name for each in added if each.is_inherited]
+        if inherited and not keep_unknown:
+            _report(_INHERITED, inherited)
+        if restoration.dropped:
+            _report(_DROPPED, restoration.dropped)
+        if originals and originals[-1].is_incomplete:
+            _report(_UNPAIRED)
+        return body
 
 
-def _with_unknown_fields(key: str, value: object, body: bytes, reads: list[_Read]) -> bytes:
-    """Return `body` with the unknown fields of these reads.
+def _add_fields(
+    key: str, body: bytes, data: Any, additions: list[Addition], hint: Any
+) -> tuple[bytes, list[Addition]]:
+    """Return `body`, whose parsed form is `data`, with unknown fields, and those that it got.
 
     A field is left out if it would change the decoded value. That happens when a validator renames
     an old field to a current one.
     """
-    originals = [each.original for each in reads]
 
-    def add(names: Iterable[FieldName]) -> bytes:
-        data = zoned_json.loads_exact(body, Number)
-        unknown_fields.restore(value, data, originals, set(names))
-        return zoned_json.dumps(data).encode(errors="backslashreplace")  # for lone surrogates
+    def write(chosen: list[Addition]) -> bytes:
+        for each in chosen:
+            each.target[each.name[1]] = each.item
+        text = zoned_json.dumps(data)
+        for each in chosen:
+            each.target.pop(each.name[1], None)
+        return text.encode(errors="backslashreplace")  # for lone surrogates
 
     def read_back(stored: bytes) -> object:
         try:
-            return typed_json.encode(decode_value(key, stored, reads[-1].hint))
+            return typed_json.encode(decode_value(key, stored, hint))
         except Exception:  # validators may raise anything
             return None
 
-    names = {name for each in originals for name in each.names()}
-    complete = add(names)
+    complete = write(additions)
+    if hint is None:  # no class is known that could read it
+        return complete, additions
     expected = read_back(body)
     # A class that never reads the same twice cannot be checked.
     if read_back(complete) == expected or read_back(body) != expected:
-        return complete
-    return add(name for name in names if read_back(add([name])) == expected)
+        return complete, additions
+    harmless = []
+    for name in dict.fromkeys(each.name for each in additions):
+        chosen = [each for each in additions if each.name == name]
+        if read_back(write(chosen)) == expected:
+            harmless += chosen
+    return write(harmless), harmless
+
+
+def _is_plain(value: object) -> bool:
+    """Whether a value is a dict or a list without records, which spells out all of its fields."""
+    if not isinstance(value, dict | list):
+        return False
+    return not any(node.is_record for node in tree_of(value).walk())
+
+
+def _report_missing(message: str, read: _Read, body: object) -> None:
+    """Report the unknown fields of a read, unless the class of the new body has written them."""
+    lost = _count_names(read.body) - _count_names(body)
+    missing = [(kind, name) for kind, name in names_of(read.original.unknown) if name in lost]
+    if missing:
+        _report(message, missing)
+
+
+def _count_names(body: Any) -> Counter[str]:
+    names: Counter[str] = Counter()
+    with suppress(TypeError, ValueError, RecursionError):  # it is no JSON
+        json.loads(body, object_hook=lambda members: names.update(members.keys()))
+    return names
+
+
+def _report(message: str, names: Iterable[FieldName] = ()) -> None:
+    described = sorted({f"{name!r} in {kind.__name__}" for kind, name in names})
+    fields = ", ".join(described[:_REPORTED_FIELDS_MAX])  # their names may be data
+    hazards.report("unknown_fields", message, detail=fields, only_warns=True)
 
 
 def _log_once(key: str, names: list[FieldName]) -> None:

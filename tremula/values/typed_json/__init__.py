@@ -4,14 +4,15 @@ The data never names a class. The reader's annotation alone decides what is cons
 writer reads its own data back, and refuses or reports a value that would arrive changed.
 """
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from tremula.values import hazards, zoned_json
 from tremula.values.typed_json.changes import Severity, ValueChanged, report
 from tremula.values.typed_json.comparison import find_changes
-from tremula.values.typed_json.decoding import decode
-from tremula.values.typed_json.encoding import encode, is_json
+from tremula.values.typed_json.decoding import REQUIRES_KEYS, decode
+from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode, is_json
 from tremula.values.typed_json.hints import annotation
 from tremula.values.typed_json.records import is_record
 
@@ -40,8 +41,11 @@ def encode_as(value: Any, hint: Any, tolerated: Severity = Severity.NONE) -> Any
     return data
 
 
-def encode_as_own_type(value: Any) -> Any:
-    """Like `encode_as`, for a reader whose annotation is unknown, such as that of a signal."""
+def encode_as_own_type(value: Any, unreadable: list[type] | None = None) -> Any:
+    """Like `encode_as`, for a reader whose annotation is unknown, such as that of a signal.
+
+    A class that cannot read its own data is added to `unreadable`.
+    """
     if not is_record(value):
         return encode(value)
     try:
@@ -50,23 +54,47 @@ def encode_as_own_type(value: Any) -> Any:
         raise
     except (TypeError, ValueError):
         # A reader that asks for this class gets the error, and others can use the data.
+        if unreadable is not None:
+            unreadable.append(type(value))
         return encode(value)
 
 
-def encode_members(value: Any) -> Any:
+def encode_members(value: Any, unreadable: list[type] | None = None) -> Any:
     """Like `encode_as_own_type`, and also for the records inside dicts, lists and tuples."""
+    token = REQUIRES_KEYS.set(unreadable is not None)  # as for the reader of a key
     try:
-        return encode(_with_encoded_records(value))
+        data = _with_encoded_records(value, unreadable)
+        return data if is_record(value) else encode(data)
     except RecursionError:
         raise ValueError("the value contains itself, or is nested too deeply") from None
+    finally:
+        REQUIRES_KEYS.reset(token)
 
 
-def _with_encoded_records(value: Any) -> Any:
+def _with_encoded_records(value: Any, unreadable: list[type] | None) -> Any:
+    if type(value) in SCALARS:
+        return value
     if is_record(value):
-        return encode_as_own_type(value)
+        return encode_as_own_type(value, unreadable)
     if isinstance(value, dict):
-        return {key: _with_encoded_records(item) for key, item in value.items()}
-    return list(map(_with_encoded_records, value)) if isinstance(value, list | tuple) else value
+        return {key: _with_encoded_records(item, unreadable) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_with_encoded_records(item, unreadable) for item in value]
+    if unreadable is not None:
+        _find_unreadable(value, unreadable)
+    return value
+
+
+def _find_unreadable(value: Any, unreadable: list[type]) -> None:
+    """Search the other containers, whose records are stored without a comparison."""
+    if is_record(value):
+        try:
+            decode(zoned_json.as_read(encode(value)), type(value))
+        except Exception:  # validators and constructors may raise anything
+            unreadable.append(type(value))
+    elif isinstance(value, (*COLLECTIONS, Mapping)):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            _find_unreadable(item, unreadable)
 
 
 def report_lost_zones(value: Any, data: Any, subject: str) -> None:

@@ -22,6 +22,7 @@ from uuid import UUID
 from tremula.values.typed_json import hints, models, numbers, times
 from tremula.values.typed_json.encoding import COLLECTIONS, encode
 from tremula.values.typed_json.records import is_model
+from tremula.values.typed_json.shapes import ClassSchema, Shape, schema_of
 from tremula.values.zoned_json import PlainTime
 
 _MISMATCH: Final = (TypeError, ValueError, ArithmeticError)
@@ -45,7 +46,13 @@ _CONCRETE: Final[dict[Any, type]] = {
     abc.MutableMapping: dict,
 }
 _DEFAULT_FACTORIES: Final = (*COLLECTIONS, dict, bool, int, float, str, Decimal)
-_REQUIRES_KEYS: Final = ContextVar("requires_keys", default=False)
+REQUIRES_KEYS: Final = ContextVar("requires_keys", default=False)
+# That of the pydantic class being decoded, whose aliases also apply to plain dataclasses in it.
+_SCHEMA: Final[ContextVar[ClassSchema | None]] = ContextVar("schema", default=None)
+
+RecordObserver = abc.Callable[[Any, Any, Shape | None], None]
+ON_RECORD: Final[ContextVar[RecordObserver | None]] = ContextVar("on_record", default=None)
+"""Gets each new dataclass and outermost model, its data, and a dataclass's aliases."""
 
 
 class _InvalidNumber(ValueError, InvalidOperation, OverflowError):
@@ -83,13 +90,22 @@ def decode_complete(data: Any, hint: Any, body: bytes | None = None) -> Any:
     """
     if type(data) is hint or hint is Any:
         return data
-    token = _REQUIRES_KEYS.set(True)
+    token = REQUIRES_KEYS.set(True)
     document = numbers.DOCUMENT.set(None if body is None else numbers.Document(body, data))
     try:
         return decode(data, hint)
     finally:
         numbers.DOCUMENT.reset(document)
-        _REQUIRES_KEYS.reset(token)
+        REQUIRES_KEYS.reset(token)
+
+
+def decode_inside(data: Any, hint: Any, schema: ClassSchema) -> Any:
+    """Like `decode`, for a part of a pydantic class."""
+    token = _SCHEMA.set(schema)
+    try:
+        return decode(data, hint)
+    finally:
+        _SCHEMA.reset(token)
 
 
 def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
@@ -101,7 +117,7 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
         except ArithmeticError:  # that of Decimal has no message
             raise _InvalidNumber(f"not a valid {kind.__name__}") from None
     if is_model(kind) and not isinstance(data, bytes):
-        return models.validate(data, kind)
+        return _observed(models.validate(data, kind), data, None)
     if issubclass(kind, Enum):
         return _decode_enum(data, kind)
     if isinstance(data, dict) and dataclasses.is_dataclass(kind):
@@ -123,7 +139,7 @@ def _decode_class(data: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
     raise TypeError(f"expected {kind.__name__}, got {type(data).__name__}")
 
 
-def _distance(data: Any, hint: Any) -> int:
+def _distance(data: Any, hint: Any) -> float:
     """Estimate how badly data fits a member of a union. The lowest is tried first.
 
     The exact type has 0, and a dataclass or a model has the number of missing or extra fields.
@@ -131,11 +147,18 @@ def _distance(data: Any, hint: Any) -> int:
     if type(data) is hint:
         return 0
     if isinstance(data, dict) and dataclasses.is_dataclass(hint):
-        return len(data.keys() ^ {each.name for each in dataclasses.fields(hint)})
+        distance = len(data.keys() ^ {each.name for each in dataclasses.fields(hint)})
+        if distance and "__pydantic_core_schema__" in vars(hint):
+            shape = schema_of(hint).root
+            return min(distance, shape.distance(data, shape.locate(data)) + 0.5)
+        return distance
     if isinstance(data, dict) and hasattr(hint, "model_fields"):
-        fields = hint.model_fields
-        stored = {field.serialization_alias or name for name, field in fields.items()}
-        return min(len(data.keys() ^ stored), len(data.keys() ^ fields.keys()))
+        shape = schema_of(hint).root
+        names = hint.model_fields.keys()
+        stored = {field.serialization_alias or name for name, field in hint.model_fields.items()}
+        # A name that pydantic does not read loses against a class that has it.
+        penalty = 0.5 if (data.keys() & names) - shape.read_names else 0
+        return min(len(data.keys() ^ stored), len(data.keys() ^ names) + penalty)
     return 2 if hint is datetime else 1  # it would accept a date too
 
 
@@ -162,20 +185,39 @@ def _decode_fields(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) 
 
 
 def _decode_dataclass(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
-    given = _decode_fields(data, kind, arguments)
+    is_pydantic = "__pydantic_core_schema__" in vars(kind)
+    schema = schema_of(kind) if is_pydantic else _SCHEMA.get()
+    shape = schema.of_record(kind) if schema else None
+    if shape is None:
+        given = _decode_fields(data, kind, arguments)
+    else:
+        token = _SCHEMA.set(schema)
+        try:
+            given = _decode_fields(models.dataclass_fields(data, shape), kind, arguments)
+        finally:
+            _SCHEMA.reset(token)
     # Unknown fields are ignored, so that a deploy can remove one.
     fields = [each for each in dataclasses.fields(kind) if each.name in given]
     keywords = {each.name: given[each.name] for each in fields if each.init}
-    value = kind(**models.constructor_keywords(kind, keywords))
+    if is_pydantic and shape and shape.has_aliases:
+        keywords = models.constructor_keywords(keywords, shape)
+    value = kind(**keywords)
     for each in fields:  # as they were stored, whatever `__post_init__` has made of them again
         object.__setattr__(value, each.name, given[each.name])
-    return value
+    return _observed(value, data, shape)
+
+
+def _observed(record: Any, data: Any, shape: Shape | None) -> Any:
+    observer = ON_RECORD.get()
+    if observer is not None:
+        observer(record, data, shape)
+    return record
 
 
 def _decode_mapping(data: dict[str, Any], kind: Any, arguments: tuple[Any, ...]) -> Any:
     if hints.is_typed_dict(kind):
         fields = _decode_fields(data, kind, arguments)
-        if _REQUIRES_KEYS.get() and (missing := hints.required_keys(kind) - fields.keys()):
+        if REQUIRES_KEYS.get() and (missing := hints.required_keys(kind) - fields.keys()):
             raise TypeError("; ".join(f'field "{name}" is missing' for name in sorted(missing)))
         return fields
     key_hint, item_hint = hints.mapping_hints(arguments)

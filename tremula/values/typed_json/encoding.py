@@ -59,7 +59,7 @@ def _encode(value: Any, exact_times: bool, changes: list[ValueChanged] | None) -
         return [_encode(item, exact_times, changes) for item in value]
     members = {}
     for key, item in value.items():
-        name = key if type(key) is str else _encode_key(key, exact_times)
+        name = key if type(key) is str else encode_key(key, exact_times)
         if name in members:
             change = ValueChanged(
                 "two keys of a dict are the same string in JSON: use keys of one type"
@@ -71,7 +71,7 @@ def _encode(value: Any, exact_times: bool, changes: list[ValueChanged] | None) -
     return members
 
 
-def _encode_key(key: Any, exact_times: bool) -> str:
+def encode_key(key: Any, exact_times: bool) -> str:
     data = _encode(key, exact_times, None)
     if isinstance(data, list | dict):
         raise TypeError(f"a {type(key).__name__} cannot be a key in JSON: use a list of pairs")

@@ -2,6 +2,7 @@
 
 import dataclasses
 from enum import Enum
+from functools import lru_cache
 from typing import Any
 
 
@@ -10,13 +11,25 @@ def is_model(kind: type) -> bool:
 
 
 def is_record(value: Any) -> bool:
-    return dataclasses.is_dataclass(type(value)) or is_model(type(value))
+    kind: Any = type(value)
+    return stored_fields(kind) is not None
+
+
+@lru_cache(1_024)
+def stored_fields(kind: Any) -> tuple[str, ...] | None:
+    """Return the declared fields that a record writes, or None for another class."""
+    if dataclasses.is_dataclass(kind):
+        return tuple(each.name for each in dataclasses.fields(kind))
+    if not is_model(kind):
+        return None
+    declared = getattr(kind, "model_fields", {})
+    return tuple(name for name, field in declared.items() if not field.exclude)
 
 
 def fields_of(record: Any) -> dict[str, Any]:
     """Return the values of all fields, including a model's excluded and extra ones."""
     if dataclasses.is_dataclass(record):
-        return {each.name: getattr(record, each.name) for each in dataclasses.fields(record)}
+        return {name: getattr(record, name) for name in stored_fields(record.__class__) or ()}
     attributes = vars(record)  # which include the results of cached properties
     names = getattr(type(record), "model_fields", attributes)
     declared = {name: attributes[name] for name in names if name in attributes}

@@ -1,8 +1,8 @@
 """Find the stored fields that a class does not declare, and add them to a later value (ADR 0100).
 
-Old code must not drop a field that newer code has stored. After a read, `find` walks the value and
-its JSON together, and builds a tree of `Original` with the unknown fields of each *record* (a
-dataclass or a model). Before a write, `restore` walks the new value, and puts them into its JSON.
+Old code must not drop a field that newer code has stored. During a read, a `Finder` notes the
+unknown fields of each *record* (a dataclass or a model) as it is constructed, before the class
+around it can move it. Before a write, a `Restoration` decides which record gets which of them.
 
 An object that was read keeps its unknown fields wherever it moves within the value. A new object
 gets those of the object that it replaces.
@@ -14,168 +14,263 @@ key, or in a list by equal content.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Set
-from contextlib import suppress
-from dataclasses import dataclass, field, fields, is_dataclass
-from functools import lru_cache
-from itertools import starmap
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
-from tremula.values.typed_json import models
-from tremula.values.typed_json.changes import warn_once
-from tremula.values.typed_json.decoding import decode
+from tremula.values.exact_json import Number
+from tremula.values.typed_json import models, numbers
+from tremula.values.typed_json.decoding import ON_RECORD
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.records import fields_of, is_model, is_record
-from tremula.values.zoned_json import dumps, loads
+from tremula.values.typed_json.pairing import Node, Pairing, members_of, tree_of
+from tremula.values.typed_json.records import fields_of, is_model, is_record, stored_fields
+from tremula.values.typed_json.shapes import Path, Shape, schema_of
 
 FieldName = tuple[type, str]  # a class, and a stored name that it does not declare
 
 
-@dataclass(slots=True)
-class Original:
-    """A record or a container as it was read. The program may since have changed `value`."""
+class Unknown(NamedTuple):
+    """The unknown fields of one record."""
 
-    value: Any
-    unknown: dict[str, Any]
-    parts: dict[Any, Original]  # by field name, key or index
-    has_unknown: bool  # here or in a part
-    contents: dict[int, str] = field(default_factory=dict)  # the repr of each item of a collection
-
-    def walk(self) -> Iterator[Original]:
-        yield self
-        for part in self.parts.values():
-            yield from part.walk()
+    record: Any
+    fields: dict[str, Any]
 
     def names(self) -> list[FieldName]:
-        """Return the unknown fields at all levels."""
-        found = ((type(each.value), name) for each in self.walk() for name in each.unknown)
-        return list(dict.fromkeys(found))
-
-    def is_like(self, value: Any) -> bool:
-        """Whether a value has the same class, or is the same kind of container."""
-        if is_record(self.value):
-            return models.origin(type(value)) is models.origin(type(self.value))
-        return isinstance(value, Mapping if isinstance(self.value, Mapping) else COLLECTIONS)
+        return [(type(self.record), name) for name in self.fields]
 
 
-def may_exist(value: Any, data: Any) -> bool:
-    """Return False if `find` would find no unknown field. This is much quicker. Hot path."""
-    names = _field_names(value.__class__)
-    if names is None or type(data) is not dict:
-        return isinstance(value, Set) or any(starmap(may_exist, _parts(value, data).values()))
-    if not data.keys() <= names:
-        return True
-    for name, item in data.items():
-        if type(item) in (dict, list) and may_exist(getattr(value, name, None), item):
-            return True
-    return False
+@dataclass(slots=True)
+class Original:
+    """A value with unknown fields, as it was read."""
+
+    tree: Node
+    unknown: dict[int, Unknown]  # by the identity of the record
+    contents: dict[Node, str]  # of the items of collections
+    is_incomplete: bool  # some unknown fields belong to no record of the value
 
 
-@lru_cache(256)
-def _field_names(kind: Any) -> frozenset[str] | None:
-    if is_dataclass(kind):
-        return frozenset(each.name for each in fields(kind))
-    return frozenset(models.stored_names(kind)) if is_model(kind) else None
+def names_of(records: dict[int, Unknown]) -> list[FieldName]:
+    return list(dict.fromkeys(name for each in records.values() for name in each.names()))
 
 
-def find(value: Any, data: Any) -> Original:
-    """Compare a value with the JSON data from which it was just decoded."""
-    ordered = _in_stored_order(value, data) if isinstance(value, Set) else value
-    parts = {step: find(*part) for step, part in _parts(ordered, data).items()}
-    unknown = {}
-    if is_record(value) and isinstance(data, dict) and not models.is_root(value):
-        known = set(fields_of(value)).union(*models.stored_names(value.__class__).values())
-        unknown = {name: item for name, item in data.items() if name not in known}
-    has_unknown = bool(unknown) or any(part.has_unknown for part in parts.values())
-    original = Original(value, unknown, parts, has_unknown)
-    if has_unknown and isinstance(value, COLLECTIONS):
-        original.contents = {index: repr(part.value) for index, part in parts.items()}
-    return original
+def is_like(value: Any, other: Any) -> bool:
+    """Whether two values have the same class, or are the same kind of container."""
+    if is_record(other):
+        return models.origin(type(value)) is models.origin(type(other))
+    return isinstance(value, Mapping if isinstance(other, Mapping) else COLLECTIONS)
 
 
-def restore(value: Any, data: Any, reads: list[Original], names: Set[FieldName]) -> None:
-    """Add the unknown fields in `names` to `data`, the JSON form of a value."""
-    by_identity = {id(each.value): each for read in reads for each in read.walk()}
-    present = set(_identities(value, data))
+class Finder:
+    """Collects the unknown fields of the records that are decoded inside its `with` block."""
 
-    def visit(value: Any, data: Any, replaced: Original | None) -> None:
-        if replaced and (id(replaced.value) in present or not replaced.is_like(value)):
-            replaced = None
-        original = by_identity.get(id(value), replaced)
-        parts = _parts(value, data)
-        earlier = original.parts if original else {}
-        if original and isinstance(data, dict):
-            for name, item in original.unknown.items():
-                if (type(original.value), name) in names:
-                    data.setdefault(name, item)
-        if original and original.contents:
-            new = {index: item for index, (item, _) in parts.items() if id(item) not in by_identity}
-            earlier = _match_items(new, original, present)
-        for step, (part, stored) in parts.items():
-            visit(part, stored, earlier.get(step))
+    def __init__(self) -> None:
+        self._unknown: dict[int, Unknown] = {}
+        self._decoded: list[Any] = []  # the records whose JSON is known
+        self._is_incomplete = False
 
-    visit(value, data, reads[-1])
+    def __enter__(self) -> Finder:
+        self._token = ON_RECORD.set(self._on_record)
+        return self
 
+    def __exit__(self, *error: object) -> None:
+        ON_RECORD.reset(self._token)
 
-def _match_items(new: dict[int, Any], old: Original, present: Set[int]) -> dict[int, Original]:
-    """Return the item that each new one is a copy of. Its index would not survive a removal."""
-    gone = {index for index, part in old.parts.items() if id(part.value) not in present}
-    by_content: dict[str, deque[int]] = defaultdict(deque)
-    for index in sorted(gone):
-        by_content[old.contents[index]].append(index)
-    sources = {}
-    for index, item in new.items():
-        if equal := by_content[repr(item)]:
-            sources[index] = equal.popleft()
-    gone -= set(sources.values())
-    lost = [name for index in sorted(gone) for name in old.parts[index].names()]
-    if lost and len(sources) < len(new):
-        kind, _ = lost[0]
-        warn_once(
-            f"a put removes a {kind.__name__} with unknown fields from a list, and adds an item"
-            " without them: if that is a changed copy, change the original instead"
+    def original(self, value: Any) -> Original | None:
+        """Return what a later write needs to know of the decoded value, if anything."""
+        if not (self._unknown or self._is_incomplete):
+            return None
+        tree = tree_of(value)
+        nodes = tree.walk()
+        records = {id(node.value): node.value for node in nodes if node.is_record}
+        self._follow_copies(records)
+        unknown = {key: self._unknown[key] for key in records if key in self._unknown}
+        contents: dict[Node, str] = {}
+        for node in nodes:
+            if isinstance(node.value, COLLECTIONS):
+                contents |= {item: _content(item) for item in node.parts.values()}
+        return Original(tree, unknown, contents, self._is_incomplete)
+
+    def _follow_copies(self, records: dict[int, Any]) -> None:
+        """Handle a `__post_init__` that has replaced decoded records with its own."""
+        decoded = {id(each): each for each in self._decoded}
+        made = [each for key, each in records.items() if key not in decoded]
+        if not made:
+            return
+        removed = _by_content([each for key, each in decoded.items() if key not in records])
+        unpaired = set()
+        for content, copies in _by_content(made).items():
+            if len(copies) == len(removed.get(content, ())) == 1:
+                (source,) = removed[content]
+                if unknown := self._unknown.pop(id(source), None):
+                    self._unknown[id(copies[0])] = Unknown(copies[0], unknown.fields)
+            else:
+                unpaired.add(type(copies[0]))
+        lost = {type(each.record) for key, each in self._unknown.items() if key not in records}
+        self._is_incomplete |= bool(lost & unpaired)
+
+    def _on_record(self, record: Any, data: Any, shape: Shape | None) -> None:
+        """Hot path."""
+        if not is_model(type(record)):
+            self._note(record, data, shape)
+            return
+        self._decoded.append(record)
+        schema = schema_of(type(record))
+        suspects = list(schema.root.with_unknown(data))
+        if not (suspects or schema.may_hide_records):
+            return
+        tree = tree_of(record)
+        token = ON_RECORD.set(None)  # pairing decodes too
+        try:
+            Pairing(is_read=True).pair(tree, data)
+        finally:
+            ON_RECORD.reset(token)
+        nodes = [node for node in tree.walk() if node.is_record]
+        for node in nodes:
+            if node.stored is not None:
+                self._note(node.value, node.stored, node.shape)
+        paired = {id(node.stored) for node in nodes}
+        if any(node.stored is None for node in nodes) and not paired.issuperset(map(id, suspects)):
+            self._is_incomplete = True
+
+    def _note(self, record: Any, data: dict[str, Any], shape: Shape | None) -> None:
+        self._decoded.append(record)
+        names = data.keys() - (
+            shape.known_names if shape else stored_fields(record.__class__) or ()
         )
-    return {index: old.parts[source] for index, source in sources.items()}
+        if names and is_model(type(record)):
+            names -= fields_of(record).keys()  # the extra fields that it allows
+        if names:
+            fields = {name: _as_written(item) for name, item in data.items() if name in names}
+            self._unknown[id(record)] = Unknown(record, fields)
+        if shape and shape.entered_names:
+            paths = shape.locate(data).values()
+            for name in shape.entered_names & data.keys():
+                inner = [path[1:] for path in paths if path[0] == name]
+                self._is_incomplete |= not _is_covered(data[name], inner)
 
 
-def _identities(value: Any, data: Any) -> Iterator[int]:
-    yield id(value)
-    for part in _parts(value, data).values():
-        yield from _identities(*part)
+def _content(node: Node) -> str:
+    """Return a string that equal values share. A repr may leave out the field that differs."""
+    members = [
+        f"{step!r}:{_content(node.parts[step]) if step in node.parts else repr(item)}"
+        for step, item in members_of(node.value).items()
+    ]
+    extra = getattr(node.value, "__pydantic_extra__", None)
+    return f"{type(node.value).__name__}({','.join(members)},{extra})"
 
 
-def _parts(value: Any, data: Any) -> dict[Any, tuple[Any, Any]]:
-    """Return the parts of a value that can contain a record, each with its JSON form."""
-    return {
-        step: (part, stored)
-        for step, part, stored in _pair(value, data)
-        if isinstance(stored, dict | list)
-    }
+def _by_content(records: list[Any]) -> dict[object, list[Any]]:
+    groups: dict[object, list[Any]] = defaultdict(list)
+    for record in records:
+        groups[_content(tree_of(record))].append(record)
+    return groups
 
 
-def _pair(value: Any, data: Any) -> Iterator[tuple[Any, Any, Any]]:
-    if models.is_root(value):
-        yield "root", value.root, data
-    elif is_record(value) and isinstance(data, dict):
-        aliases = models.stored_names(value.__class__)
-        for name, part in fields_of(value).items():
-            stored = (data[each] for each in (*aliases.get(name, ()), name) if each in data)
-            yield name, part, next(stored, None)
-    elif isinstance(value, Mapping) and isinstance(data, dict):
-        if value.keys() <= data.keys():
-            yield from ((key, part, data[key]) for key, part in value.items())
-        elif len(value) == len(data):  # JSON has turned the keys into strings
-            yield from zip(value, value.values(), data.values(), strict=True)
-    elif isinstance(value, COLLECTIONS) and isinstance(data, list) and len(value) == len(data):
-        yield from zip(range(len(data)), value, data, strict=True)
+def _as_written(data: Any) -> Any:
+    if type(data) is dict:
+        return {name: _as_written(item) for name, item in data.items()}
+    if type(data) is list:
+        return list(map(_as_written, data))
+    return Number(numbers.as_written(data)) if type(data) is float else data
 
 
-def _in_stored_order(members: Set[Any], data: Any) -> list[Any]:
-    """Return the record of a set that each stored item has become, or None in its position."""
-    records = {each: each for each in members if is_record(each)}
-    ordered = [None] * len(data)
-    for kind in set(map(type, records)):
-        for index, item in enumerate(loads(dumps(data))):
-            with suppress(Exception):  # it is of another class, whose validators may raise anything
-                ordered[index] = records[decode(item, kind)]
-    return ordered
+def _is_covered(data: Any, paths: list[Path]) -> bool:
+    """Whether paths reach all of some data. What is beside an AliasPath is not written again."""
+    if () in paths:
+        return True
+    if not paths:
+        return not data
+    inner: dict[Any, list[Path]] = defaultdict(list)
+    for path in paths:
+        inner[path[0]].append(path[1:])
+    return len(inner) >= len(data) and all(_is_covered(data[step], inner[step]) for step in inner)
+
+
+class Addition(NamedTuple):
+    """An unknown field, and the JSON object that gets it."""
+
+    name: FieldName
+    item: Any
+    target: dict[str, Any]
+    is_inherited: bool  # from another object
+
+
+class Restoration:
+    """Decides where the unknown fields of earlier reads belong in the JSON of a value."""
+
+    def __init__(
+        self, tree: Node, data: Any, reads: list[Original], carried: dict[int, Unknown]
+    ) -> None:
+        """`carried` are the fields of records that come from other keys."""
+        self.additions: list[Addition] = []
+        self.dropped: list[FieldName] = []  # other than by the removal of their record
+        self._unknown = dict(carried)
+        self._contents: dict[Node, str] = {}
+        self._read: dict[int, Node] = {}
+        for read in reads:
+            self._unknown |= read.unknown
+            self._contents |= read.contents
+            self._read |= {id(node.value): node for node in read.tree.walk()}
+        self._present = {id(node.value) for node in tree.walk()}
+        self._kept: set[int] = set()
+        self._new_classes: set[type] = set()
+        Pairing(is_read=False).pair(tree, data)
+        self._visit(tree, reads[-1].tree if reads else None)
+        if reads and self._new_classes:
+            used = [read for read in reads if id(read.tree.value) in self._kept]
+            self._note_copies((used or reads)[-1].tree)
+
+    def _visit(self, node: Node, replaced: Node | None) -> None:
+        if replaced and id(replaced.value) in self._present:
+            replaced = None
+        if replaced and not is_like(node.value, replaced.value):
+            if node.stored is not None:
+                self.dropped += [
+                    name for name in self._names_lost_with(replaced) if name[1] not in node.stored
+                ]
+            replaced = None
+        original = self._read.get(id(node.value), replaced)
+        source = original.value if original and id(node.value) not in self._unknown else node.value
+        self._kept.add(id(source))
+        if id(source) in self._unknown:
+            self._add(node, self._unknown[id(source)])
+        elif original is None and node.is_record:
+            self._new_classes.add(models.origin(type(node.value)))
+        earlier = original.parts if original else {}
+        if original and isinstance(node.value, COLLECTIONS):
+            earlier = self._match_items(node, original)
+        for step, part in node.parts.items():
+            self._visit(part, earlier.get(step))
+
+    def _add(self, node: Node, unknown: Unknown) -> None:
+        if node.stored is None:
+            self.dropped += unknown.names()
+            return
+        kind = type(unknown.record)
+        is_inherited = unknown.record is not node.value
+        for name, item in unknown.fields.items():
+            if name not in node.stored:
+                self.additions.append(Addition((kind, name), item, node.stored, is_inherited))
+
+    def _match_items(self, new: Node, old: Node) -> dict[int, Node]:
+        """Return the item that each new one is a copy of. Its index would not survive a removal."""
+        removed: dict[str, deque[Node]] = defaultdict(deque)
+        for item in old.parts.values():
+            if id(item.value) not in self._present:
+                removed[self._contents[item]].append(item)
+        sources = {}
+        for index, item in new.parts.items():
+            if id(item.value) not in self._read and (equal := removed[_content(item)]):
+                sources[index] = equal.popleft()
+        return sources
+
+    def _note_copies(self, old: Node) -> None:
+        """Count a removed record as dropped if a new one of its class may be a changed copy."""
+        for node in old.walk():
+            is_removed = id(node.value) not in self._kept
+            if is_removed and models.origin(type(node.value)) in self._new_classes:
+                self.dropped += self._names_lost_with(node)
+
+    def _names_lost_with(self, old: Node) -> list[FieldName]:
+        gone = [id(node.value) for node in old.walk() if id(node.value) not in self._present]
+        return [name for key in gone if key in self._unknown for name in self._unknown[key].names()]

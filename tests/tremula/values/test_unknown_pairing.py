@@ -1,0 +1,256 @@
+"""Unknown fields stay with their record, whatever validators and aliases its classes have."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, create_model
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
+
+from tests.tremula.values.transactions import transact, update
+from tremula.values.typed_json import decode
+
+ZOE = {"name": "zoe", "is_admin": True}
+ANN = {"name": "ann", "is_admin": False}
+# The options of the field `user_name`, and of its class.
+ALIASES: list[tuple[dict[str, Any], Any]] = [
+    ({}, {}),
+    ({}, {"alias_generator": to_camel}),
+    ({}, {"alias_generator": to_camel, "populate_by_name": True}),
+    ({"alias": "userName"}, {}),
+    ({"validation_alias": "userName"}, {}),
+    ({"serialization_alias": "userName"}, {}),
+    ({"validation_alias": AliasChoices(AliasPath("user", "name"), "userName")}, {}),
+]
+KINDS = ("dataclass", "slots", "pydantic dataclass", "model")
+
+
+def make_class(kind: str, fields: dict[str, Any], config: Any, after: Any = None) -> Any:
+    if kind == "model":
+        methods = {"model_post_init": lambda self, _: after(self)} if after else {}
+        base = type("Base", (BaseModel,), {"model_config": config, **methods})
+        return create_model("Made", __base__=base, **fields)
+    namespace = {"__post_init__": after} if after else {}
+    namespace["__annotations__"] = {name: hint for name, (hint, _) in fields.items()}
+    made = type("Made", (), namespace | {name: default for name, (_, default) in fields.items()})
+    if kind == "pydantic dataclass":
+        return pydantic.dataclasses.dataclass(made, config=config)
+    return dataclasses.dataclass(made, slots=kind == "slots")
+
+
+def name_of(member: Any) -> Any:
+    if not isinstance(member, dict):
+        return member.user_name
+    return member.get("user_name") or member.get("userName") or member["user"]["name"]
+
+
+def rearranging(change: Callable[[list[Any]], list[Any]]) -> Callable[[Any], Any]:
+    """Return a function that changes a list, or gives the values of a dict other keys, in place."""
+
+    def rearrange(members: Any) -> Any:
+        if isinstance(members, list):
+            members[:] = change(members)
+        else:
+            changed = dict(zip(members, change([*members.values()]), strict=False))
+            members.clear()
+            members.update(changed)
+        return members
+
+    return rearrange
+
+
+CHANGES = [
+    list,
+    lambda members: sorted(members, key=name_of),
+    lambda members: sorted(members, key=name_of, reverse=True)[:3],
+    lambda members: [each for each in members if name_of(each) != "a"],
+]
+
+
+@pytest.mark.slow
+@settings(max_examples=80, deadline=None)
+@given(st.data())
+def test_generated_classes_keep_each_field_with_its_record(data: st.DataObject) -> None:
+    """The result is what the same function makes of the plain data."""
+    inner, outer = data.draw(st.tuples(st.sampled_from(KINDS), st.sampled_from(KINDS)))
+    options, config = data.draw(st.sampled_from(ALIASES if inner in KINDS[2:] else ALIASES[:1]))
+    rearrange = rearranging(data.draw(st.sampled_from(CHANGES)))
+    names = data.draw(st.lists(st.sampled_from("abcd"), max_size=5, unique=inner == "slots"))
+    spellings = st.sampled_from(["user_name", "userName"] if options or config else ["user_name"])
+    members: Any = [
+        {data.draw(spellings): name, "role": {"level": 1, "tag": tag}, "tag": tag}
+        for tag, name in enumerate(names)
+    ]
+    role = make_class(inner, {"level": (int, 0)}, {})
+    default = Field("", **options) if options else ""
+    member = make_class(inner, {"user_name": (str, default), "role": (role, None)}, config)
+    hint: Any = list[member]
+    if data.draw(st.booleans()):
+        hint = dict[int, member]
+        members = {str(index): each for index, each in enumerate(members)}
+    validators = [None, pydantic.AfterValidator, pydantic.BeforeValidator]
+    validator = data.draw(st.sampled_from(validators if outer == "model" else [None]))
+    if validator:
+        hint = Annotated[hint, validator(rearrange)]
+    if outer == "model" and data.draw(st.booleans()):
+        hint = Annotated[hint, pydantic.WrapSerializer(lambda value, write: write(value))]
+    team = make_class(
+        outer,
+        {"all_members": (hint, None)},
+        data.draw(st.sampled_from([{}, {"alias_generator": to_camel}])),
+        None if validator else lambda self: rearrange(self.all_members),
+    )
+
+    (found,) = update({"all_members": members}, team).values()
+
+    def summary(members: Any) -> list[object]:
+        values = members.values() if isinstance(members, dict) else members
+        return [(name_of(each), each["tag"], each["role"]) for each in values]
+
+    # A pydantic dataclass changes a copy, and then gets its fields as they were stored.
+    expected = members if outer == "pydantic dataclass" else rearrange(members)
+    assert summary(found) == summary(expected)
+
+
+class Member(BaseModel):
+    name: str
+    rank: int = 0
+    token: UUID = Field(default_factory=uuid4)
+
+
+def by_name(members: list[Any]) -> list[Any]:
+    return sorted(members, key=lambda each: each.name)
+
+
+def ranked(members: list[Member]) -> list[Member]:
+    return [each.model_copy(update={"rank": rank}) for rank, each in enumerate(by_name(members))]
+
+
+def admins(members: list[Any]) -> dict[str, Any]:
+    return {each["name"]: each.get("is_admin") for each in members}
+
+
+@pytest.mark.parametrize(
+    "functions",
+    [
+        [pydantic.AfterValidator(ranked)],
+        [pydantic.AfterValidator(lambda all: [Member(**dict(each)) for each in by_name(all)])],
+        [pydantic.AfterValidator(by_name), pydantic.PlainSerializer(lambda all: all[::-1])],
+    ],
+)
+def test_a_model_may_change_rebuild_or_reorder_its_records(functions: list[Any]) -> None:
+    """A serializer is followed too."""
+    team = create_model("Team", members=(Annotated[list[Member], *functions], ...))
+    stored = [each | {"rank": 0, "token": str(UUID(int=1))} for each in (ZOE, ANN)]
+    assert admins(update({"members": stored}, team)["members"]) == admins(stored)
+
+
+def test_a_dataclass_may_sort_the_list_of_a_model() -> None:
+    """The model itself runs no function."""
+    team = create_model("Team", members=(list[Member], ...))
+    sort = rearranging(by_name)
+    club = make_class("dataclass", {"team": (team, None)}, {}, lambda self: sort(self.team.members))
+    found = update({"team": {"members": [ZOE, ANN]}}, club)
+    assert admins(found["team"]["members"]) == admins([ZOE, ANN])
+
+
+class Sides(TypedDict):
+    home: Member
+    away: Member
+
+
+class Match(BaseModel):
+    home: Member
+    away: Member
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: Any) -> Any:
+        return {**data, "away": data["guest"]} if "guest" in data else data
+
+    def model_post_init(self, context: Any) -> None:
+        self.home, self.away = by_name([self.home, self.away])
+
+
+@pytest.mark.parametrize(
+    ("hint", "stored"),
+    [
+        (Match, {"home": ZOE, "away": ANN}),
+        (Match, {"home": ANN, "guest": ZOE}),
+        (pydantic.RootModel[Sides], {"away": ZOE, "home": ANN}),
+    ],
+)
+def test_records_may_change_fields(hint: Any, stored: Any) -> None:
+    """Their random defaults are no obstacle."""
+    found = update(stored, hint)
+    assert admins([found["home"], found["away"]]) == admins([ZOE, ANN])
+
+
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+def test_an_equal_record_from_a_constructor_gets_the_fields(kind: str) -> None:
+    """A model may also build it from data without an annotation."""
+    person = create_model("Person", name=(str, ...))
+    rebuild = rearranging(lambda members: by_name([person(**dict(each)) for each in members]))
+    hint = Any if kind == "model" else list[person]
+    team = make_class(kind, {"members": (hint, None)}, {}, lambda self: rebuild(self.members))
+    assert update({"members": [ZOE, ANN]}, team) == {"members": [ANN, ZOE]}
+
+
+def test_items_with_the_same_repr_are_not_equal() -> None:
+    """A class may hide a field there."""
+    person = create_model("Person", name=(str, Field(repr=False)))
+
+    def run(store: Any) -> None:
+        store.put("k", [each.model_copy() for each in by_name(store.get("k", list[person]))])
+
+    assert transact([ZOE, ANN], run) == [ANN, ZOE]
+
+
+def test_a_changed_and_rebuilt_record_gets_no_fields(caplog: pytest.LogCaptureFixture) -> None:
+    """Nothing says which one it was, so the loss is reported."""
+
+    def shout(self: Any) -> None:
+        self.members[:] = [
+            Member(name=each.name.upper(), token=each.token) for each in self.members
+        ]
+
+    for kind in ("model", "dataclass"):
+        team = make_class(kind, {"members": (list[Member], None)}, {}, shout)
+        found = update({"members": [ZOE, ANN]}, team)
+        assert admins(found["members"]) == {"ZOE": None, "ANN": None}
+    assert "separated from their record" in caplog.text
+
+
+@pytest.mark.parametrize("kind", KINDS[2:])
+def test_an_alias_may_be_the_name_of_another_field(kind: str) -> None:
+    """The other keys tell which names the writer used."""
+    fields = {"pk": (int, Field(0, alias="id")), "id": (int, Field(0, alias="external"))}
+    shifted = make_class(kind, fields, {})
+    for stored in ({"pk": 1, "id": 2}, {"id": 1, "external": 2}):
+        found = decode(update(stored, shifted), shifted)
+        assert (found.pk, found.id) == (1, 2)
+
+
+@pytest.mark.parametrize("kind", KINDS[2:])
+def test_a_plain_dataclass_has_the_aliases_of_its_holder(kind: str) -> None:
+    """It is read in both spellings, also through an AliasPath."""
+    user = make_class("dataclass", {"user_id": (int, 0)}, {})
+    path = Field(None, validation_alias=AliasPath("users", 0))
+    holder = make_class(kind, {"owner": (user, path)}, {"alias_generator": to_camel})
+    for name in ("user_id", "userId"):
+        for stored in ({"owner": {name: 7, "x": 1}}, {"users": [{name: 7, "x": 1}]}):
+            assert list(update(stored, holder)["owner"].values()) == [7, 1]
+
+
+def test_a_union_prefers_the_class_that_reads_a_name() -> None:
+    """The other one has it only in Python."""
+    camel = create_model("Camel", user_id=(int, Field(alias="userId")))
+    snake = create_model("Snake", user_id=(int, ...))
+    assert type(decode({"user_id": 7}, camel | snake)) is snake
+    assert type(decode({"user_id": 7}, pydantic.RootModel[camel | snake]).root) is snake
