@@ -168,7 +168,7 @@ async def _call(function: Function, context: HookContext, attempt: Attempt) -> O
     deadline = Deadline(attempt.handler.timeout_ms, trio.current_time)
     call = call_async if is_async(function) else call_sync
     try:
-        begun = call(function, context, deadline.is_overdue)
+        begun = call(function, context, deadline.is_overdue, is_inline=True)
     except BaseException as error:
         begun = failure_of(error)
     if isinstance(begun, Outcome):

@@ -84,6 +84,11 @@ class _CheckingExecutor(ThreadPoolExecutor):
 
         return self._previous.submit(call) if self._previous else super().submit(call)
 
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        if self._previous:
+            self._previous.shutdown(wait, cancel_futures=cancel_futures)
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
 
 @cache
 def check_connections_in_threads(

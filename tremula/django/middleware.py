@@ -7,17 +7,16 @@ Django's connections belong to threads. A sync function uses those of its own th
 function those of the threads behind `sync_to_async`. All trio functions share one thread, so their
 connections are never closed after an attempt.
 
-`install` adds `_check_connections` as middleware: a generator that runs around each attempt.
+The runtime puts `check_connections` around each attempt: on nodes, in workers and in programs.
 Django's worker also adds `close_old_connections` for its hooks.
 """
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-import django
 import trio
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext
 from django import db
 
 from tremula.django.connections import (
@@ -26,14 +25,6 @@ from tremula.django.connections import (
     used_connections,
 )
 from tremula.runtime.api.context import HookContext
-from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, add_outermost
-
-
-def install() -> None:
-    """Replace broken connections. Others stay open, because the code may rely on their state."""
-    if django.VERSION >= (4, 1):  # earlier ones have no health checks
-        add_outermost(HOOK_MIDDLEWARE, _check_connections)
-        add_outermost(JOB_MIDDLEWARE, _check_connections)
 
 
 def close_old_connections(context: HookContext) -> Iterator[None]:
@@ -68,11 +59,18 @@ def _own_thread() -> Iterator[None]:
             executor.shutdown(wait=False)
 
 
-def _check_connections(context: HookContext) -> Iterator[None]:
-    """Have the attempt's connections tested first. A sync one may leave no transaction open."""
+@contextmanager
+def check_connections(context: HookContext) -> Iterator[None]:
+    """Replace broken connections. Others stay open, because the code may rely on their state.
+
+    A sync attempt may leave no transaction open.
+    """
     _request_checks()
     if loop := _asyncio_loop():
-        SyncToAsync.single_thread_executor.submit(_request_checks)  # before the attempt's queries
+        # If `async_to_sync` has started the loop, `sync_to_async` uses the thread of its caller.
+        executor = AsyncToSync.loop_thread_executors.get(loop, SyncToAsync.single_thread_executor)
+        with suppress(RuntimeError):  # the program is exiting
+            executor.submit(_request_checks)  # before the attempt's queries
         check_connections_in_threads(loop, _after_checks)
         yield
     elif trio.lowlevel.in_trio_task():

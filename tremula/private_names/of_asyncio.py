@@ -137,5 +137,9 @@ def check_for_simulator() -> None:
 
 
 def default_executor_of(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
-    """Return the executor of `asyncio.to_thread`, if the loop has one and shows it."""
-    return getattr(loop, "_default_executor", None)
+    """Return the executor of `asyncio.to_thread`, if the loop has one."""
+    if hasattr(loop, "_default_executor"):
+        candidates = [loop._default_executor]
+    else:  # a compiled loop, such as uvloop's, hides its attributes
+        candidates = gc.get_referents(loop)
+    return next((each for each in candidates if isinstance(each, ThreadPoolExecutor)), None)

@@ -63,14 +63,15 @@ class FakeAttempt(ABC, Generic[R]):
     def call(self) -> Outcome | Awaitable[Outcome]:
         """Call a sync function."""
         try:
-            return call_sync(self.function, self._context)
+            return call_sync(self.function, self._context, is_inline=True)
         except BaseException as error:
             return Failed(error_text(error), cause=error)
 
     async def finish(self, begun: Awaitable[Outcome] | None) -> Outcome:
         """Await an async function, or what `call` has returned, on the current loop."""
         try:
-            return await self._await(begun or call_async(self.function, self._context))
+            rest = begun or call_async(self.function, self._context, is_inline=True)
+            return await self._await(rest)
         except BaseException as error:
             if _is_caller_cancelled(error):
                 self.put_back()

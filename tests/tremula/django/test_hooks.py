@@ -7,9 +7,10 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.harness.cli_node import running_node
 from tests.harness.processes import RealCluster
 from tests.harness.servers.databases import Postgres
-from tests.harness.waiting import until
+from tests.harness.waiting import TIMEOUT_S, until
 from tests.harness.worker_processes import WorkerProcess
 from tremula import publish
 
@@ -69,3 +70,19 @@ async def test_a_dropped_connection_costs_no_attempt(
                 with psycopg.connect(database) as connection:
                     assert connection.execute(DROP).fetchall()
                 assert await run(hook, "SELECT 1") == "done"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["asyncio.run", "async_to_sync"])
+def test_a_program_replaces_dropped_connections(database: str, tmp_path: Path, start: str) -> None:
+    """Its loop keeps its executor, and a later test in its process keeps its transaction."""
+    variables = {
+        "DATABASE_URL": database,
+        "DJANGO_SETTINGS_MODULE": "tests.harness.django_project.settings",
+    }
+    command = "-m", "tests.tremula.django.program", start
+    with (
+        running_node(tmp_path) as address,
+        WorkerProcess(address, tmp_path, *command, **variables) as program,
+    ):
+        assert program.process.wait(TIMEOUT_S) == 0

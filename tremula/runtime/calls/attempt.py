@@ -10,7 +10,6 @@ that commit with it). The subclasses hold what differs between hooks and jobs.
 from __future__ import annotations
 
 import inspect
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import FrozenInstanceError, replace
@@ -38,7 +37,12 @@ from tremula.runtime.calls import hook_results
 from tremula.runtime.calls.context import JobContext
 from tremula.runtime.calls.failures import failure_of
 from tremula.runtime.calls.logs import CURRENT, capture_logging, log
-from tremula.runtime.calls.middleware import HOOK_MIDDLEWARE, JOB_MIDDLEWARE, Middleware
+from tremula.runtime.calls.middleware import (
+    HOOK_MIDDLEWARE,
+    JOB_MIDDLEWARE,
+    Middleware,
+    django_middleware,
+)
 from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.calls.payloads import call_hook
 from tremula.runtime.calls.results import (
@@ -58,17 +62,22 @@ IsOverdue = Callable[[], bool]
 
 
 def call_sync(
-    function: Function, context: HookContext, is_overdue: IsOverdue | None = None
+    function: Function,
+    context: HookContext,
+    is_overdue: IsOverdue | None = None,
+    *,
+    is_inline: bool = False,
 ) -> Outcome | Awaitable[Outcome]:
     """Run a sync function in this thread. If it returns an awaitable, so does this. Hot path.
 
     An exception that stops the attempt from outside, such as a cancellation, propagates.
+    An *inline* call borrows its caller's thread, as in a test, and leaves its connections alone.
     """
     with _attempt(function, context, is_overdue) as attempt:
-        attempt.enter_middleware()
+        attempt.enter_middleware(is_inline)
         returned = call_blocking(attempt.call, function)
         if returned is not None and inspect.isawaitable(returned):
-            return call_async(function, context, is_overdue, begun=returned)
+            return call_async(function, context, is_overdue, begun=returned, is_inline=is_inline)
         attempt.accept(returned)
         attempt.check_hazards()
     return attempt.outcome
@@ -80,11 +89,12 @@ async def call_async(
     is_overdue: IsOverdue | None = None,
     *,
     begun: Awaitable[object] | None = None,
+    is_inline: bool = False,
 ) -> Outcome:
     """Like `call_sync`, for an async function, under trio or asyncio."""
     with _attempt(function, context, is_overdue) as attempt:
         attempt.is_async = True
-        attempt.enter_middleware()
+        attempt.enter_middleware(is_inline)
         attempt.accept(await resolve(attempt.call(function) if begun is None else begun))
         attempt.check_hazards()
     return attempt.outcome
@@ -124,7 +134,7 @@ class _Attempt:
     This class runs built-in handlers, such as webhooks. Its subclasses run the user's functions.
     """
 
-    middleware: ClassVar[Middleware] = OrderedDict()
+    middleware: ClassVar[Middleware | None] = None
     is_async = False
 
     def __init__(
@@ -143,10 +153,13 @@ class _Attempt:
         CURRENT.set(self._context)
         return self
 
-    def enter_middleware(self) -> None:
-        if self.middleware:
+    def enter_middleware(self, is_inline: bool) -> None:
+        if self.middleware is None:
+            return
+        outermost = () if is_inline else django_middleware()
+        if outermost or self.middleware:
             self._entered = ExitStack()
-            for middleware in list(self.middleware.values()):
+            for middleware in (*outermost, *self.middleware.values()):
                 self._entered.enter_context(middleware(self._context))
 
     def call(self, function: Function) -> object:

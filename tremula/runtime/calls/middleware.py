@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache
+from importlib import import_module
 from typing import Any, Final, TypeVar
 
 from tremula.runtime.api.context import HookContext
@@ -13,7 +16,8 @@ from tremula.runtime.calls.context import JobContext
 
 F = TypeVar("F", bound=Callable[[JobContext], Iterator[None]])
 H = TypeVar("H", bound=Callable[[HookContext], Iterator[None]])
-Middleware = OrderedDict[object, Callable[[Any], AbstractContextManager[None]]]
+Wrapper = Callable[[Any], AbstractContextManager[None]]
+Middleware = OrderedDict[object, Wrapper]
 """From the outermost to the innermost."""
 
 JOB_MIDDLEWARE: Final[Middleware] = OrderedDict()
@@ -40,6 +44,18 @@ def add_outermost(table: Middleware, function: Callable[[Any], Iterator[None]]) 
     """Register our own middleware around the user's."""
     table[function] = contextmanager(function)
     table.move_to_end(function, last=False)
+
+
+def django_middleware() -> tuple[Wrapper, ...]:
+    """Return what looks after Django's connections, once anything has imported its ORM."""
+    return _load_django_middleware() if "django.db" in sys.modules else ()
+
+
+@cache
+def _load_django_middleware() -> tuple[Wrapper, ...]:
+    if import_module("django").VERSION < (4, 1):  # it has no health checks
+        return ()
+    return (import_module("tremula.django.middleware").check_connections,)
 
 
 def _register(table: Middleware, decorator: str, function: Callable[[Any], Iterator[None]]) -> None:

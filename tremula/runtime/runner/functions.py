@@ -10,12 +10,11 @@ their place.
 """
 
 import inspect
-import sys
 import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
-from functools import cache, partial
+from functools import partial
 from importlib import import_module
 from math import inf
 from typing import Any
@@ -23,6 +22,7 @@ from typing import Any
 from tremula.runtime import project
 from tremula.runtime.calls.attempt import Function
 from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.middleware import django_middleware
 from tremula.runtime.calls.outcomes import Failed, Postponed
 from tremula.runtime.loading.callbacks import Callback, CallbackFailed, Callbacks, name_of
 from tremula.runtime.loading.decisions import choose_loop
@@ -66,8 +66,6 @@ class Functions:
 
     def find(self, request: AttemptRequest, route: RouteKey) -> Function | Failed | Postponed:
         """Return the function to call, or the attempt's outcome if it cannot run. Hot path."""
-        if "django.db" in sys.modules:  # even a function may be the first to import it
-            _check_django_connections()
         function = self._by_route.get(route)
         if function is None:
             return Failed(f'no function "{route[1]}" in the modules as they are now')
@@ -82,8 +80,7 @@ class Functions:
             if self._site.callback_s_max is None:
                 raise error
             self._log("start-up failed", error)
-        if "django.db" in sys.modules:  # not within the timeout of the first attempt
-            _check_django_connections()
+        django_middleware()  # so that its import does not use the timeout of the first attempt
         if self._callbacks.has_startup or not self._plans:
             self._plans = make_plans(self.handlers)
         self._loops = {each.route: each.loop for each in self._plans if each.route and each.loop}
@@ -157,11 +154,6 @@ class Functions:
             log.error("a shut-down callback failed", exc_info=error.__cause__)
         else:
             self._channel.send(protocol.LOG, 0, "error", message, {"reason": str(error)})
-
-
-@cache
-def _check_django_connections() -> None:
-    import_module("tremula.django.middleware").install()
 
 
 def _run_to_end(function: Callback, timeout_s: float) -> bool:
