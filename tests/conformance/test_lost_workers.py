@@ -10,6 +10,7 @@ from tests.harness.waiting import TIMEOUT_S
 from tests.harness.worker_processes import SHORT_LEASE, SUPERVISED, WorkerProcess
 from tremula import open_client
 
+PROGRAM = ("-m", "tests.conformance.hook_program", "blocking")
 APP = """
 import os, pathlib, signal, threading
 from tremula import hook, on_startup
@@ -32,12 +33,14 @@ def resize(context):
 
 
 @pytest.mark.slow
-def test_an_event_that_kills_its_worker(tmp_path: Path) -> None:
+@pytest.mark.parametrize("place", ["supervised", pytest.param("program", marks=pytest.mark.full)])
+def test_an_event_that_kills_its_worker(tmp_path: Path, place: str) -> None:
     """The others share its first two losses. A redrive starts without any."""
     (tmp_path / "app.py").write_text(APP)
+    command = SUPERVISED if place == "supervised" else PROGRAM
 
     def start(fatal: str, others: str = "return") -> WorkerProcess:
-        worker = WorkerProcess(address, tmp_path, *SUPERVISED, "app", FATAL=fatal, OTHERS=others)
+        worker = WorkerProcess(address, tmp_path, *command, "app", FATAL=fatal, OTHERS=others)
         (tmp_path / "supervisor").write_text(str(worker.process.pid))
         return worker
 

@@ -12,8 +12,9 @@ import inspect
 import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -34,11 +35,16 @@ class _Workers:
         self._lock = threading.Lock()
         self._callbacks = Callbacks()
         self._count = 0
+        self.variables: dict[ContextVar[Any], object] = {}  # that the start-up callbacks have set
 
     def add(self, call: RunCallback, functions: Sequence[object]) -> None:
         with self._lock:
             self._count += 1
+            before = copy_context()
             self._callbacks.start_up(call)
+            for variable, value in copy_context().items():
+                if variable not in before or before[variable] is not value:
+                    self.variables[variable] = value
             CALLED_DIRECTLY.clear()  # one callback may call another
             for error in filter(None, map(self._callbacks.error_for, functions)):
                 raise error.__cause__ or error
@@ -48,6 +54,8 @@ class _Workers:
     def remove(self, call: RunCallback) -> None:
         with self._lock:
             self._count -= 1
+            if not self._count:
+                self.variables.clear()
             for error in () if self._count else self._callbacks.shut_down(call):
                 log.error("a shut-down callback failed", exc_info=error.__cause__)
 
@@ -71,6 +79,12 @@ async def started_up(
     finally:
         with trio.move_on_after(SHUT_DOWN_S_MAX, shield=True):
             await trio.to_thread.run_sync(_WORKERS.remove, call, abandon_on_cancel=True)
+
+
+def set_startup_variables() -> None:
+    """Give the current context the variables that the start-up callbacks have set in theirs."""
+    for variable, value in _WORKERS.variables.copy().items():
+        variable.set(value)
 
 
 def _call_back(

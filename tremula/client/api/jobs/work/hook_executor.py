@@ -41,6 +41,7 @@ from tremula.runtime.loading.program import Handler
 from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
 from tremula.runtime.runner.dispatch import Dispatch
+from tremula.runtime.runner.order_watch import OrderWatch
 from tremula.runtime.supervisor.call import SupervisedCall
 from tremula.runtime.tasks.callables import await_future, is_async, running_future
 from tremula.values.encoding import keep_tail
@@ -137,6 +138,7 @@ class HookExecutor:
     ) -> None:
         self._functions = {(each.queue, each.names): each.function for each in handlers}
         self._dispatch = Dispatch((each.names, each.in_group) for each in handlers)
+        self._order = OrderWatch() if len({each.hook for each in handlers}) > 1 else None
         self._loops = loops
         self._clients = clients
         self._nursery = nursery
@@ -190,7 +192,10 @@ class HookExecutor:
                 ended = attempt.ended
                 attempt.code.add_done_callback(lambda _: ended.set_result(None))
         if self._unreported.pop(call, None):
-            call.on_end(None if call.is_stopped else _to_report(attempt, outcome))
+            outcome = None if call.is_stopped else _to_report(attempt, outcome)
+            if self._order is not None:
+                self._order.note(attempt.context, outcome)
+            call.on_end(outcome)
 
     async def _call(self, attempt: _Attempt) -> Outcome:
         context = attempt.context

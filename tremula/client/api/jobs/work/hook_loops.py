@@ -10,6 +10,8 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -34,7 +36,8 @@ class TrioTask:
         self._token = token
         self._scope = trio.CancelScope()
         # A system task can still finish while a cancelled program drains its hooks.
-        token.run_sync_soon(trio.lowlevel.spawn_system_task, self._run, function)
+        spawn = partial(trio.lowlevel.spawn_system_task, context=copy_context())
+        token.run_sync_soon(spawn, self._run, function)
 
     def cancel(self) -> None:
         self._token.run_sync_soon(self._scope.cancel)

@@ -19,7 +19,7 @@ from typing import ClassVar, Final
 import trio
 
 from tremula.client.api.jobs.options import HookSource, HookWorking
-from tremula.client.api.jobs.work.callbacks import started_up
+from tremula.client.api.jobs.work.callbacks import set_startup_variables, started_up
 from tremula.client.api.jobs.work.hook_attachment import HookAttachment
 from tremula.client.api.jobs.work.hook_executor import HookExecutor
 from tremula.client.api.jobs.work.hook_loops import HookLoops
@@ -121,6 +121,7 @@ class ProgramHookWorker:
     # --- in the session's thread ---
 
     def _run_thread(self, loops: HookLoops) -> None:
+        set_startup_variables()  # each attempt gets a copy of this context
         try:
             trio.run(self._serve, loops, clock=self._client._load_job_forms().real_clock())
         except BaseException as error:
