@@ -56,7 +56,7 @@ def test_the_guides_lifespan(address: str, monkeypatch: pytest.MonkeyPatch) -> N
     guide = (ROOT / "docs/guides/hook-workers.md").read_text()
     (code,) = re.findall(r"```python\n(from collections.*?)```", guide, re.DOTALL)
     names: dict[str, Any] = {"invoice": loop_id}
-    exec(code, names)
+    exec(code.replace('"1s"', repr(LONG)), names)
 
     @names["app"].get("/")
     async def is_same_loop() -> bool:

@@ -480,8 +480,9 @@ class Queueing(Requesting):
         """Run hooks in this process until the end of its `async with` block.
 
         `hooks` are functions with `@hook`, groups or modules. The block begins once they get
-        events, and raises Malformed if one is refused. Sync functions run in threads, and async
-        ones on the loop of an async client (docs/guides/hook-workers.md).
+        events, and raises Malformed if one is refused. With `background_after`, it also begins
+        without the cluster. Sync functions run in threads, and async ones on the loop of an async
+        client (docs/guides/hook-workers.md).
         """
         from tremula.client.api.jobs.work.hook_worker import ProgramHookWorker
 

@@ -18,6 +18,9 @@ class HookWorking(TypedDict, total=False):
     """Options of `hook_worker`."""
 
     grace: Duration  # time for running hooks to finish at the end of the block; default "5s"
+    # The longest wait for the cluster. The block then begins anyway, and the hooks keep connecting.
+    # The cluster's refusals are logged, not raised.
+    background_after: Duration | None
     callbacks: bool  # whether to run `@on_startup` and `@on_shutdown`; default True
 
 

@@ -82,12 +82,15 @@ class HookAttachment:
                 session = await self._run_session(dispatcher)
                 if session.ready.is_set():
                     retry_s = RETRY_S_FIRST
-            keeps_trying = self._has_deployed and self._keeps_trying
-            if self._is_draining or (self.decided.is_set() and not (self.accepted or keeps_trying)):
+            if self._is_draining or self._gives_up():
                 return
             with trio.CancelScope() as self._backoff:
                 await trio.sleep(retry_s)
             retry_s = min(2 * retry_s, RETRY_S_MAX)
+
+    def _gives_up(self) -> bool:
+        keeps_trying = self._has_deployed and self._keeps_trying
+        return self.decided.is_set() and not (self.accepted or keeps_trying)
 
     async def _run_session(self, dispatcher: Dispatcher) -> HookSession:
         hooks = []

@@ -2,7 +2,7 @@
 
 That thread has its own connection, on which it gets attempts from a node and renews its lease. So a
 hook that blocks, or stops at a breakpoint, does not lose the session. The program and the thread
-meet at three futures: `_started` (the hooks get events, or were refused), `_stop` (the block has
+meet at three futures: `_started` (the block may begin, or must fail), `_stop` (the block has
 ended), and `_ended` (the running attempts have finished).
 """
 
@@ -13,6 +13,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
+from math import inf
 from types import ModuleType
 from typing import ClassVar, Final
 
@@ -42,7 +43,7 @@ _NOT_SUSPENDED: Final = {"pydev_do_not_trace": True, "is_pydev_daemon_thread": T
 """At a breakpoint, the debuggers of IDEs suspend all threads that lack these attributes."""
 
 
-class _Attachment(HookAttachment):
+class _AwaitedAttachment(HookAttachment):
     """Raises an error that keeps it from starting, because the program waits for that."""
 
     async def _run_session(self, dispatcher: Dispatcher) -> HookSession:
@@ -50,6 +51,13 @@ class _Attachment(HookAttachment):
         if not self.started.is_set() and session.error and is_permanent(session.error):
             raise session.error
         return session
+
+
+class _BackgroundAttachment(HookAttachment):
+    """Outlasts a refusal, because no supervisor restarts it after the cause is removed."""
+
+    def _gives_up(self) -> bool:
+        return False
 
 
 class ProgramHookWorker:
@@ -74,6 +82,7 @@ class ProgramHookWorker:
         self._hooks = _find(sources)
         self._handlers = [each for hook in self._hooks.values() for each in hook]
         self._grace_s = (in_ms("grace", how.get("grace", GRACE), None) or 0) / 1000
+        self._background_after_ms = in_ms("background_after", how.get("background_after"), None)
         self._runs_callbacks = how.get("callbacks", True)
         self._client = client
         self._open_client = client.open_another
@@ -139,25 +148,34 @@ class ProgramHookWorker:
             clients = forms.WorkerClients(self._client.settings, lambda: self._client)
             stack.callback(clients.close)
             client = await stack.enter_async_context(self._open_client())
-            await client.request("ping")  # fails if the cluster is unreachable
+            kind: type[HookAttachment] = _BackgroundAttachment
+            if self._background_after_ms is None:
+                kind = _AwaitedAttachment
+                await client.request("ping")  # fails if the cluster is unreachable
             nursery = await stack.enter_async_context(trio.open_nursery())
             executor = HookExecutor(self._handlers, loops, clients, nursery)
             stack.callback(executor.close)
-            attachment = _Attachment(declarations, plans.__getitem__, executor, keeps_trying=True)
-            nursery.start_soon(self._report_start, attachment)
+            attachment = kind(declarations, plans.__getitem__, executor, keeps_trying=True)
+            nursery.start_soon(self._report_start, attachment, client.dispatcher)
             nursery.start_soon(self._obey_stop, attachment, nursery.cancel_scope)
             await attachment.keep_attached(client.dispatcher)
             self._end_start(attachment)
             nursery.cancel_scope.cancel()
 
-    async def _report_start(self, attachment: HookAttachment) -> None:
-        await attachment.started.wait()
+    async def _report_start(self, attachment: HookAttachment, dispatcher: Dispatcher) -> None:
+        wait_ms = self._background_after_ms
+        with trio.move_on_after(inf if wait_ms is None else wait_ms / 1000) as wait:
+            await attachment.started.wait()
+        if wait.cancelled_caught and wait_ms and not attachment.refusals:
+            reason = "the cluster is not ready" if dispatcher.link else dispatcher.connector.problem
+            log.warning("the hooks keep connecting in the background: %s", reason)
         self._end_start(attachment)
 
     def _end_start(self, attachment: HookAttachment) -> None:
         if self._started.done():
             return
-        if problems := {name: each.text for name, each in attachment.refusals.items()}:
+        problems = {name: each.text for name, each in attachment.refusals.items()}
+        if problems and self._background_after_ms is None:
             self._started.set_exception(_refusal(problems))
         else:
             self._started.set_result(None)
