@@ -23,6 +23,7 @@ import trio
 from simulation.node.determinism import as_library
 from simulation.node.hosts import Hosts
 from tremula.private_names import of_asyncio
+from tremula.runtime.tasks import causes
 
 of_asyncio.check_for_simulator()
 
@@ -164,6 +165,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 self._site.nursery.start_soon(self._drive)
 
     async def _drive(self) -> None:
+        causes.CURRENT.set(None)  # it serves all hooks, and not the one that has started it
         try:
             while not self._is_killed:
                 self._iterate()

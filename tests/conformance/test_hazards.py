@@ -11,10 +11,11 @@ from tests.conformance.outcomes import LONG
 from tests.harness.cli_node import run_at
 from tests.harness.waiting import until_sync
 from tests.harness.worker_processes import SUPERVISED, WorkerProcess
-from tremula import Client, JobFailed
-from tremula.testing import LocalCluster
+from tremula import AsyncHookContext, Client, JobFailed, Run, hook, put, workflow
+from tremula.testing import Cluster, LocalCluster, SimulatedCluster
 
 APP = hazardous.__name__
+CORRECT = (hazardous.correct, hazardous.correct_async)
 
 
 @contextmanager
@@ -49,6 +50,8 @@ def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Pa
     of_job = "clear" if place == "node" else "queue:chores"
     with running(place, strict, tmp_path) as (cluster, read_log):
         client = cluster.client
+        for function in CORRECT:
+            client.start_workflow(function).wait(timeout=LONG)
         for name in ("ann", "bob"):
             client.put(f"users/{name}", {})
         for submitted in [client.submit(hazardous.clear) for _ in range(3)]:
@@ -73,3 +76,29 @@ def test_a_hazard_is_logged_once_and_shown(place: str, strict: str, tmp_path: Pa
         for name in ("complete", of_job):
             run_at(cluster.endpoint, "hook", "dismiss", name, "--hazards")
         assert kinds(client) == {}
+
+
+@pytest.mark.slow
+def test_simulated_code_fails_only_for_its_own_hazard(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other tasks send the store's requests there, and must not count as a client's reads."""
+
+    @workflow("chores")
+    def clears(run: Run) -> None:
+        run.step("clear", put, "cleared", None, max_attempts=1)
+
+    @hook("first", loop="asyncio")
+    async def first(context: AsyncHookContext) -> None:
+        context.store.put("seen", [await context.store.get("absent")])
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.call(first)
+            for function in CORRECT:
+                await (await client.start_workflow(function)).wait()
+            with pytest.raises(JobFailed, match="HazardError"):
+                await (await client.start_workflow(clears)).wait()
+            shown = [row["handler"] for row in await client.hooks.list() if "hazards" in row]
+            assert shown == ["clears"]
+
+    monkeypatch.setenv("TREMULA_STRICT", "true")
+    SimulatedCluster(0).run(scenario, hooks=[*CORRECT, clears, first], nodes=1)

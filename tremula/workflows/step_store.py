@@ -13,11 +13,26 @@ from typing import Any, NamedTuple
 from tremula.effects import Effect
 from tremula.protocol import LINEARIZABLE
 from tremula.runtime.api import store
-from tremula.runtime.api.context import ClientUnavailable, HookContext
+from tremula.runtime.api.context import ClientUnavailable, HookContext, report_client_reads
 from tremula.runtime.api.store import Store
+from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.coroutines import finish
 from tremula.values.read_sets import Read
 from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
+
+
+class _StepHook:
+    """Stands for the job in `causes.CURRENT`, so that each step counts only its own reads."""
+
+    def __init__(self, job: causes.Hook) -> None:
+        self.has_client_reads = False
+        self._job = job
+
+    def _note_key_read(self) -> None:
+        self.has_client_reads = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._job, name)
 
 
 class StepTransaction:
@@ -29,9 +44,8 @@ class StepTransaction:
         self._running = running
         self._store: Store | None = None
         self._has_ended = False
-        self._earlier_client_reads = (
-            context.usage.client_reads if isinstance(context, HookContext) else 0
-        )
+        hook = causes.CURRENT.get()
+        self.hook = None if hook is None else _StepHook(hook)
 
     def open(self) -> Store:
         """Return the store. It refuses a thread that has outlasted the attempt."""
@@ -56,8 +70,8 @@ class StepTransaction:
         return [] if self._store is None else store.reads_of(self._store)
 
     def _check_client_reads(self) -> None:
-        if isinstance(self._context, HookContext):
-            self._context._check_client_reads(ignored=self._earlier_client_reads)
+        if self.hook is not None and self.hook.has_client_reads:
+            report_client_reads()
 
     def _new_store(self) -> Store:
         new_store = partial(Store, on_writes=self._check_client_reads)

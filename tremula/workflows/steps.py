@@ -23,6 +23,7 @@ from tremula.limits.events import ERROR_BYTES_MAX, OLDER_RESULT_BYTES_MAX
 from tremula.runtime.api.exceptions import GiveUp, Stopped, retry_delay_ms
 from tremula.runtime.calls import results
 from tremula.runtime.calls.current_step import CURRENT_STEP
+from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.callables import NotRun, is_async
 from tremula.runtime.tasks.tracing import Span
 from tremula.values import read_sets, zoned_json
@@ -219,6 +220,7 @@ class StepCall(JournaledCall):
         begun = self.journal.begun
         key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
         token = CURRENT_STEP.set(Step(self.name, number, key, should_stop, transaction.open))
+        hook_token = causes.CURRENT.set(transaction.hook)
         try:
             return await self.attempt.runtime.run_step(running)
         except (TimeoutError, StepStopped):
@@ -234,6 +236,7 @@ class StepCall(JournaledCall):
             if running.thread is not None and self.attempt.runtime.is_worker_stopping():
                 running.thread.stop()
                 self.attempt.left_steps.add(self.name, running)
+            causes.CURRENT.reset(hook_token)
             CURRENT_STEP.reset(token)
 
     async def record_cancellation(self) -> None:

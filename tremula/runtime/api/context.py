@@ -186,14 +186,9 @@ class HookContext:
     def _note_key_read(self) -> None:
         self.usage.client_reads += 1
 
-    def _check_client_reads(self, ignored: int = 0) -> None:
-        if self.usage.client_reads > ignored:
-            hazards.report(
-                "unvalidated_read",
-                "the function reads keys with a client and writes with its store. The commit"
-                " does not validate those reads, so they may be stale: use store.get, store.range,"
-                " store.count or store.collection",
-            )
+    def _check_client_reads(self) -> None:
+        if self.usage.client_reads:
+            report_client_reads()
 
     def _check_request(self, name: str, arguments: Sequence[Any]) -> None:
         write_back.check_writes(self.deliveries, [Effect(name, tuple(arguments))], self.usage.store)
@@ -330,3 +325,12 @@ class HookContext:
     def payloads(self) -> list[dict[str, Any]]:
         """Return the payloads of a batch, in the order of `events`."""
         return [delivery.payload() for delivery in self.deliveries]
+
+
+def report_client_reads() -> None:
+    hazards.report(
+        "unvalidated_read",
+        "the function reads keys with a client and writes with its store. The commit"
+        " does not validate those reads, so they may be stale: use store.get, store.range,"
+        " store.count or store.collection",
+    )

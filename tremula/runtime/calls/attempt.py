@@ -278,7 +278,7 @@ def _prepare_for_hooks() -> None:
 
 
 @cache
-def _prepare_for_jobs() -> Callable[[JobContext, int], None] | None:
+def _prepare_for_jobs() -> Callable[[Usage, int], None] | None:
     """Return the function that cancels a job's alarm, if alarms are watched."""
     capture_logging()
     if project.is_declared():
@@ -368,7 +368,7 @@ class _JobAttempt(_Attempt):
 
     def _finish(self, *, has_raised: bool) -> None:
         if cancel_alarm := _prepare_for_jobs():
-            cancel_alarm(self._context, self._context.id)
+            cancel_alarm(self._context.usage, self._context.id)
         if has_raised and self._context.decided:  # an exception cannot undo `job.complete`
             raised = self.outcome
             with suppress(Refused):

@@ -18,11 +18,7 @@ OnHazard = Callable[[Hazard], None]
 class HazardThrottle:
     """Limits how often the same hazard of a function is passed on. Any thread may use it."""
 
-    def __init__(
-        self,
-        interval_s: float,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, interval_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._interval_s = interval_s
         self._clock = clock
         self._due_at: dict[tuple[str, str, str], float] = {}
@@ -54,7 +50,7 @@ class HazardLog:
 
 
 class HazardReporter:
-    """Takes the hazards of a node or a worker. Create it on the trio loop on which `send` runs."""
+    """Takes a node's or a worker's hazards. Its callbacks run on the trio loop that created it."""
 
     def __init__(self, send: Callable[..., None], write: OnHazard = log_hazard) -> None:
         """`send` gets the handler, the function, the kind and the message, for the cluster."""
@@ -69,11 +65,13 @@ class HazardReporter:
         """Log and send a hazard, if that is due. Any thread may call this."""
         if not self._throttle.admit(hazard):
             return
-        self._log.add(hazard)
-        texts = hazard.handler, hazard.function, hazard.kind, hazard.message
-        fields = [shorten(each, HAZARD_TEXT_BYTES_MAX) for each in texts]
         if threading.current_thread() is self._thread:
-            self._send(*fields)
+            self._report(hazard)
         else:
             with suppress(trio.RunFinishedError):  # a thread may outlast its worker
-                self._token.run_sync_soon(self._send, *fields)
+                self._token.run_sync_soon(self._report, hazard)
+
+    def _report(self, hazard: Hazard) -> None:
+        self._log.add(hazard)
+        texts = hazard.handler, hazard.function, hazard.kind, hazard.message
+        self._send(*(shorten(each, HAZARD_TEXT_BYTES_MAX) for each in texts))

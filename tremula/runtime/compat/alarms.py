@@ -11,7 +11,7 @@ from typing import Any
 
 from tremula.runtime.tasks.causes import CURRENT
 
-_owner: object = None  # the context of the attempt that has set the alarm
+_owner: object = None  # the `usage` of the attempt that has set the alarm
 
 
 @cache
@@ -22,9 +22,9 @@ def watch_alarms() -> None:
         signal.setitimer = _watched(signal.setitimer)
 
 
-def cancel_alarm(job: object, job_id: int) -> None:
+def cancel_alarm(usage: object, job_id: int) -> None:
     """Call this when the job's function has ended. Hot path."""
-    if _owner is job and signal.alarm(0):
+    if _owner is usage and signal.alarm(0):
         logging.getLogger("tremula.jobs").warning(
             "cancelled an alarm that was left set", extra={"job_id": job_id}
         )
@@ -38,7 +38,8 @@ def _watched(set_timer: Callable[..., Any]) -> Callable[..., Any]:
         previous = set_timer(*args)
         left_s, interval_s = signal.getitimer(signal.ITIMER_REAL)
         # A job may extend the program's watchdog, or start a profiler.
-        _owner = CURRENT.get() if left_s and not (is_programs or interval_s) else None
+        usage = getattr(CURRENT.get(), "usage", None)
+        _owner = usage if left_s and not (is_programs or interval_s) else None
         return previous
 
     return set_and_record
