@@ -31,7 +31,7 @@ from tremula.jobs.functions import DEFINITION, WORKFLOW, Submittable, shows_firs
 from tremula.limits.events import INTEGER_MAX
 from tremula.values import hazards
 from tremula.values.lease_ids import parse_lease_id
-from tremula.values.units import Duration, in_ms
+from tremula.values.units import Duration, delay_in_ms, in_ms
 
 if TYPE_CHECKING:  # every client imports this module
     from tremula.events.event import Event
@@ -200,10 +200,10 @@ def publish_later(
     """Publish to a user topic when a `delay` like "10m" has passed since the effect was applied.
 
     With a `name`, a hook sets a timer: the event goes only to the hook's own handler, and replaces
-    that handler's timer with the same key and name.
+    that handler's timer with the same key and name. A negative delay counts as zero.
     """
     arguments = _event(topic, payload, key, content_type, headers)
-    wait_ms = _number("delay_ms", in_ms("delay", delay, delay_ms), 0)
+    wait_ms = _number("delay_ms", delay_in_ms("delay", delay, delay_ms), 0)
     if wait_ms is None:
         raise TypeError("publish_later: expected a delay")
     arguments = (*arguments, _options(None, None, schema_version), wait_ms)

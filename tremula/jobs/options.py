@@ -23,6 +23,7 @@ from tremula.values import zoned_json
 from tremula.values.units import (
     Duration,
     backoff_in_ms,
+    delay_in_ms,
     format_duration,
     format_timedeltas,
     in_ms,
@@ -175,6 +176,8 @@ def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, An
             raise ValueError(f"{name}: expected {_LISTS[name]}, got {value!r}")
         if name == "backoff":
             options["backoff_ms"] = None if value is None else backoff_in_ms(value)
+        elif name in ("delay", "delay_ms") and "delay_ms" in known:
+            options["delay_ms"] = delay_in_ms("delay", given.get("delay"), given.get("delay_ms"))
         elif f"{name}_ms" in known:
             options[f"{name}_ms"] = in_ms(name, value, given.get(f"{name}_ms"))
         elif name in ("backoff_ms", "tags") and value is not None:

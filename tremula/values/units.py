@@ -88,6 +88,17 @@ def in_ms(
         raise ValueError(f"{name}: {error}") from None
 
 
+def delay_in_ms(name: str, delay: Duration | None, milliseconds: int | None) -> int | None:
+    """Like `in_ms`, for the time until something is due. That is zero once it has passed."""
+    if isinstance(milliseconds, int) and milliseconds < 0:
+        milliseconds = 0
+    if isinstance(delay, timedelta):
+        delay = max(delay, timedelta(0))
+    elif isinstance(delay, str) and delay.startswith("-") and _DURATION.fullmatch(delay[1:]):
+        delay = timedelta(0)
+    return in_ms(name, delay, milliseconds)
+
+
 def _rounded_up_ms(duration: timedelta) -> int:
     """Round up, so that nothing ends early and a short duration does not become zero."""
     ms, rest = divmod(duration, timedelta(milliseconds=1))

@@ -20,7 +20,7 @@ from tremula.limits.workflows import STATUS_BYTES_MAX
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.results import limited_json, result_type
 from tremula.values import typed_json
-from tremula.values.units import Duration, in_ms
+from tremula.values.units import Duration, delay_in_ms
 from tremula.workflows.children import ChildCall, ChildrenCall
 from tremula.workflows.entries import map_key, run_id_of, short_digest
 from tremula.workflows.execution import Execution
@@ -352,7 +352,7 @@ def _id_of(journal: Journal, name: str) -> Any:
 
 
 def _ms(duration: Duration) -> int | None:
-    if isinstance(duration, timedelta):  # the time until a moment that has passed is negative
-        return in_ms("duration", max(duration, timedelta(0)), None)
+    if isinstance(duration, timedelta):
+        return delay_in_ms("duration", duration, None)
     # As text, because the error for a number suggests an option that runs do not have.
-    return in_ms("duration", str(duration), None)
+    return delay_in_ms("duration", str(duration), None)

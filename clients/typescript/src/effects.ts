@@ -3,7 +3,7 @@
 import type * as api from "./api.generated.js";
 import { DefiniteError, malformed, refuseUnknown } from "./errors.js";
 import { stringifyJson } from "./json.js";
-import { type Camel, JSON_TYPE, exact, isBinary, snakeCase, toBase64 } from "./values.js";
+import { type Camel, JSON_TYPE, dueIn, exact, isBinary, snakeCase, toBase64 } from "./values.js";
 
 /** One write. The constructor takes any effect of the HTTP API. */
 export class Effect {
@@ -94,7 +94,9 @@ export function publish(topic: string, payload: unknown, options: PublishOptions
     options: snakeCase<api.PublishOptions>(rest),
   };
   return new Effect(
-    delayMs === undefined ? { publish: event } : { publish_later: { ...event, delay_ms: delayMs } },
+    delayMs === undefined
+      ? { publish: event }
+      : { publish_later: { ...event, delay_ms: dueIn(delayMs) } },
   );
 }
 

@@ -8,7 +8,7 @@ import { inRange, malformed } from "./errors.js";
 import { Event } from "./events.js";
 import { parseJson, stringify } from "./json.js";
 import type { Member } from "./member.js";
-import { isBinary, toBase64, toBytes } from "./values.js";
+import { dueIn, isBinary, toBase64, toBytes } from "./values.js";
 
 const RESULT_BYTES_MAX = 1024 * 1024;
 
@@ -64,7 +64,7 @@ export class Snooze extends Error {
   override readonly name = "Snooze";
 
   constructor(readonly delayMs: number) {
-    super(`snoozed for ${inRange("delayMs", delayMs, 0, Number.MAX_SAFE_INTEGER)} ms`);
+    super(`snoozed for ${inRange("delayMs", dueIn(delayMs), 0, Number.MAX_SAFE_INTEGER)} ms`);
   }
 }
 
@@ -77,7 +77,7 @@ export class Retry extends Error {
     options?: { cause?: unknown },
   ) {
     super("the handler asked for another attempt", options);
-    if (delayMs !== undefined) inRange("delayMs", delayMs, 0, Number.MAX_SAFE_INTEGER);
+    if (delayMs !== undefined) inRange("delayMs", dueIn(delayMs), 0, Number.MAX_SAFE_INTEGER);
   }
 }
 
@@ -117,8 +117,8 @@ export function completionOf(returned: unknown): Completion {
 
 /** Encode what a handler threw. */
 export function failure(thrown: unknown): Verdict {
-  if (thrown instanceof Snooze) return { verdict: "later", delay_ms: thrown.delayMs };
+  if (thrown instanceof Snooze) return { verdict: "later", delay_ms: dueIn(thrown.delayMs) };
   if (thrown instanceof Retry && thrown.delayMs !== undefined)
-    return { verdict: "nack", delay_ms: thrown.delayMs, error: describeFailure(thrown) };
+    return { verdict: "nack", delay_ms: dueIn(thrown.delayMs), error: describeFailure(thrown) };
   return { verdict: thrown instanceof GiveUp ? "dead" : "nack", error: describeFailure(thrown) };
 }

@@ -59,10 +59,15 @@ type CamelName<S> = S extends `${infer A}_${infer B}` ? `${A}${Capitalize<CamelN
 /** The options of the HTTP API, with names such as `maxAttempts` for `max_attempts`. */
 export type Camel<T> = { [K in keyof T as CamelName<K>]: T[K] };
 
+/** The time until a deadline is negative once that has passed, which means "at once". */
+export function dueIn<T>(delayMs: T): T | 0 {
+  return typeof delayMs === "number" && delayMs < 0 ? 0 : delayMs;
+}
+
 export function snakeCase<T>(options: Camel<T>): T {
   const entries = Object.entries(options).map(([name, value]) => [
     name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
-    value,
+    name === "delayMs" ? dueIn(value) : value,
   ]);
   return Object.fromEntries(entries);
 }

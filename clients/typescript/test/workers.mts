@@ -69,7 +69,7 @@ describe("workers", { concurrency: true }, () => {
   test("a failure and a timeout count as attempts, and a snooze does not", async () => {
     await using worker = await withGrants(client, "jobs.work:retried");
     const steps = [
-      () => Promise.reject(new Snooze(1)),
+      () => Promise.reject(new Snooze(-1)),
       () => Promise.reject(null),
       () => Promise.reject(new Retry(1, { cause: "busy" })),
       () => new Promise(() => {}),

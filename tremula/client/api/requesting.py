@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 
 in_ms = raises_malformed(durations.in_ms)
+delay_in_ms = raises_malformed(durations.delay_in_ms)
 
 
 class TimeoutOptions(TypedDict, total=False):

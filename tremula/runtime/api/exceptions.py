@@ -3,7 +3,7 @@
 from typing import Any
 
 from tremula.limits.events import REDELIVERY_DELAY_MS_MAX
-from tremula.values.units import Duration, format_duration, in_ms
+from tremula.values.units import Duration, delay_in_ms, format_duration
 
 
 class GiveUp(Exception):
@@ -101,7 +101,7 @@ def retry_delay_ms(error: BaseException) -> int | None:
 
 
 def _checked_delay_ms(delay: Duration | None, delay_ms: int | None) -> int | None:
-    found = in_ms("delay", delay, delay_ms)
+    found = delay_in_ms("delay", delay, delay_ms)
     if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
         raise ValueError(f"delay: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
     return found

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 
 from tremula.client.api import effects
-from tremula.client.api.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed
+from tremula.client.api.requesting import Requesting, TimeoutOptions, delay_in_ms, raises_malformed
 from tremula.client.api.results import DelayedEvent, DelayedPage, Topic, TopicPage, Written
 from tremula.effects import Effect, as_list, checked_list
 from tremula.errors import Malformed
@@ -116,7 +116,7 @@ class Publishing(Requesting):
             schema_version=schema_version,
         )
         event = (*effect.arguments, None)[:6]  # the options are omitted if empty
-        args = [*event, in_ms("delay", delay, delay_ms), at_ms]
+        args = [*event, delay_in_ms("delay", delay, delay_ms), at_ms]
         trace = trace_of(correlation_id, causation_id, traceparent)
         return int(await self.request("publish_later", args, **wait, trace=trace))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgpack
 
 from tremula import effects
-from tremula.client.api.requesting import in_ms
+from tremula.client.api.requesting import delay_in_ms, in_ms
 from tremula.client.api.results import Event
 from tremula.client.connection.call import HAS_WRITTEN
 from tremula.errors import DefiniteError, LimitExceeded, Malformed, RetryRefused, TremulaError
@@ -160,7 +160,8 @@ class Delivery:
         delay: Duration | None = None,
     ) -> None:
         """Request a redelivery after `delay`, such as "10s", or after the group's backoff."""
-        delay_ms = in_ms("delay", delay, delay_ms)
+        if delay is not None:
+            delay_ms = delay_in_ms("delay", delay, delay_ms)
         if delay_ms is not None and not _is_within(delay_ms, 0, REDELIVERY_DELAY_MS_MAX):
             raise Malformed(f"delay_ms: expected 0 to {REDELIVERY_DELAY_MS_MAX}, got {delay_ms!r}")
         text = None if error is None else _error_text(error)

@@ -30,6 +30,7 @@ from tremula.client.api.jobs.options import Functions, HookSource, HookWorking, 
 from tremula.client.api.requesting import (
     Requesting,
     TimeoutOptions,
+    delay_in_ms,
     in_ms,
     raises_malformed,
     wait_for,
@@ -506,6 +507,6 @@ def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
 
 def _changes(changes: Mapping[str, Any]) -> dict[str, Any]:
     given = dict(changes)
-    if "delay" in given:
-        given["delay_ms"] = in_ms("delay", given.pop("delay"), given.get("delay_ms"))
+    if "delay" in given or "delay_ms" in given:
+        given["delay_ms"] = delay_in_ms("delay", given.pop("delay", None), given.get("delay_ms"))
     return given

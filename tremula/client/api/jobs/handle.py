@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 from tremula.client.api.groups.delivery import Delivery, Effect, Waiter, verdict_of
 from tremula.client.api.jobs.progress_buffer import ProgressBuffer, Report
-from tremula.client.api.requesting import in_ms, raises_malformed
+from tremula.client.api.requesting import delay_in_ms, raises_malformed
 from tremula.errors import Fenced, LimitExceeded, Malformed
 from tremula.events.ancestry import event_id
 from tremula.events.event import Event
@@ -437,7 +437,7 @@ def _result(value: object) -> str | bytes | None:
 
 
 def _delay_ms(name: str, delay: Duration | None, delay_ms: int | None) -> int | None:
-    found = in_ms(name, delay, delay_ms)
+    found = delay_in_ms(name, delay, delay_ms)
     if found is not None and not (isinstance(found, int) and 0 <= found <= REDELIVERY_DELAY_MS_MAX):
         raise Malformed(f"{name}: up to {REDELIVERY_DELAY_MS_MAX} ms, got {found!r}")
     return found
