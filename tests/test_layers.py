@@ -39,7 +39,7 @@ IO_MODULES = {
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",
     "cluster/features/handlers": (
-        "call_requests deployer requests slow_nodes worker_port worker_session"
+        "call_requests deployer requests slow_nodes timer_warnings worker_port worker_session"
     ),
     "cluster/features/jobs": "findings node_plugin node_worker waiting",
     "cluster/features/locks": "waiting",
@@ -76,7 +76,7 @@ IO_MODULES = {
     "tremula/values": "hazards",
     "tremula/values/typed_json": "changes decoding encoding",  # log, or convert UUIDs
     "tremula/testing": "fake_attempt fake_cluster fake_driver fake_hooks fake_log fake_server"
-    " fake_state local_cluster node_program redirection worker_main",
+    " fake_state fake_topics local_cluster node_program redirection worker_main",
     "tremula/workflows": "attempt decorator failures fingerprints",
     "tremula/workflows/runtimes": "asyncio_timers blocking on_asyncio on_trio step_thread"
     " trio_task_order",

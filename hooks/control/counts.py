@@ -27,6 +27,7 @@ class Counts(NamedTuple):
     dead_letters_ever: int
     dead_letters_held: int
     stalled_ms: int = 0  # how long its oldest event has waited, if that is unusually long
+    stuck_timers: int = 0
 
 
 def counts_of(
@@ -34,6 +35,7 @@ def counts_of(
     handler: str,
     lag_of: Callable[[str], int],
     stalled_ms_of: Callable[[str], int],
+    stuck_timers: int = 0,
 ) -> Counts:
     """Count a handler's events, or the whole queue if it serves one. The functions take a group."""
     policy, groups = _policy_of(connection, handler), handler_groups.of_handler(connection, handler)
@@ -50,6 +52,7 @@ def counts_of(
         dead_letters_ever=stored.dead_letters_ever + jobs.deaths,
         dead_letters_held=stored.dead_letters_held + jobs.dead_held,
         stalled_ms=max(map(stalled_ms_of, groups), default=0),
+        stuck_timers=stuck_timers,
     )
 
 

@@ -261,6 +261,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "partitions_here": sum(each["owner"] in local_members for each in partitions),
         "lag": counts.lag,
         **({"stalled_ms": counts.stalled_ms} if counts.stalled_ms else {}),
+        **({"stuck_timers": counts.stuck_timers} if counts.stuck_timers else {}),
         "completed": counts.completed,
         "dead_letters": counts.dead_letters_ever,  # as in earlier releases
         "dead_letters_ever": counts.dead_letters_ever,

@@ -61,12 +61,19 @@ def _definition_of(policy: bytes) -> HandlerDefinition | None:
         return None
 
 
-def timer_problem(definition: HandlerDefinition, topic: str) -> str | None:
-    """Return why a handler cannot get a timer with this topic, or None."""
+def mode_problem(definition: HandlerDefinition) -> str | None:
+    """Return why a handler cannot get any timer, or None."""
     if definition.submits_jobs or not definition.gets_events:
         return "it runs in jobs"
     if definition.scope is Scope.NODE:
         return 'it has scope="node"'
+    return None
+
+
+def timer_problem(definition: HandlerDefinition, topic: str) -> str | None:
+    """Return why a handler cannot get a timer with this topic, or None."""
+    if problem := mode_problem(definition):
+        return problem
     if not definition.matches(topic):
         return f'it does not handle the topic "{topic}"'
     return None

@@ -8,7 +8,8 @@ a few rows, however many timers it has. A group has one owner for each topic pat
 handler with several patterns (`HookGroup`) may later be split.
 """
 
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import apsw
 
@@ -47,6 +48,16 @@ _GROUP_OF: Final = "SELECT group_name FROM timers AS t JOIN timer_owners AS o ON
 def owners_of(connection: apsw.Connection, group: str | None) -> list[int]:
     query = "SELECT id FROM timer_owners WHERE group_name IS ? ORDER BY id"
     return [owner for (owner,) in connection.execute(query, (group,))]
+
+
+def patterns_in_use(connection: apsw.Connection, group: str) -> dict[int, str]:
+    """Return the pattern of each of a group's owners that has a timer."""
+    rows: Iterable[Any] = connection.execute(
+        "SELECT id, pattern FROM timer_owners AS o"
+        " WHERE group_name = ? AND EXISTS (SELECT 1 FROM timers WHERE owner = o.id)",
+        (group,),
+    )
+    return dict(rows)
 
 
 def ensure_owner(connection: apsw.Connection, group: str, pattern: str) -> int:

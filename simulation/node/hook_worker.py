@@ -33,6 +33,7 @@ class HookWorker:
 
     def __init__(self, hooks: Sequence[dict[str, Any]], handle: Handle) -> None:
         self.refusals: dict[str, HookRefusal] = {}
+        self.warnings: list[str] = []
         self.standby: dict[str, str | None] = {}
         self.is_ready = False
         self.has_ended = False
@@ -97,6 +98,8 @@ class HookWorker:
             elif kind == messages.STANDBY:
                 name, reason = fields
                 self.standby[name] = reason
+            elif kind == messages.WARNING:
+                self.warnings.append(": ".join(fields))
             elif kind == messages.READY:
                 self.is_ready = True
 

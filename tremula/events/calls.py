@@ -15,6 +15,16 @@ HOOK_EFFECTS: Final = (FINISH_CALL, SET_TIMER, CANCEL_TIMER, FINISH_TIMER)
 OBSOLETE: Final = Rejection(
     "obsolete", "the call has ended, or the timer was replaced or cancelled"
 )
+STUCK_TIMER_STATES: Final = {
+    "dead_letter": "it has failed, and is a dead letter",
+    "no_function": "a deploy has removed its function",
+    "missed": "its handler was moved past its event, or retention has removed that",
+}
+"""The states of a timer that cannot run, with their reasons."""
+MISSED_CANCEL: Final = (
+    'cancel_timer("{name}") did nothing, because that timer belongs to the handler "{other}": put'
+    " the functions that set and cancel a timer into one HookGroup"
+)
 
 # The statuses of a call that has ended:
 RETURNED: Final = "returned"

@@ -34,7 +34,6 @@ from tremula.requests.row import (
     INTERNAL,
     MUTATION,
     ONE_WAY,
-    PAGE,
     QUERY,
     SEARCH,
     STREAM,
@@ -496,7 +495,7 @@ def timer_purge(elapsed_ms: Count) -> None:
     """Delete some timers of a handler that was forgotten."""
 
 
-@Request("timers.list", PAGE, f"{_SERVER}:list_timers", "timers()")
+@Request("timers.list", SEARCH, "cluster.features.handlers.timer_states:list_timers", "timers()")
 def timers_list(
     handler: str, key: str | None = None, after: AfterId | None = None, limit: Limit | None = None
 ) -> t.TimerPage:

@@ -187,6 +187,15 @@ class FakeHandler:
             return self._state.topics.fired_timer(revision) is None
         return item.delivery.is_call and revision not in self._state.calls.deadlines_ms
 
+    def timer_state(self, topic: str, fired: int | None) -> str:
+        if fired in self.dead_letters:
+            return "dead_letter"
+        if self.policy.timer_problem(topic):
+            return "no_function"
+        if not self.is_active:
+            return "suspended"
+        return "pending" if fired is None else "fired"
+
     def claim(
         self, others: Sequence[FakeHandler], tried: Container[FakeItem], *, is_timed: bool
     ) -> list[FakeItem]:

@@ -330,7 +330,11 @@ class FakeHooks:
         return self._call(call, key) if first is None else [first]
 
     def _list_timers(self, handler: str, *args: Any) -> object:
-        return self._state.topics.list_timers(self._find(handler).policy.name, *args)
+        found = self._find(handler)
+        rows, more = self._state.topics.list_timers(found.policy.name, *args)
+        for row in rows:
+            row["state"] = found.timer_state(row["topic"], row["revision"])
+        return rows, more
 
 
 def _warn_of_missing_events(policy: HookPolicy) -> None:

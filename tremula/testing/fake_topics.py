@@ -7,6 +7,7 @@ to stop, and `apply_due` fires or expires what is due.
 
 from __future__ import annotations
 
+import logging
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from tremula.client.api.results import Timer
 from tremula.errors import Rejected
 from tremula.events import sources
 from tremula.events.addressing import TIMER_FIRED
+from tremula.events.calls import MISSED_CANCEL
 from tremula.limits.events import (
     DELAY_MS_MAX,
     MESSAGE_ID_WINDOW_MS,
@@ -54,6 +56,7 @@ class FakeTopics:
         self._delayed_ids = count(1)
         self._delayed: dict[int, _Delayed] = log.new_table()
         self._timers: dict[int, tuple[str, Timer]] = log.new_table()  # with their handlers
+        self._missed: set[tuple[str, str]] = set()  # the pairs of handlers that were reported
         self._requests: dict[int, _Request] = log.new_table()
         # The first result and the end of its window, by kind, topic and id:
         self._message_ids: dict[tuple[str, str, str], tuple[int, int]] = log.new_table()
@@ -102,18 +105,29 @@ class FakeTopics:
 
     def set_timer(self, topic: str, key: str | None, *arguments: Any) -> None:
         delay_ms, name = arguments[-2:]
-        self.cancel_timer(key, name)
+        self._delete_timer(key, name)
         timer_id = self.publish_later(topic, key, *arguments[:-1])
         timer = Timer(timer_id, key, name, topic, self._log.wall_ms() + delay_ms, revision=None)
         self._timers[timer_id] = (self._committing_handler(), timer)
 
     def cancel_timer(self, key: str | None, name: str) -> None:
+        if self._delete_timer(key, name):
+            return
+        handler = self._committing_handler()
+        for other, timer in self._timers.values():
+            if (timer.key, timer.name) == (key, name) and (handler, other) not in self._missed:
+                self._missed.add((handler, other))
+                text = MISSED_CANCEL.format(name=name, other=other)
+                logging.getLogger("tremula.testing").warning('the hook "%s": %s', handler, text)
+
+    def _delete_timer(self, key: str | None, name: str) -> bool:
         if key == "" or not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             expected = f"a name of 1 to {NAME_BYTES_MAX} bytes, and a key that is not empty"
             raise Rejected("malformed", f"a timer needs {expected}")
         for timer in self._timers_of(self._committing_handler()):
             if (timer.key, timer.name) == (key, name):
-                self.cancel_delayed(timer.id)
+                return self.cancel_delayed(timer.id)
+        return False
 
     def move_timers(self, old_handler: str, new_handler: str) -> None:
         for timer in self._timers_of(old_handler):

@@ -16,7 +16,13 @@ from cluster.cli.framework.own_grants import OBSERVE, has_grant
 from cluster.cli.framework.paging import After, Limit, Search, note_next_page
 from cluster.cli.framework.session import Cli, Wide
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
-from cluster.features.support.diagnosis import format_load_problem, hazard_findings, lacks_worker
+from cluster.core.system.findings import Finding
+from cluster.features.support.diagnosis import (
+    format_load_problem,
+    hazard_findings,
+    lacks_worker,
+    result_findings,
+)
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.spellings import MAX_ATTEMPTS
@@ -79,9 +85,9 @@ async def _list(
     for item in load_problems:
         cli.out.note(format_load_problem(item), style="yellow")
     for handler in handlers:
-        _note_hazards(cli, handler["handler"], handler.get("hazards", []))
+        _note_findings(cli, result_findings(handler))
     for subject, hazards in job_hazards.items():
-        _note_hazards(cli, subject, hazards)
+        _note_findings(cli, hazard_findings(subject, hazards))
     if queues := sorted({each["queue"] for each in handlers if each.get("queue")}):
         cli.out.note(
             f"for job handlers, lag, completed and dead letters count the whole queue"
@@ -94,9 +100,9 @@ async def _list(
     note_next_page(cli.out, handlers, "handler", limit)
 
 
-def _note_hazards(cli: Cli, subject: str, hazards: list[dict[str, Any]]) -> None:
-    for finding in hazard_findings(subject, hazards):
-        cli.out.note(finding.detail, style="yellow")
+def _note_findings(cli: Cli, findings: Iterable[Finding]) -> None:
+    for finding in findings:
+        cli.out.note(f"{finding.detail}\n  {finding.remedy}".rstrip(), style="yellow")
 
 
 async def _info(cli: Cli, name: HandlerName) -> None:
@@ -133,7 +139,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
                 cli.out.table(columns, _rows(rows, columns))
         for warning in handler.get("warnings", ()):
             cli.out.note(warning, style="yellow")
-        _note_hazards(cli, name, handler.get("hazards", []))
+        _note_findings(cli, result_findings(handler))
 
     cli.out.show(handler, print_text)
 
@@ -207,11 +213,11 @@ async def _trigger(
 
 
 def _with_missing_worker(handler: dict[str, Any]) -> dict[str, Any]:
-    """Add the problems that nodes leave out, because they must not fail `cluster doctor`."""
-    problems = [handler["problem"], handler.get("resync_warning")]
-    if lacks_worker(handler):
-        problems.insert(0, "no worker runs it")
-    return {**handler, "problem": "; ".join(filter(None, problems)) or None}
+    """Add a problem that nodes leave out, because it must not fail `cluster doctor`."""
+    if not lacks_worker(handler):
+        return handler
+    problems = filter(None, ["no worker runs it", handler["problem"]])
+    return {**handler, "problem": "; ".join(problems)}
 
 
 def _notable_settings(definition: dict[str, Any]) -> dict[str, Any]:
@@ -275,7 +281,8 @@ COMMANDS = {
     "hook metrics": _metrics,
     "hook trigger": _trigger,
     "hook call": Lazy("hooks.calls", "Call a hook, and print its result."),
-    "hook timers": Lazy("hooks.calls", "List the timers of a handler."),
+    "hook timers": Lazy("hooks.timers", "List the timers of a handler."),
+    "hook cancel-timers": Lazy("hooks.timers", "Cancel timers of a handler."),
     "hook enable": Lazy("hooks.switches", "Enable a disabled handler on every node."),
     "hook disable": Lazy("hooks.switches", "Disable a handler on every node."),
     "hook forget": Lazy("hooks.switches", "Delete the state of a handler that nothing runs."),

@@ -1,18 +1,14 @@
-"""`cluster hook call | timers`: call a hook, and list its timers."""
+"""`cluster hook call`: call a hook, and print its result."""
 
 from typing import Annotated
 
 import typer
 
 from cluster.cli.console.outcome import Failure
-from cluster.cli.console.times import show_time
 from cluster.cli.events.publish import OrderingKey
-from cluster.cli.events.topics import LISTED_DEFAULT
 from cluster.cli.framework.files import Payload, PayloadFile, value_bytes
 from cluster.cli.framework.names import HandlerName
-from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import Cli
-from tremula.client.api.results import Timer
 from tremula.events.calls import DECLINED
 from tremula.events.publisher import as_text
 from tremula.jobs.options import as_json
@@ -51,27 +47,4 @@ async def _call(
         cli.out.print_result(as_json(result), {"result": result})
 
 
-async def _timers(
-    cli: Cli,
-    name: HandlerName,
-    key: Annotated[str | None, typer.Option(help="Show only the timers of this key.")] = None,
-    limit: MaxResults = LISTED_DEFAULT,
-) -> None:
-    """List the timers of a handler. `delayed cancel` takes their IDs."""
-    found: list[Timer] = []
-    more = True
-    async with cli.client() as client:
-        while more and len(found) < limit:
-            after = found[-1].id if found else None
-            page, more = await client.timers(name, key=key, after=after, limit=limit - len(found))
-            found += page
-    cli.out.show_table(
-        {"timers": [timer._asdict() for timer in found], "more": more},
-        ["id", "key", "name", "topic", "due", "revision"],
-        ((t.id, t.key, t.name, t.topic, show_time(t.due_ms), t.revision) for t in found),
-    )
-    if more:
-        cli.out.note(f"showing the first {len(found)}; use --limit to show more")
-
-
-COMMANDS = {"hook call": _call, "hook timers": _timers}
+COMMANDS = {"hook call": _call}

@@ -14,6 +14,7 @@ from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
 from cluster.core.system.terminal import count_of, escape_line
 from hooks.attempts.activity import INTERVAL_MS, merge_activity
+from tremula.events.calls import STUCK_TIMER_STATES
 
 Row = dict[str, Any]
 
@@ -92,11 +93,18 @@ def _show_story(cli: Cli, story: Row) -> None:
             lines += (f"    {write['revision']}  {_summary(write)}" for write in each["writes"])
         if entry["more_writes"]:
             lines.append("  there may be more writes")
-    for timer in story["timers"]:
-        due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
-        lines.append(f"pending timer {timer['name']} of {timer['handler']}: {due}")
+    lines += map(_timer_line, story["timers"])
     for line in lines:
         cli.out.line(escape_line(line))
+
+
+def _timer_line(timer: Row) -> str:
+    due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
+    text = f"timer {timer['name']} of {timer['handler']}: {due}"
+    state = timer.get("state", "pending")  # older nodes omit it
+    if state in STUCK_TIMER_STATES:
+        return f"stuck {text}: {STUCK_TIMER_STATES[state]}"
+    return f"{state} {text}"
 
 
 def _summary(event: Row) -> str:

@@ -157,7 +157,11 @@ def _events(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _delayed(args: Args, connection: apsw.Connection) -> Needs:
-    found = connection.execute("SELECT topic FROM delayed_events WHERE id = ?", (int(args.id),)).get
+    query = (
+        "SELECT topic FROM delayed_events WHERE id = ?1"
+        " UNION SELECT topic FROM timers WHERE id = ?1"  # which may have fired
+    )
+    found = connection.execute(query, (int(args.id),)).get
     yield Need("topics.publish", ALL_TOPICS if found is None else str(found), is_concealed=True)
 
 

@@ -1,9 +1,9 @@
-"""The client port's part of calls and timers: default topics, waits for outcomes, and listings.
+"""The client port's part of calls: default topics, and waits for outcomes.
 
 A *call* sends an event to one hook, and returns that hook's result (calls.py). Applying `hook.call`
 yields only `[call_id]`, which means that the call is pending. `CallWaiters.hold` delays that
 response briefly, in case the outcome `[call_id, status, payload, content_type]` follows. If it does
-not, the client polls with `call.wait`. A *timer* is a delayed event that a hook has set for itself.
+not, the client polls with `call.wait`.
 """
 
 from __future__ import annotations
@@ -19,17 +19,12 @@ import trio
 from cluster.core.access.rules import Grants
 from cluster.core.server import Server
 from cluster.core.server.caller import Caller
-from cluster.core.server.context import ReadContext
-from cluster.core.server.listings import page_size
 from cluster.core.server.request_reply import LEADERLESS_MS, WAIT_MS
 from cluster.features.handlers.calls import EndedCalls
-from hooks.configuration.definition import group_name
-from hooks.replicated import callable_hooks, registrations
-from pubsub.group_state import call_table, timer_table
-from pubsub.wall_clock import OFFSET
+from hooks.replicated import callable_hooks
+from pubsub.group_state import call_table
 from tremula.errors import NoLeader
 from tremula.events.topics import validate_topic
-from tremula.requests.types.handlers import Timer
 from tremula.runtime.tasks.callback_result import Done
 from tremula.values.rejection import Rejection
 
@@ -134,24 +129,3 @@ class CallWaiters:
                         del self._waiting[call_id]
                     done([call_id])
             self._server.callers.flush()
-
-
-def list_timers(
-    context: ReadContext, handler: str, key: str | None, after: int | None, limit: int | None
-) -> object:
-    """Serve `timers.list`."""
-    connection = context.machine.connection
-    if registrations.find(connection, handler) is None:
-        return Rejection("unknown_handler", f'there is no handler "{handler}"')
-    source = "timers_by_owner WHERE" if key is None else "timers_by_name WHERE key = :key AND"
-    query = (
-        f"SELECT id, nullif(key, ''), name, topic, due_ms + {OFFSET}, revision FROM timers"
-        f" INDEXED BY {source} owner = :owner AND id > :after ORDER BY id LIMIT :size + 1"
-    )
-    size = page_size(limit)
-    rows: list[Any] = []
-    for owner in timer_table.owners_of(connection, group_name(handler)):
-        given = {"owner": owner, "key": key, "after": after or 0, "size": size}
-        rows += connection.execute(query, given)
-    page = [dict(zip(Timer.__annotations__, row, strict=True)) for row in sorted(rows)[:size]]
-    return page, len(rows) > size

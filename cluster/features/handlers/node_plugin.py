@@ -3,6 +3,7 @@
 - `WorkerSessions` serves the users' processes that run hooks.
 - `SlowNodes` detects that this node lags, and `move_hooks` then leaves its hooks to other nodes.
 - `CallWaiters` responds to the clients that wait for a hook's result.
+- `NodeTimerWarnings` logs the timers that lose their function, and cancellations that miss.
 - `expedite` asks the node that runs a handler to commit an event's completion without delay,
   because a client waits for it.
 - `_TIMERS` are operations that the leader proposes when their function says that they are due.
@@ -21,6 +22,7 @@ from cluster.features.handlers import key_rounds, timers
 from cluster.features.handlers.call_requests import CallWaiters, resolve_topic
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
+from cluster.features.handlers.timer_warnings import NodeTimerWarnings
 from cluster.features.handlers.workers import WorkerSessions
 from pubsub.group_state import call_table
 from tremula.protocol import CALL
@@ -31,6 +33,8 @@ def _install(node: Node) -> None:
     sessions = WorkerSessions(node, node.server)
     node.server.dispatcher.waiters["hooks.attach"] = sessions
     node.hooks.while_stopping.append(sessions.stop)
+    timer_warnings = NodeTimerWarnings(node, node.server, sessions.warn_of_miss)
+    node.server.on_metadata.append(timer_warnings.applied)
 
     def move_hooks() -> None:
         sessions.redirect_if_slow()

@@ -29,6 +29,7 @@ from cluster.core.server.caller import Caller
 from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
 from cluster.features.handlers.permissions import own_handlers
+from cluster.features.handlers.timer_states import TimerStates
 from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
@@ -192,11 +193,12 @@ async def _count(node: Node, handlers: set[str] | None) -> control_queries.Count
     def count(reader: apsw.Connection) -> dict[str, Counts]:
         awake = map(handler_of, (*groups.patterns(reader), *sleeping.awake(reader)))
         names = dict.fromkeys((*filter(None, awake), *registrations.resident_names(reader)))
+        timers = TimerStates(node, reader)
         with backlog_counter(reader, node.open_index) as count_backlog:
             lag = cache(partial(lag_of, reader, count_backlog))  # handlers share queues
             stalled = partial(stalled_ms, reader, count_backlog, now_ms)
             return {
-                name: counts_of(reader, name, lag, stalled)
+                name: counts_of(reader, name, lag, stalled, timers.count_stuck(name).total())
                 for name in names
                 if handlers is None or name in handlers
             }

@@ -8,23 +8,41 @@ the row is gone. So a timer that was cancelled or replaced after it fired has no
 
 from __future__ import annotations
 
-from typing import Any
+from collections import deque
+from typing import Any, Final, NamedTuple
 
 import apsw
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import MESSAGE_ID, publish_later
-from hooks.configuration.definition import group_name
+from hooks.configuration.definition import group_name, handler_of
 from hooks.replicated import callable_hooks
 from pubsub.group_state import timer_table
 from pubsub.publishing import delayed
-from tremula.events.calls import OBSOLETE
+from tremula.events.calls import MISSED_CANCEL, OBSOLETE
 from tremula.events.topics import compiled
 from tremula.limits.events import DELAYED_PUBLISHED_MAX, NAME_BYTES_MAX, REPLACED_BYTES_MAX
 from tremula.limits.keys import KEY_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+
+_MISSES_MAX: Final = 1_000  # cancellations of other handlers' timers that wait to be logged
+
+
+class MissedCancel(NamedTuple):
+    """A handler has cancelled a timer that only another one has."""
+
+    handler: str
+    other: str
+    text: str
+
+
+class MissedCancels(deque[MissedCancel]):
+    """Those that this node has yet to report. It is not state."""
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=_MISSES_MAX)
 
 
 def set_timer(
@@ -41,8 +59,9 @@ def set_timer(
     """Apply `timer.set`, which replaces the timer of the same handler, key and name."""
     if isinstance(options, dict) and MESSAGE_ID in options:
         return malformed("timer.set: a timer has a name instead of a message id")
-    if problem := cancel(apply, key, name):
-        return problem
+    replaced = _delete(apply, key, name)
+    if isinstance(replaced, Rejection):
+        return replaced
     timer_id = publish_later(apply, topic, key, payload, content_type, headers, options, delay_ms)
     if isinstance(timer_id, Rejection):
         return timer_id
@@ -54,7 +73,7 @@ def set_timer(
 def _owner_of(apply: ApplyContext, topic: str) -> int:
     """Return the owner for a new timer. Its handler may have changed since the attempt began."""
     handler = callable_hooks.committing_handler(apply)
-    assert handler is not None, "`cancel` has checked it"
+    assert handler is not None, "`_delete` has checked it"
     pattern = ">"
     if definition := callable_hooks.find(apply.connection, handler, topic):
         handler = definition.name
@@ -64,7 +83,26 @@ def _owner_of(apply: ApplyContext, topic: str) -> int:
 
 
 def cancel(apply: ApplyContext, key: Any, name: Any) -> Rejection | None:
-    """Apply `timer.cancel`. A missing timer is not an error."""
+    """Apply `timer.cancel`. A missing timer is not an error, but another handler's is reported."""
+    deleted = _delete(apply, key, name)
+    if isinstance(deleted, Rejection):
+        return deleted
+    if deleted:
+        return None
+    handler = callable_hooks.committing_handler(apply)
+    query = (
+        "SELECT group_name FROM timer_owners AS o CROSS JOIN timers ON owner = o.id"
+        " WHERE group_name NOT NULL AND key = ? AND name = ? LIMIT 1"
+    )
+    other = handler_of(apply.execute(query, (key or "", name)).get or "")
+    if handler and other:
+        text = MISSED_CANCEL.format(name=name, other=other)
+        apply.states[MissedCancels].append(MissedCancel(handler, other, text))
+    return None
+
+
+def _delete(apply: ApplyContext, key: Any, name: Any) -> bool | Rejection:
+    """Delete a timer of the committing handler, and return whether it existed."""
     handler = callable_hooks.committing_handler(apply)
     if handler is None:
         return malformed("only a hook can set and cancel timers")
@@ -76,10 +114,12 @@ def cancel(apply: ApplyContext, key: Any, name: Any) -> Rejection | None:
         "SELECT t.id FROM timer_owners AS o CROSS JOIN timers AS t ON owner = o.id"
         " WHERE group_name = ? AND key = ? AND name = ?"
     )
+    existed = False
     for each in dict.fromkeys((handler, *callable_hooks.current_names(apply.connection, handler))):
         for (timer_id,) in apply.execute(query, (group_name(each), key or "", name)).fetchall():
             delayed.cancel(apply, timer_id)
-    return None
+            existed = True
+    return existed
 
 
 def finish(apply: ApplyContext, revision: Any) -> Rejection | None:

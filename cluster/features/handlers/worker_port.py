@@ -19,6 +19,7 @@ from typing import Any, Final
 import trio
 
 from cluster.core.access.event_permissions import needs_for_pattern
+from cluster.core.access.group_permissions import needs_for_group_pattern
 from cluster.core.access.rules import Needs
 from cluster.core.access.worker_view import redact_delivery
 from cluster.core.machine import operations
@@ -87,6 +88,10 @@ class WorkerPort:
 
     def may_read_key(self, key: str) -> bool:
         return self._allows([Need("keys.read", key)])
+
+    def may_list_timers(self, handler: str) -> bool:
+        connection = self._node.machine.connection
+        return self._allows(needs_for_group_pattern(GROUP_PREFIX + handler, connection))
 
     def read_range(self, start: str, end: str, limit: int, keys_only: bool) -> Any:
         if not self._allows([Need("keys.read", start, end)]):

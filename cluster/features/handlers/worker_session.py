@@ -22,6 +22,8 @@ import trio
 from cluster.core.node.node import Node
 from cluster.core.server.caller import Caller
 from cluster.features.handlers.deployer import Deployer
+from cluster.features.handlers.timer_warnings import WorkerTimerWarnings
+from cluster.features.handlers.timers import MissedCancel
 from cluster.features.handlers.worker_port import WorkerPort
 from hooks.conditions.evaluator import Evaluator
 from hooks.configuration.definition import group_name
@@ -73,6 +75,7 @@ class WorkerSession:
         self._is_leaving = False  # the worker itself has asked to drain, and will not reconnect
         self._has_begun = False  # the worker has survived the start-up of its code
         self._lost: dict[str, list[int]] = {}  # the revisions that ran when it vanished, by handler
+        self._missed: set[tuple[str, str]] = set()  # the pairs of handlers in `warn_of_miss`
         self._closed = trio.Event()
 
     async def run(self, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
@@ -139,6 +142,15 @@ class WorkerSession:
                     raise Malformed("expected [14, id, outcomes, output] or [15, id]")
                 case [protocol.DONE | messages.HEARTBEAT, *_]:
                     raise Malformed("expected [7, id, outcome, output] or [heartbeat, stamp]")
+
+    def warn_of_miss(self, miss: MissedCancel) -> None:
+        """Tell the worker once that its hook has tried to cancel another handler's timer."""
+        if self._service is None or (miss.handler, miss.other) in self._missed:
+            return
+        self._missed.add((miss.handler, miss.other))
+        is_own = any(each.name == miss.handler for each in self._service.handlers)
+        if is_own and self.port.may_list_timers(miss.other):
+            self._send((messages.WARNING, miss.handler, miss.text))
 
     def drain(self, error: TremulaError | None = None) -> None:
         """Start no more attempts, and end the stream with `error` after the last checkpoint."""
@@ -217,16 +229,19 @@ class WorkerSession:
             self._has_output.set()  # the membership may have been renewed
 
     async def _report_state(self, service: WorkerService, deployer: Deployer) -> None:
-        """Tell the worker when it is ready, and which of its hooks get no events."""
+        """Tell the worker when it is ready, and which of its hooks get no events or timers."""
         await service.wait_settled()
         self._send((messages.READY,))
         reported: dict[str, str] = {}
+        timer_warnings = WorkerTimerWarnings(self._node, self.principal, service.handlers)
         while True:
             standby = service.standby()
             for name in sorted({*reported, *standby}):
                 if reported.get(name) != standby.get(name):
                     self._send((messages.STANDBY, name, standby.get(name)))
             reported = standby
+            for name, text in await timer_warnings.poll():
+                self._send((messages.WARNING, name, text))
             try:
                 await deployer.take_over_unattended(service.superseded())
             except TremulaError as error:

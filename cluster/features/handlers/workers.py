@@ -14,6 +14,7 @@ from cluster.core.node.node import Node
 from cluster.core.server import Server
 from cluster.core.server.arguments import check_structure
 from cluster.core.server.caller import Caller
+from cluster.features.handlers.timers import MissedCancel
 from cluster.features.handlers.worker_port import OwnerEvaluator
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.limits import OWNER_HOOKS_MAX
@@ -73,6 +74,10 @@ class WorkerSessions:
             if identity not in self._redirected:
                 self._redirected.append(identity)
                 session.drain(Overloaded("the node's queue of entries to apply"))
+
+    def warn_of_miss(self, miss: MissedCancel) -> None:
+        for session in self._sessions:
+            session.warn_of_miss(miss)
 
     async def stop(self) -> None:
         """Let the workers finish their attempts, and then send them to other nodes."""

@@ -263,8 +263,6 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
     reported: set[Finding] = set()  # the handlers of one queue share its dead letters
     for row in rows:
         name = row["handler"]
-        if warning := row.get("resync_warning"):
-            yield Finding("handlers", "warning", f"{name}: {warning}", f"cluster hook info {name}")
         if row["problem"]:
             remedy = f"cluster hook info {name}"
             yield Finding("handlers", "problem", f"{name}: {row['problem']}", remedy)
@@ -280,10 +278,21 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("handlers", "warning", text, remedy)
         elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
             yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
-        yield from hazard_findings(name, row.get("hazards", []))
+        yield from result_findings(row)
         if row["dead_letters_held"] and (finding := _dead_letter_finding(row)) not in reported:
             reported.add(finding)
             yield finding
+
+
+def result_findings(row: dict[str, Any]) -> Iterator[Finding]:
+    """Warn that a handler's results may be wrong or incomplete, although it runs."""
+    name = row["handler"]
+    if "resync_warning" in row:  # it has its remedy
+        yield Finding("handlers", "warning", f"{name}: {row['resync_warning']}")
+    if "stuck_timers" in row:
+        remedy = f"cluster hook timers {name} --stuck"
+        yield Finding("handlers", "warning", f"{name}: {stuck_timers_text(row)}", remedy)
+    yield from hazard_findings(name, row.get("hazards", []))
 
 
 def hazard_findings(subject: str, hazards: list[dict[str, Any]]) -> Iterator[Finding]:
@@ -299,6 +308,10 @@ def lacks_worker(row: dict[str, Any]) -> bool:
     """Return whether a handler's events wait because none of its workers runs."""
     is_wanted = row["state"] == "enabled" and "renamed_to" not in row
     return is_wanted and "owner" in row and not row["members"]
+
+
+def stuck_timers_text(row: dict[str, Any]) -> str:
+    return f"{count_of(row['stuck_timers'], 'timer')} cannot run"
 
 
 def stall_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:

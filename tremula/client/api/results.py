@@ -84,15 +84,21 @@ class DelayedEvent(NamedTuple):
     size_bytes: int  # its stored size
 
 
-class Timer(NamedTuple):
-    """A timer of a hook."""
-
+class _TimerFields(NamedTuple):
     id: int  # the argument for `cancel_delayed`
     key: str | None  # the key of its event
     name: str  # unique for the handler and the key
     topic: str  # the topic of its event
     due_ms: int  # the Unix time at which it fires
     revision: int | None  # of its event, if it has fired and is not handled yet
+
+
+class Timer(_TimerFields):
+    """A timer of a hook."""
+
+    state: str | None = None
+    """`pending`, `fired` or `suspended`, or if it cannot run, `dead_letter`, `no_function` or
+    `missed`. It is not an item of the tuple, and is None from a node before 0.8."""
 
 
 class TimerPage(NamedTuple):

@@ -52,6 +52,7 @@ class _HandlerFields(TypedDict):
     problem: str | None
     hazards: NotRequired[list[Hazard]]
     stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
+    stuck_timers: NotRequired[Annotated[int, Doc("Its timers that cannot run, if there are any.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]
     resync_warning: NotRequired[Annotated[str, Doc("Set if a resync may have added keys twice.")]]
     owner: NotRequired[Annotated[str, Doc("If workers run it: their principal.")]]
@@ -391,6 +392,9 @@ class CallOutcome(NamedTuple):
     content_type: str | None = None
 
 
+TimerState = Literal["pending", "fired", "suspended", "dead_letter", "no_function", "missed"]
+
+
 class Timer(TypedDict):
     """A timer of a hook."""
 
@@ -400,6 +404,7 @@ class Timer(TypedDict):
     topic: str
     due_ms: Time
     revision: Annotated[int | None, Doc("Its event, if it has fired and is not handled yet.")]
+    state: NotRequired[Annotated[TimerState, Doc("In the last three, it is stuck.")]]
 
 
 class TimerPage(NamedTuple):
@@ -479,7 +484,7 @@ class StoryEntry(StoryEvent):
 
 
 class StoryTimer(Timer):
-    """A pending timer, with its handler."""
+    """A timer, with its handler."""
 
     handler: str
 

@@ -28,7 +28,7 @@ from cluster.core.system.terminal import count_of
 from cluster.features.handlers import requests
 from cluster.features.handlers.views.graph import Edge, Graph, Tally, Vertex, to_mermaid
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
-from cluster.features.support.diagnosis import lacks_worker
+from cluster.features.support.diagnosis import lacks_worker, stuck_timers_text
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.counts import stored_counts
 from hooks.control.group_state import FAILED, SKIPPED
@@ -125,6 +125,8 @@ def _problems(handler: Row, skipped: int) -> Iterator[str]:
         yield "no worker runs it"
     elif handler["state"] == "enabled" and "stalled_ms" in handler:
         yield f"its oldest event has waited for {format_seconds(handler['stalled_ms'] / 1000)}"
+    if "stuck_timers" in handler:
+        yield stuck_timers_text(handler)
     if skipped:
         yield f"{count_of(skipped, 'recent failure')} without a dead letter"
     if handler["problem"]:

@@ -23,6 +23,7 @@ from cluster.core.access.worker_view import FilterView
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.event_store import with_index
+from cluster.features.handlers.timer_states import COLUMNS, TimerStates
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.explain import REGISTERED
@@ -35,13 +36,11 @@ from pubsub.group_state.heirs import is_addressed_to
 from pubsub.index import event_query
 from pubsub.index.event_query import Filter, IndexPart, MatchPage
 from pubsub.lookup import EventLookup
-from pubsub.wall_clock import OFFSET
 from tremula.events import addressing, sources
 from tremula.events.event import ERASED_TEXT, Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.events.topics import compiled
 from tremula.limits import events as limits
-from tremula.requests.types.handlers import StoryTimer
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 
 Row = dict[str, Any]
@@ -77,7 +76,8 @@ def read(
     entries, older = with_index(
         context.node, lambda _, index: _Reader(state, index, viewer).page(key, last, size), state
     )
-    return {"key": key, "entries": entries, "before": older, "timers": _timers(state, viewer, key)}
+    timers = _timers(state, TimerStates(context.node, state), viewer, key)
+    return {"key": key, "entries": entries, "before": older, "timers": timers}
 
 
 class _Reader:
@@ -293,17 +293,17 @@ def _text_of(event: Event) -> str | None:
     return text if shown == text else f"{shown}…"
 
 
-def _timers(state: apsw.Connection, viewer: Viewer, key: str) -> list[Row]:
+def _timers(state: apsw.Connection, states: TimerStates, viewer: Viewer, key: str) -> list[Row]:
     query = (
-        f"SELECT id, nullif(key, ''), name, topic, due_ms + {OFFSET}, revision, ?"
-        " FROM timers INDEXED BY timers_by_name WHERE owner = ? AND key = ? LIMIT ?"
+        f"SELECT {COLUMNS} FROM timers INDEXED BY timers_by_name"
+        " WHERE owner = ? AND key = ? LIMIT ?"
     )
     owners: list[Any] = state.execute("SELECT id, group_name FROM timer_owners").fetchall()
     timers: list[Row] = []
     for owner, group in owners:
         handler = handler_of(group or "")
         if handler is not None and viewer.sees_handler(handler):
-            rows = state.execute(query, (handler, owner, key, limits.STORY_ROWS_MAX))
-            timers += (dict(zip(StoryTimer.__annotations__, row, strict=True)) for row in rows)
+            rows = state.execute(query, (owner, key, limits.STORY_ROWS_MAX))
+            timers += ({**states.describe(handler, row), "handler": handler} for row in rows)
     readable = (each for each in timers if viewer.allows(*needs_for_pattern(each["topic"])))
     return sorted(readable, key=lambda each: each["due_ms"])[: limits.STORY_ROWS_MAX]

@@ -83,11 +83,17 @@ function stateBadge({ state, type, workers }) {
 
 function listBadges(handler) {
   const state = handler.problem ? badge("problem") : stateBadge(handler);
-  return handler.hazards ? inline(state, badge("hazard", "warning")) : state;
+  const label = handler.hazards ? "hazard" : "warning";
+  return warningsOf(handler).length ? inline(state, badge(label, "warning")) : state;
 }
 
-function hazardNote(hazard) {
-  return h("p", { class: "caution" }, `Hazard ${hazard.kind} in ${hazard.function}: ${hazard.message}`);
+function warningsOf({ warnings = [], hazards = [], resync_warning, stuck_timers }) {
+  return [
+    ...warnings,
+    ...hazards.map((each) => `Hazard ${each.kind} in ${each.function}: ${each.message}`),
+    resync_warning,
+    stuck_timers && `Timers that cannot run: ${number(stuck_timers)}`,
+  ].filter(Boolean);
 }
 
 function handlerTable(view, rows) {
@@ -124,10 +130,8 @@ function handlerPage(view, state, onChange) {
       h("a", { class: "button close", href: view.link({ handler: null }) }, "All handlers"),
     ),
     problem && errorAlert(problem),
-    handler.resync_warning && h("p", { class: "caution" }, handler.resync_warning),
     handler.problem && h("p", { class: "problem" }, handler.problem),
-    handler.warnings?.map((warning) => h("p", { class: "caution" }, warning)),
-    handler.hazards?.map(hazardNote),
+    warningsOf(handler).map((warning) => h("p", { class: "caution" }, warning)),
     history?.activity && activityTiles(history),
     h("div", { key: "summary", class: "side-by-side" }, summary(state, onChange), keyProgress(handler)),
     h(

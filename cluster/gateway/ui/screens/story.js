@@ -1,4 +1,4 @@
-// The story screen: the events and calls of one key, what its hooks wrote, and its pending timers.
+// The story screen: the events and calls of one key, what its hooks wrote, and its timers.
 
 import { get } from "../api.js";
 import { stageBadge } from "../attempts.js";
@@ -56,16 +56,17 @@ export function story(view) {
 function timerCard({ timers }) {
   if (!timers.length) return null;
   return card(
-    h("h2", {}, "Pending timers"),
+    h("h2", {}, "Timers"),
     table(
       [
         ["timer", (timer) => timer.name, "breaks"],
         ["topic", (timer) => timer.topic, "mono breaks"],
         ["handler", (timer) => handlerLink(timer.handler), "breaks"],
+        ["state", (timer) => timer.state?.replace("_", " ")],
         ["due", (timer) => `${formatTime(timer.due_ms)}, ${ago(timer.due_ms)}`],
       ],
       timers,
-      { key: (timer) => timer.id, label: "Pending timers" },
+      { key: (timer) => timer.id, label: "Timers" },
     ),
   );
 }

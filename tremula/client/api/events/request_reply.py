@@ -307,7 +307,13 @@ class Calling(Requesting):
     ) -> TimerPage:
         """Return one page of a handler's timers, or of those of one key, in ID order."""
         rows, more = await self.request("timers.list", [handler, key, after, limit, level], **wait)
-        return TimerPage([Timer._make(map(row.get, Timer._fields)) for row in rows], more)
+        return TimerPage([_timer_of(row) for row in rows], more)
+
+
+def _timer_of(row: dict[str, Any]) -> Timer:
+    timer = Timer._make(map(row.get, Timer._fields))
+    timer.state = row.get("state")
+    return timer
 
 
 def _has_ended(outcome: list[Any]) -> bool:
