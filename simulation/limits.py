@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import cache
 from importlib import import_module
+from pkgutil import walk_packages
 from random import Random
 from typing import Any
 
@@ -98,6 +100,7 @@ def draw_limits(random: Random, choices: Choices) -> dict[str, int]:
 @contextmanager
 def overridden(values: Mapping[str, object]) -> Iterator[None]:
     """Set the names of modules during the block. Keys of the configuration are ignored."""
+    _import_product()
     with ExitStack() as restore:
         for name, value in values.items():
             module, _, attribute = name.partition(":")
@@ -112,6 +115,16 @@ def overridden(values: Mapping[str, object]) -> Iterator[None]:
             restore.callback(setattr, owner, attribute, getattr(owner, attribute))
             setattr(owner, attribute, value)
         yield
+
+
+@cache
+def _import_product() -> None:
+    """Import all of a node's modules. One that is first imported while a limit is shrunk could
+    copy that value, and keep it for later runs."""
+    for package in map(import_module, ("cluster.core", "cluster.features", "hooks", "pubsub")):
+        for module in walk_packages(package.__path__, f"{package.__name__}."):
+            with suppress(ModuleNotFoundError):  # it needs an extra
+                import_module(module.name)
 
 
 def _defaults_with(function: Any, parameter: str, value: object) -> tuple[object, ...]:

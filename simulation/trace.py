@@ -62,9 +62,9 @@ class TimelineSpan(NamedTuple):
 
 
 class Trace:
-    """The hash of all moments of a run, and its last `kept` moments (None keeps all).
+    """The hash of a run's moments and sent bytes, and its last `kept` moments (None keeps all).
 
-    Messages are only for display and are never hashed, so keeping them does not change the
+    Moments of the kind "message" are only for display, so keeping them does not change the
     fingerprint. Senders check `keeps_messages` before they add one.
     """
 
@@ -76,8 +76,13 @@ class Trace:
 
     @property
     def fingerprint(self) -> str:
-        """The hash of all moments so far, in hex."""
+        """The hash of the run so far, in hex."""
         return self._hash.hexdigest()
+
+    def add_bytes(self, data: bytes) -> None:
+        """Include bytes that a host has sent in the fingerprint."""
+        if not self.is_over:
+            self._hash.update(data)
 
     def add(
         self,

@@ -68,7 +68,7 @@ IO_MODULES = {
     "hooks/workers": "runner service",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
-    "tremula/runtime/api": "context decorators store",
+    "tremula/runtime/api": "context decorators",
     "tremula/runtime/loading": "saved_code worker_modules",
     "tremula/runtime": "project",
     "tremula/jobs": "definition",  # logs a warning

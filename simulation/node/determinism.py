@@ -24,6 +24,7 @@ import trio._core._run as trio_run
 from trio.testing import MockClock
 
 from tremula.private_names import of_trio
+from tremula.runtime.calls import tracebacks
 
 of_trio.check_for_simulator(MockClock())
 
@@ -158,9 +159,11 @@ class Scheduler(trio.abc.Instrument):
         trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
         trio_run._r = self._shuffler
         self._shuffler.seed(seed)
+        tracebacks.shows_folders = False
         try:
             return trio.run(begin, clock=self._clock, instruments=[self])
         finally:
+            tracebacks.shows_folders = True
             trio_run._ALLOW_DETERMINISTIC_SCHEDULING, trio_run._r = was  # type: ignore[misc]
 
     @contextmanager

@@ -57,10 +57,14 @@ class Hosts(ABC):
     ) -> None:
         """Create the infrastructure that the machines share."""
         links = Links(self.fork_random(), scheduler, self.options.latency_s)
-        links.on_send = self.stage.on_send
+        links.on_send = self._on_send
         self.site = Infrastructure(
             scheduler, links, disks, self.observer, self.trace, folder, nursery, PeerAddresses()
         )
+
+    def _on_send(self, host: str, peer: str, data: bytes, arrival_s: float) -> None:
+        self.trace.add_bytes(data)
+        self.stage.on_send(host, peer, data, arrival_s)
 
     def add_machine(self, machine: Machine) -> Machine:
         """Add a machine without starting it."""

@@ -165,3 +165,11 @@ def test_operation_spans_from_call_to_response() -> None:
         TimelineSpan("client-2", "ok", 5.0, 6.0, "scan ok"),
         TimelineSpan("client-1", "unknown", 3.0, 9.0, "write k1 v-1-10 (no answer)"),
     ]
+
+
+def test_the_fingerprint_covers_sent_bytes() -> None:
+    """Two runs can have the same moments, and still send other data."""
+    one, other = _trace("one"), _trace("one")
+    one.add_bytes(b"1")
+    other.add_bytes(b"2")
+    assert one.fingerprint != other.fingerprint

@@ -78,7 +78,8 @@ class StepTransaction:
         if self._running.is_async:
             return new_store(lambda: _AsyncReader(self._runtime), {}, is_async=True)
         if not isinstance(self._runtime, LoopRuntime):
-            return new_store(lambda: _BlockingReader(self._runtime), {}, is_async=False)
+            reader = _BlockingReader(self._runtime)
+            return new_store(lambda: reader, {}, is_async=False, clock=self._runtime.now)
         context = self._context
         if not isinstance(context, HookContext) or context.clients is None:
             raise ClientUnavailable("only a worker has a store for sync steps: make this one async")

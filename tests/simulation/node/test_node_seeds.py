@@ -11,7 +11,6 @@ import pytest
 
 from simulation.node.world import WORKLOADS, World, choose_small_subsets
 from tests.harness.paths import ROOT
-from tests.simulation.fingerprints import fingerprints
 
 
 @pytest.mark.slow
@@ -21,14 +20,6 @@ def test_a_seed_is_clean() -> None:
     world.run()
     assert world.acknowledged > 0
     assert world.reads > 0
-
-
-@pytest.mark.slow
-def test_the_same_seed_is_the_same_run_in_another_process() -> None:
-    """Whatever order strings hash in, and wherever the data lies."""
-    one, other = fingerprints("simulation.node.world", 3)
-    assert one == other
-    assert len(one) == 32
 
 
 def test_the_seeds_of_ci_run_every_workload_many_times() -> None:

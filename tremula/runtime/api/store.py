@@ -15,7 +15,6 @@ them without an event loop.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, SupportsIndex, TypeVar, overload
 
@@ -30,7 +29,7 @@ from tremula.protocol import LINEARIZABLE, range_within
 from tremula.runtime.api.earlier import LocalValues
 from tremula.runtime.api.stored_values import StoredValues
 from tremula.runtime.tasks import causes
-from tremula.runtime.tasks.clock import loop_clock
+from tremula.runtime.tasks.clock import current_clock
 from tremula.runtime.tasks.coroutines import finish
 from tremula.values import read_sets
 from tremula.values.arguments import is_count
@@ -75,15 +74,16 @@ class Store:
         *,
         is_async: bool,
         on_writes: Callable[[], None] | None = None,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         """`known` has current values, which save a request to the cluster.
 
-        `on_writes` is called at the end if the store has any.
+        `on_writes` is called at the end if the store has any. `clock` times the transaction.
         """
         self._client = client
         self._known = known
         self._is_async = is_async
-        self._clock = loop_clock() if is_async else time.monotonic
+        self._clock = clock or current_clock()
         self._began = self._clock()
         self._reads: dict[str, bytes | None] = {}
         # The ranges that were read, as an ordered set of (first key, range).

@@ -1,6 +1,7 @@
 """Describe an exception without the frames that only called the user's function."""
 
 import os
+import re
 from pathlib import Path
 from traceback import TracebackException, extract_tb, format_exception_only
 from types import FrameType, TracebackType
@@ -14,6 +15,8 @@ from tremula.values.encoding import keep_tail, shorten
 _OWN_FOLDER: Final = f"{Path(__file__).parents[2]}{os.sep}"
 _LAST_FRAMES: Final = 3
 TRACEBACK_BYTES_MAX: Final = 16 * 1024  # of a failed attempt, in a node's log
+shows_folders = True
+"""The simulator clears this, because the size of a stored error affects its virtual time."""
 
 
 def user_traceback(error: BaseException) -> TracebackType | None:
@@ -50,7 +53,7 @@ def error_text(error: str | BaseException) -> str:
         frames = details.stack.format()
         if len(frames) > 1 + _LAST_FRAMES:
             frames[1:-_LAST_FRAMES] = ["  ...\n"]
-        error = f"{summary}\n{''.join(frames)}".rstrip()
+        error = f"{summary}\n{_with_paths(''.join(frames))}".rstrip()
     if not isinstance(error, str):
         raise Malformed(f"error: expected a string or an exception, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)
@@ -60,11 +63,21 @@ def error_line(error: BaseException) -> str:
     """Format an exception and its last frames in one line, for tables and structured logs."""
     summary = "".join(format_exception_only(error)).strip()
     frames = extract_tb(user_traceback(error))[-_LAST_FRAMES:]
-    where = " < ".join(f"{each.filename}:{each.lineno} {each.name}" for each in reversed(frames))
+    where = " < ".join(
+        f"{_path(each.filename)}:{each.lineno} {each.name}" for each in reversed(frames)
+    )
     return f"{summary} [{where}]" if where else summary
 
 
 def full_traceback(error: BaseException) -> str:
     """Format an exception as Python does, with its causes."""
     lines = TracebackException(type(error), error, user_traceback(error)).format()
-    return keep_tail("".join(lines).rstrip(), TRACEBACK_BYTES_MAX)
+    return keep_tail(_with_paths("".join(lines)).rstrip(), TRACEBACK_BYTES_MAX)
+
+
+def _path(file: str) -> str:
+    return file if shows_folders else os.path.basename(file)
+
+
+def _with_paths(traceback: str) -> str:
+    return re.sub(r'(?<=  File ").*(?=", line )', lambda found: _path(found[0]), traceback)

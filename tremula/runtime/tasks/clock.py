@@ -1,4 +1,4 @@
-"""The clock that times a user's async function."""
+"""The clock that times a user's function."""
 
 import time
 from collections.abc import Callable
@@ -6,13 +6,11 @@ from collections.abc import Callable
 from tremula.lazy_imports import trio
 
 
-def loop_clock() -> Callable[[], float]:
-    """Return the clock of the running event loop, which is virtual in the simulator."""
-    if trio.lowlevel.in_trio_task():
-        return trio.lowlevel.current_clock().current_time
-    import asyncio  # slow to import, and already loaded if its loop is running
+def current_clock() -> Callable[[], float]:
+    """Return trio's clock if trio runs in this thread, and otherwise the system's. Hot path.
 
-    try:
-        return asyncio.get_running_loop().time
-    except RuntimeError:
-        return time.monotonic
+    The simulator calls all functions in trio's thread, so their time is virtual.
+    """
+    if trio.lowlevel.in_trio_run():
+        return trio.lowlevel.current_clock().current_time
+    return time.monotonic
