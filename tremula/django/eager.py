@@ -14,13 +14,16 @@ from typing import Any, Final, NamedTuple
 from tremula.client.blocking import BlockingClient
 from tremula.django.backend import TremulaBackend
 from tremula.django.worker import Worker
-from tremula.effects import Effect, items
+from tremula.effects import Effect, compare, items
+from tremula.errors import Rejected
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.testing.fake_cluster import FakeCluster
 from tremula.testing.fake_driver import direct_client
 from tremula.testing.fake_log import WriteCause
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import CHAIN_JOBS_MAX, JobAttempt
+from tremula.testing.local_cluster import LocalCluster
+from tremula.values.read_sets import CHECK, CONFLICT, is_range
 
 RESULTS_MAX: Final = 1_000  # that a process keeps
 RUNS_MAX: Final = 100  # of one task, which may snooze forever
@@ -44,9 +47,31 @@ _running: Final[ContextVar[_EnqueuedTask | None]] = ContextVar("running", defaul
 class _Attempt(JobAttempt):
     def commit(self, effects: Sequence[Effect], trace: WriteCause) -> None:
         """Write to the state that `EagerBackend.client` reads."""
+        if LocalCluster._current:
+            return _commit_to_node(LocalCluster._current.client, effects)
         state = FakeCluster._current._state if FakeCluster._current else _state
         with state.lock:
             state.commit(items(effects), WriteCause(source=trace.source))
+
+
+def _commit_to_node(client: BlockingClient, effects: Sequence[Effect]) -> None:
+    """Commit the effects of a job that the node does not know.
+
+    A `txn` cannot contain the read set. So that is checked first, and the `txn` requires that its
+    keys still have the revisions from before the check.
+    """
+    unchanged = []
+    if effects and effects[0].name == CHECK:
+        check, *effects = effects
+        reads: Any = check.arguments[0]
+        for key, expected in reads:
+            if not is_range(expected):
+                entry = client.get(key)
+                revision = entry.mod_revision if entry else 0
+                unchanged.append(compare(key, "mod_revision", "=", revision))
+        client.request(CHECK, [reads])
+    if effects and not client.txn(unchanged, effects).succeeded:
+        raise Rejected(CONFLICT, "a key has changed since the task read it")
 
 
 class EagerBackend(TremulaBackend):
@@ -54,8 +79,9 @@ class EagerBackend(TremulaBackend):
 
     @property
     def client(self) -> BlockingClient:
-        """The client of the open `FakeCluster`, or else of keys in this process's memory."""
-        return FakeCluster._current.client if FakeCluster._current else _client
+        """The client of the open `FakeCluster` or `LocalCluster`, or else of keys in memory."""
+        cluster = FakeCluster._current or LocalCluster._current
+        return cluster.client if cluster else _client
 
     def _outbox(self) -> None:
         """There is no relay, so `OUTBOX` acts like `ON_COMMIT`."""

@@ -30,7 +30,7 @@ from itertools import filterfalse
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import ModuleType
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 from tremula.client.api.jobs.work.starters import starters_of
 from tremula.client.blocking import BlockingClient, open_client
@@ -67,6 +67,8 @@ class LocalCluster:
     Use it in a `with` block, at whose end the node stops and its data is deleted.
     """
 
+    _current: ClassVar[LocalCluster | None] = None  # eager Django tasks write to it
+
     def __init__(self, *, hooks: Sequence[ModuleType | str] = (), config: str = "") -> None:
         """Start the node, and wait until it is ready.
 
@@ -98,6 +100,8 @@ class LocalCluster:
             if program and modules:
                 self._start_hook_worker(modules, config, _reserve_port(stack))
             self._wait_until(self._has_registered_handlers, "a handler")
+            LocalCluster._current = self
+            stack.callback(setattr, LocalCluster, "_current", None)  # after the workers' last task
             stack.callback(self._stop_workers)
             self._stack = stack.pop_all()
 

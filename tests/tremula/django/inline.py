@@ -1,4 +1,4 @@
-"""The parts of the backend that need no node. test_inline.py runs them in their own process."""
+"""The parts of the backend that need no worker. test_inline.py runs them in their own process."""
 
 import socket
 from importlib import import_module
@@ -12,7 +12,7 @@ from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
 
 from tremula import LimitExceeded, Rejected, Retry, Schedule, Snooze
-from tremula.testing import FakeCluster
+from tremula.testing import FakeCluster, LocalCluster
 
 EAGER = "tremula.django.eager.EagerBackend"
 REAL = "tremula.django.backend.TremulaBackend"
@@ -116,6 +116,25 @@ def test_eager_tasks_use_an_open_fake_cluster(fake_cluster):
     visit.enqueue("a")
     assert read_visits.enqueue("a").return_value == {"a": 11, "a/seen": "yes"}
     assert len(fake_cluster.events("read")) == 1
+
+
+@task(takes_context=True, backend="raising")
+def double_after_a_conflict(context, key):
+    value = context.job.store.get(key, int)
+    context.job.client.put(key, 50)
+    context.job.store.put(key, 2 * value)
+
+
+def test_eager_tasks_use_an_open_local_cluster():
+    """Their store is a transaction there. Afterwards they use memory again."""
+    with LocalCluster() as cluster:
+        cluster.client.put("local", 10)
+        assert visit.enqueue("local").return_value == 11
+        assert read_visits.enqueue("local").return_value == {"local": 11, "local/seen": "yes"}
+        double_after_a_conflict.enqueue("local")
+        assert cluster.client.get("local", int) == 100
+        assert echo.enqueue(1).return_value == 1
+    assert visit.enqueue("local").return_value == 1
 
 
 @pytest.mark.parametrize("backend", ["default", "real"])
