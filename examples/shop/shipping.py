@@ -18,7 +18,7 @@ async def connect() -> None:
     pool = await asyncpg.create_pool(host=str(SOCKET_FOLDER), user="postgres", min_size=1)
 
 
-@on_shutdown
+@on_shutdown(overlap=True)
 async def disconnect() -> None:
     await pool.close()
 

@@ -38,7 +38,7 @@ from tremula.runtime.loading.program import WorkerError
 from tremula.runtime.processes.process_tree import GRACE_S, KILL_WAIT_S, POLL_S, describe_status
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import SupervisedCall
-from tremula.runtime.supervisor.child import TAINTED, Child, Observer
+from tremula.runtime.supervisor.child import OVERLAP_ADVICE, TAINTED, Child, Observer
 from tremula.runtime.supervisor.hook_pool import HookPool
 from tremula.runtime.supervisor.job_pool import JobPool
 from tremula.runtime.supervisor.pool import Pool
@@ -377,6 +377,14 @@ class PythonRunner(Runner, Observer):
 
     def on_taint(self, child: Child) -> None:
         self._log.warning("handler host is replaced", host=_NAME, reason=TAINTED)
+
+    def on_shutdown_wait(self, callbacks: str) -> None:
+        self._log.warning(
+            "hooks wait for the old handler host to shut down",
+            host=_NAME,
+            callbacks=callbacks,
+            advice=OVERLAP_ADVICE,
+        )
 
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         self._output.write(level, message, fields)

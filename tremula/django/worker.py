@@ -242,8 +242,8 @@ def program_of(
         import_task_modules(() if hooks else allowed)
         db.connections.close_all()  # the imports and the system checks may have opened some
         caches.close_all()
-        on_shutdown(db.connections.close_all)
-        on_shutdown(_movers.shutdown)
+        on_shutdown(db.connections.close_all, overlap=True)
+        on_shutdown(_movers.shutdown, overlap=True)
         add_outermost(HOOK_MIDDLEWARE, close_old_connections)
         handlers = select_hooks(imported_hooks(), hooks, selects_jobs=selects_tasks)
         if hooks and not selects_tasks:

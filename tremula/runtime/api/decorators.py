@@ -51,6 +51,8 @@ _Async = Coroutine[Any, Any, _R]
 CALLBACKS: Final[list[tuple[str, Callable[[], object]]]] = []
 """The callbacks in the order of their definition. This is global so that any helper module can have
 them."""
+OVERLAPPING: Final[list[object]] = []
+"""The shut-down callbacks with `overlap=True`. A bound method could not carry a mark."""
 CALLED_DIRECTLY: Final[set[object]] = set()
 """The start-up callbacks that the program has called itself, so `client.work` must not."""
 
@@ -250,8 +252,20 @@ def on_startup(function: Callable[[], object] | None = None, *, loop: Loop | Non
     return _add_callback("startup", loop, function)
 
 
-def on_shutdown(function: Callable[[], object] | None = None, *, loop: Loop | None = None) -> Any:
-    """Call a sync or async function after a process's last attempt, on a reload or a clean stop."""
+def on_shutdown(
+    function: Callable[[], object] | None = None, *, loop: Loop | None = None, overlap: bool = False
+) -> Any:
+    """Call a sync or async function after a process's last attempt, on a reload or a clean stop.
+
+    When a timeout replaces the hooks' process, hooks wait until the function has run, so that it
+    can save what `@on_startup` loads. With `overlap=True`, the new process may start first.
+    """
+    if not isinstance(overlap, bool):
+        raise TypeError(f"overlap: expected True or False, got {overlap!r}")
+    if function is None:
+        return partial(on_shutdown, loop=loop, overlap=overlap)
+    if overlap:
+        OVERLAPPING.append(function)
     return _add_callback("shutdown", loop, function)
 
 

@@ -8,7 +8,7 @@ depends on it.
 
 from collections.abc import Callable
 
-from tremula.runtime.api.decorators import CALLBACKS
+from tremula.runtime.api.decorators import CALLBACKS, OVERLAPPING
 from tremula.runtime.calls.failures import LOOP_ADVICE, failure_of, with_loop_advice
 from tremula.runtime.loading.decisions import choose_loop, depends_on
 from tremula.runtime.tasks.callables import is_async
@@ -55,8 +55,10 @@ class Callbacks:
         return any(when == "startup" for when, _ in CALLBACKS)
 
     @property
-    def has_shutdown(self) -> bool:
-        return any(when == "shutdown" for when, _ in CALLBACKS)
+    def before_successor(self) -> list[str]:
+        """The names of the shut-down callbacks that may not overlap with the next process."""
+        functions = [function for when, function in CALLBACKS if when == "shutdown"]
+        return [name_of(each) for each in functions if each not in OVERLAPPING]
 
     def shut_down(self, call: RunCallback) -> list[CallbackFailed]:
         """Run the shut-down callbacks in reverse order, and return their errors."""

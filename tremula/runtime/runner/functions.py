@@ -102,7 +102,7 @@ class Functions:
         }
         described = [each.describe() for each in self.handlers]
         self._channel.send(
-            protocol.READY, described, errors, self._callbacks.has_shutdown, self._plans
+            protocol.READY, described, errors, self._callbacks.before_successor, self._plans
         )
         if errors:
             threading.Thread(target=self._retry, name="tremula-start-up", daemon=True).start()

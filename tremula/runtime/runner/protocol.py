@@ -24,7 +24,7 @@ socket and the `Board`. To a runner:
 From a runner:
 
     [LOADING, name]         an import or a start-up callback with its own time limit begins
-    [READY, [handler, ...], {start-up callback: error}, whether it has shut-down callbacks,
+    [READY, [handler, ...], {start-up callback: error}, [shut-down callback without overlap, ...],
      [plan, ...]]           again after each retry of a start-up callback
     [SET_POLICY, id, policy]
     [REPORT, id, text, percent or nil]

@@ -62,6 +62,7 @@ TAINTED: Final = (
     "a sync function was interrupted, or stopped code runs on. Calls that still run there can"
     " commit its half of a transaction, unless it rolls back in `finally`"
 )
+OVERLAP_ADVICE: Final = "declare @on_shutdown(overlap=True), unless it saves what @on_startup loads"
 _SPARED_NOTE: Final = "a neighbour was stopped, so this process is killed after this job\n"
 
 
@@ -104,6 +105,10 @@ class Observer:
         """A shared process will be replaced, and its globals with it."""
         log.warning("process %s is replaced, because %s", child.keeper.pid, TAINTED)
 
+    def on_shutdown_wait(self, callbacks: str) -> None:
+        """Report that no hook can start until a tainted process has run these callbacks."""
+        log.warning("hooks wait until the old process has run %s: %s", callbacks, OVERLAP_ADVICE)
+
     def on_log(self, level: str, message: str, fields: dict[str, object]) -> None:
         """Take a line of `context.log` that a runner has left to its supervisor to write."""
 
@@ -122,7 +127,7 @@ class Child:
         self.is_shared = False  # it runs several calls concurrently
         self.is_ready = False
         self.startup_errors: Mapping[str, str] = {}  # by callback; it keeps retrying them
-        self.has_shutdown = False  # callbacks, which may save what a successor loads
+        self.before_successor: Sequence[str] = ()  # callbacks, which may save what that loads
         self.predecessor: Child | None = None  # it may still hold a port or a lock of the code
         self.started = trio.Event()  # it is ready, or has failed
         self.ended = trio.Event()
@@ -377,7 +382,7 @@ class Child:
         self,
         described: Sequence[object],
         errors: Mapping[str, str],
-        has_shutdown: bool,
+        before_successor: Sequence[str],
         plans: Sequence[object],
     ) -> None:
         """Handle READY, and send the waiting calls.
@@ -385,7 +390,7 @@ class Child:
         A process that starts beside its predecessor is killed instead if it has found other
         functions, or has new start-up errors.
         """
-        self.has_shutdown = has_shutdown
+        self.before_successor = before_successor
         self.startup_errors = errors
         if self.is_ready or self.was_killed:
             return

@@ -3,8 +3,8 @@
 A successor normally starts only after that end, because the code may hold a port or a lock. The
 exception is a *tainted* process: one in which sync code was interrupted, and which only finishes
 its running calls. Hooks must not wait for those, so a successor tries to start beside it. If that
-fails, or the code has shut-down callbacks, the old process is an *obstacle*, and is evicted once
-hooks have waited too long.
+fails, or a shut-down callback may not overlap with it, the old process is an *obstacle*, and is
+evicted once hooks have waited too long.
 
 If the process crashes, each of its calls is a *suspect*. Suspects run again in a separate process,
 in smaller groups after each crash, until the culprit is alone and can be failed.
@@ -26,6 +26,7 @@ from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
 # repeat innocent calls more often.
 SUSPECT_GROUPS: Final = 4
 CALLS_WAIT_S: Final = 0.1  # for the calls of a tainted process, before its successor starts
+LONG_WAIT_S: Final = 1.0  # for shut-down callbacks, after which the log names them
 
 
 class HookPool(Pool):
@@ -36,6 +37,7 @@ class HookPool(Pool):
     _awaits_successor = False  # of a tainted process
     _blocker: Child | None = None  # a tainted process beside which no successor has started
     _evicted: Child | None = None  # the last one that was killed to make way for its successor
+    _reported: Child | None = None  # the last one whose shut-down callbacks the log has named
 
     @property
     def main(self) -> Child | None:
@@ -71,7 +73,7 @@ class HookPool(Pool):
             return self._blocker
         # A doomed process runs no shut-down callbacks, and may have to wait for a long job.
         exiting = [each for each in self._tainted.children if each.was_killed or not each.is_doomed]
-        if self.main in exiting and self.main.has_shutdown:
+        if self.main in exiting and self.main.before_successor:
             return self.main
         return exiting[0] if exiting and self._tainted.is_full else None
 
@@ -139,9 +141,18 @@ class HookPool(Pool):
         is_missing = self._has_had_process and not (is_usable or self._is_closing)
         if is_missing:
             self.start_process()
+            self._report_long_wait()
             self._evict_obstacle()
         self._check_memory()
         return super()._tend() or is_missing
+
+    def _report_long_wait(self) -> None:
+        child = self._obstacle()
+        if child is None or child is self._reported or child.is_doomed:
+            return
+        if child.before_successor and self._tainted.age_s(child) >= LONG_WAIT_S:
+            self._reported = child
+            self._observer.on_shutdown_wait(", ".join(child.before_successor))
 
     def _evict_obstacle(self) -> None:
         """Have the obstacle killed once hooks have waited too long.

@@ -56,6 +56,12 @@ def load(): note("up ")
 @on_shutdown
 def save(): note("down ")
 """
+OVERLAPPING = """
+from tremula import on_shutdown
+on_shutdown(broken.clear, overlap=True)
+@on_shutdown(overlap=True)
+def close(): (folder / "closed").touch()
+"""
 EXCLUSIVE = """
 @on_startup
 def lock():
@@ -165,3 +171,28 @@ async def test_a_successor_starts_up_after_the_shutdown(tmp_path: Path) -> None:
             assert host.hooks.children == [old]
         await host.wait_ready()
         assert (tmp_path / "order").read_text() == "up down up "
+
+
+@pytest.mark.slow
+async def test_a_shutdown_that_may_overlap_holds_no_hook(tmp_path: Path) -> None:
+    """It still runs, after the old process's last call."""
+    async with running(files=write(tmp_path, app=APP + OVERLAPPING)) as host:
+        first = await ready_pid(host)
+        async with neighbour(host, tmp_path):
+            await overrun(host, "hangs", tmp_path)
+            assert await ready_pid(host) != first
+            assert not (tmp_path / "closed").exists()
+        await until((tmp_path / "closed").exists)
+    assert starts(tmp_path) == 1
+
+
+@pytest.mark.slow
+async def test_a_long_wait_names_the_declaration(tmp_path: Path) -> None:
+    """One function without it keeps the order, and only that one is named."""
+    log = ListLog()
+    files = write(tmp_path, app=APP + CALLBACKS + OVERLAPPING)
+    async with running(files=files, log=log) as host, neighbour(host, tmp_path):
+        await overrun(host, "hangs", tmp_path)
+        await until(lambda: "@on_shutdown(overlap=True)" in str(log.lines))
+        assert len(host.hooks.children) == 1
+    assert [fields["callbacks"] for *_, fields in log.lines if "callbacks" in fields] == ["save"]
