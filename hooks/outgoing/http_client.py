@@ -33,6 +33,8 @@ RESPONSE_BYTES_MAX: Final = 4 * 1024
 IDLE_MAX: Final = 512
 """Connections kept for reuse, to all receivers together. One with TLS takes about 60 kB."""
 IDLE_S: Final = 30
+REUSE_S_MAX: Final = 60
+"""An older connection gets no further request, so that a busy sender follows a change in DNS."""
 _DESCRIPTOR_POLL_S: Final = 0.1
 _DEFAULT_PORTS: Final = {"https": 443, "http": 80}
 
@@ -85,11 +87,12 @@ class _IdleConnections:
         self.trim(IDLE_MAX)
 
     def take(self, origin: _Origin) -> OutgoingConnection | None:
-        """Remove and return the newest connection to an origin that the server has not closed."""
+        """Remove and return the newest connection to an origin that is open and not too old."""
         self.trim(IDLE_MAX)
         while origin in self._by_origin:
             self._remove(connection := next(reversed(self._by_origin[origin])))
-            if not connection.socket.is_readable():
+            age_s = trio.current_time() - connection.opened_at
+            if age_s < REUSE_S_MAX and not connection.socket.is_readable():
                 return connection
             connection.socket.close()
         return None

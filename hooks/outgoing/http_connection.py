@@ -27,6 +27,7 @@ class OutgoingConnection:
         self, socket: trio.socket.SocketType, tls: ssl.SSLContext | None, host: str
     ) -> None:
         self.socket = socket
+        self.opened_at = trio.current_time()
         self._stream: trio.abc.Stream = trio.SocketStream(socket)
         if tls is not None:
             self._stream = trio.SSLStream(

@@ -15,6 +15,8 @@ import { JSON_TYPE, exact, wellFormed } from "./values.js";
 const PREFIX = "/api/v1";
 /** Less than the time for which gateways and proxies keep an idle connection. */
 const IDLE_MS = 15_000;
+/** An older connection closes after its next request, so that a busy client follows a change in DNS. */
+const REUSE_MS_MAX = 60_000;
 
 export interface Request {
   method: string;
@@ -66,6 +68,7 @@ export class Endpoint {
   readonly #base: string;
   readonly #isTls: boolean;
   readonly #agent: http.Agent;
+  readonly #openedAt = new WeakMap<object, number>();
 
   constructor(address: string, { tls, token, insecure }: ClientOptions) {
     const url = URL.canParse(address) ? new URL(address) : undefined;
@@ -103,6 +106,9 @@ export class Endpoint {
       const unregister = onAbort(signal, () => outgoing.destroy());
       outgoing.on("close", unregister).on("error", reject);
       outgoing.on("socket", (socket) => {
+        const openedAt = this.#openedAt.get(socket);
+        if (openedAt === undefined) this.#openedAt.set(socket, performance.now());
+        else if (performance.now() - openedAt >= REUSE_MS_MAX) outgoing.shouldKeepAlive = false;
         if (outgoing.reusedSocket) onConnected();
         else socket.once(this.#isTls ? "secureConnect" : "connect", onConnected);
       });

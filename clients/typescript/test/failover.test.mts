@@ -29,6 +29,24 @@ async function pauseGateway(): Promise<Disposable> {
   return { [Symbol.dispose]: () => void process.kill(pids.gateway, "SIGCONT") };
 }
 
+test("a busy client replaces its connection, which resolves the name again", async (t) => {
+  let connections = 0;
+  const proxy = net.createServer((caller) => {
+    connections++;
+    const gateway = net.connect(Number(new URL(first).port), "127.0.0.1");
+    for (const each of [caller, gateway]) each.unref().on("error", () => {});
+    caller.pipe(gateway).pipe(caller);
+  });
+  await once(proxy.listen(0, "127.0.0.1").unref(), "listening");
+  const client = connect({ endpoints: [`http://127.0.0.1:${(proxy.address() as net.AddressInfo).port}`] });
+  await client.get("busy");
+  const before = connections;
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => now() + 60_000);
+  for (let count = 0; count < 4; count++) await client.get("busy");
+  assert.equal(connections, before + 1);
+});
+
 test("a write whose response is lost applies once", async () => {
   const proxy = net.createServer(async (caller) => {
     const [start] = await once(caller, "data");

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
@@ -21,6 +22,8 @@ from tremula.version import VERSION
 
 FLUSH_S_MAX: Final = 1.0
 """How long a stopping process waits for the collector to take its last spans."""
+EXPORTER_AGE_S_MAX: Final = 60
+"""An older exporter is replaced with its connection, so that spans follow a change in DNS."""
 OnExport = Callable[[int, bool], None]
 
 
@@ -37,9 +40,7 @@ def install(
     own = {"service.name": "tremula", "service.version": VERSION, **attributes}
     resource = Resource.create(own).merge(OTELResourceDetector().detect())  # the variables win
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-    provider.add_span_processor(
-        BatchSpanProcessor(_Reporting(module.OTLPSpanExporter(), on_export))
-    )
+    provider.add_span_processor(BatchSpanProcessor(_Reporting(module.OTLPSpanExporter, on_export)))
     trace.set_tracer_provider(provider)
 
     def shut_down() -> None:
@@ -51,21 +52,31 @@ def install(
 
 
 class _Reporting(SpanExporter):
-    """An exporter that reports the result of each export."""
+    """An exporter that reports the result of each export, and reconnects regularly."""
 
-    def __init__(self, exporter: SpanExporter, on_export: OnExport) -> None:
-        self._exporter = exporter
+    def __init__(self, create: Callable[[], SpanExporter], on_export: OnExport) -> None:
+        self._create = create
+        self._exporter = create()
+        self._created_at = time.monotonic()
         self._on_export = on_export
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         result = SpanExportResult.FAILURE
         token = sockets.is_exporting.set(True)
         try:
+            self._replace_if_old()
             result = self._exporter.export(spans)
         finally:
             sockets.is_exporting.reset(token)
             self._on_export(len(spans), result is SpanExportResult.SUCCESS)
         return result
+
+    def _replace_if_old(self) -> None:
+        if time.monotonic() - self._created_at >= EXPORTER_AGE_S_MAX:
+            self._created_at = time.monotonic()  # first, so that the old one serves if this fails
+            old = self._exporter
+            self._exporter = self._create()
+            old.shutdown()
 
     def shutdown(self) -> None:
         self._exporter.shutdown()

@@ -12,6 +12,7 @@ from functools import partial
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from hooks.outgoing import http_client
 from hooks.outgoing.address_guard import networks
@@ -80,6 +81,15 @@ async def test_connection_that_the_server_has_closed_is_replaced() -> None:
         await sender.post(server.url, {}, b"{}")
         await next(iter(server.open)).aclose()
         assert (await sender.post(server.url, {}, b"{}")).is_success
+
+
+async def test_a_busy_connection_is_replaced_every_minute(mock_clock: MockClock) -> None:
+    """Only a new connection resolves the name, which may have moved to another address."""
+    async with serving() as server, aclosing(Sender(networks(LOOPBACK))) as sender:
+        for _ in range(13):
+            assert (await sender.post(server.url, {}, b"{}")).is_success
+            mock_clock.jump(10)
+    assert server.accepted == 3
 
 
 async def test_idle_connections_are_limited_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
