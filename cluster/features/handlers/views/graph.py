@@ -15,7 +15,17 @@ from typing import Final, NamedTuple
 from tremula.limits.events import MAP_NODES_MAX, MAP_OUTPUTS_MAX
 
 _SHAPES: Final = {"topic": '(["{}"])', "keys": '[("{}")]', "hook": '["{}"]', "queue": '[["{}"]]'}
-_NEEDS_ESCAPE: Final = re.compile(r"[^\w ./-]")
+_NEEDS_ESCAPE: Final = re.compile(
+    r"""
+    [^\w ./-]
+    | (?<![^\W_])_          # Mermaid 11 reads Markdown, in which this begins emphasis,
+    | (?<=www)\.            # a link,
+    | ^- | \.(?=[ ]|$)      # a list or a rule
+    | ^[ ] | [ ]$           # these would be trimmed
+    | (?<=direction)[ ]     # "direction LR" is a statement, even within quotes
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
 
 
 class Vertex(NamedTuple):

@@ -197,6 +197,24 @@ def test_a_hook_with_many_outputs_shows_the_busiest() -> None:
     assert '[("#34;#93;#10;20")]' in to_mermaid(vertices, shown)
 
 
+@pytest.mark.parametrize(
+    ("name", "label"),
+    [
+        ("__meta__/", "#95;#95;meta_#95;/"),
+        ("a._b_.c", "a.#95;b_.c"),
+        ("WWW.example.com/", "WWW#46;example.com/"),
+        ("---", "#45;--"),
+        ("1. a", "1#46; a"),
+        (" a ", "#32;a#32;"),
+        ("direction LR", "direction#32;LR"),
+        ("shop.send_mail/eu-1 a", "shop.send_mail/eu-1 a"),
+    ],
+)
+def test_mermaid_reads_a_name_as_text(name: str, label: str) -> None:
+    """Ordinary names stay readable in the source."""
+    assert to_mermaid([Vertex("keys", name)], []).endswith(f'[("{label}")]')
+
+
 def test_activity_is_bounded_and_adds_up() -> None:
     """A conflict is not a failure, and a node of an older release reports nothing."""
     activity = Activity()
