@@ -10,6 +10,7 @@ from __future__ import annotations
 import resource
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC
 from email.utils import parsedate_to_datetime
 from time import time
 from typing import Any, Final, NamedTuple, cast
@@ -235,7 +236,8 @@ def _retry_after_ms(text: str, now_s: float) -> int | None:
         seconds = float(text[:9])
     else:
         try:
-            seconds = parsedate_to_datetime(text).timestamp() - now_s
-        except (ValueError, TypeError):
+            moment = parsedate_to_datetime(text)
+        except (ValueError, TypeError, OverflowError):
             return None
+        seconds = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() - now_s  # HTTP uses UTC
     return int(min(max(seconds, 0), RETRY_AFTER_S_MAX) * 1000)

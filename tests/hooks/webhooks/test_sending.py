@@ -23,6 +23,7 @@ from hooks.configuration.webhook_settings import SCHEDULE_MS, is_final
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.requirements import missing_requirement
 from hooks.webhooks import signing
+from hooks.webhooks.sending import _retry_after_ms
 from pubsub.groups import Assignment
 from tests.harness.paths import ROOT
 from tests.harness.servers.receiver import Responder, responding, running_receiver
@@ -421,3 +422,15 @@ async def test_the_examples_reach_a_receiver(tables: list[dict[str, Any]], tmp_p
                 assert isinstance(await sent(host, handler), Succeeded)
             (request,) = receiver.received
         assert "t0ken" in request.path + request.body.decode()
+
+
+@pytest.mark.parametrize("date", ["Thu, 01 Jan 1970 00:01:00 GMT", "Thu Jan  1 00:01:00 1970"])
+def test_a_date_in_retry_after_is_in_utc(date: str) -> None:
+    """The node's own time zone does not matter."""
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "EST5")
+            time.tzset()
+            assert _retry_after_ms(date, now_s=0) == 60_000
+    finally:
+        time.tzset()
