@@ -200,8 +200,13 @@ def checked_record(line: int, key: object, value: bytes, times: Mapping[str, obj
             ttl_ms = parse_duration(str(ttl))
         except ValueError as error:
             raise BadRecord(line, f"ttl: {error}") from None
+    plain = "without quotes or a point"
     if ttl_ms is not None and not (type(ttl_ms) is int and 1 <= ttl_ms <= TTL_MS_MAX):
-        raise BadRecord(line, f"ttl_ms must be a number from 1 to {TTL_MS_MAX}: {ttl_ms!r}")
+        raise BadRecord(
+            line, f"ttl_ms must be a number from 1 to {TTL_MS_MAX}, {plain}: {ttl_ms!r}"
+        )
     if expires_ms is not None and not (type(expires_ms) is int and 0 < expires_ms <= CLOCK_MS_MAX):
-        raise BadRecord(line, f"expires_ms must be a number of milliseconds: {expires_ms!r}")
+        raise BadRecord(
+            line, f"expires_ms must be a number of milliseconds, {plain}: {expires_ms!r}"
+        )
     return Record(line, key, value, ttl_ms, expires_ms)

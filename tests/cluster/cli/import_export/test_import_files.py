@@ -76,6 +76,7 @@ def test_numbers_keep_their_spelling(value: str) -> None:
         (b'{"key": "a", "value": ["\\ud800"]}', "half a character"),
         (b'{"key": "a", "value_base64": "?"}', "is not base64"),
         (b'{"key": "a", "value": 1, "ttl_ms": 0}', "ttl_ms must be a number"),
+        (b'{"key": "a", "value": 1, "ttl_ms": 5.0}', "without quotes or a point: 5.0"),
         (b'{"key": "a", "value": 1, "ttl": 60}', "ttl: expected a duration like 90s"),
         (b'{"key": "a", "value": 1, "ttl": "1h", "ttl_ms": 1}', "either ttl or ttl_ms"),
         (b'{"key": "a", "value": 1, "expires_ms": "soon"}', "expires_ms must be a number"),
