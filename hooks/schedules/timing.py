@@ -27,6 +27,7 @@ from hooks import zone_data
 from hooks.schedules import cron_syntax
 from tremula.events.topics import closest
 from tremula.limits.events import INTEGER_MAX
+from tremula.values.timestamps import InvalidTimestamp, parse_timestamp
 from tremula.values.units import parse_duration
 
 EVERY_MS_MIN: Final = 1_000
@@ -277,7 +278,9 @@ def _parse_when(when: object, zone: object) -> tuple[str, object]:
     except ValueError:
         pass
     try:
-        moment = datetime.fromisoformat(text)
+        moment = parse_timestamp(text)
+    except InvalidTimestamp as error:
+        raise TimingError("when", f"{text!r} is not a valid time: {error}") from None
     except ValueError:
         return "cron", text
     try:

@@ -21,6 +21,7 @@ from tremula.events.topics import is_reserved, validate_topic
 from tremula.limits.events import MESSAGE_ID_BYTES_MAX
 from tremula.values import exact_json
 from tremula.values.containers import containers_by_depth
+from tremula.values.timestamps import quote_with_cause, to_iso
 
 Attribute = str | int | bool
 
@@ -249,10 +250,27 @@ def _validate_attributes(members: Mapping[Any, Any]) -> dict[str, Attribute]:
             raise InvalidCloudEvent(f"{name}: expected a non-empty string")
     if found["specversion"] != SPEC_VERSION:
         raise InvalidCloudEvent(f"specversion: expected {SPEC_VERSION}, got {found['specversion']}")
-    time = found.get("time")
-    if time is not None and not (isinstance(time, str) and _TIME.fullmatch(time)):
-        raise InvalidCloudEvent("time: expected an RFC 3339 timestamp")
+    if "time" in found:
+        found["time"] = _rfc_3339(str(found["time"]))
     return found
+
+
+def _rfc_3339(time: str) -> str:
+    """Return a timestamp in the notation that the specification requires."""
+    if _TIME.fullmatch(time):
+        return time
+    try:
+        iso = to_iso(time)
+        moment = datetime.fromisoformat(iso)
+        if moment.tzinfo is not None:
+            return iso if _TIME.fullmatch(iso) else moment.astimezone(UTC).isoformat()
+    except (ValueError, OverflowError):
+        wanted = "an RFC 3339 timestamp like 2026-01-31T12:00:00Z"
+        raise InvalidCloudEvent(f"time: expected {wanted}, got {quote_with_cause(time)}") from None
+    example = moment.isoformat()
+    raise InvalidCloudEvent(
+        f"time: {time!r} has no time zone; write {example}Z for UTC, or an offset like +01:00"
+    )
 
 
 def _headers(value: object) -> dict[str, str]:

@@ -20,6 +20,7 @@ from tremula.jobs.declaration import DECLARED, Option
 from tremula.jobs.declaration import JobOptions as JobOptions
 from tremula.jobs.validation import JOB_OPTIONS, QUEUE_OPTIONS, validate_options
 from tremula.values import zoned_json
+from tremula.values.timestamps import parse_timestamp, quote_with_cause
 from tremula.values.units import (
     Duration,
     backoff_in_ms,
@@ -228,9 +229,9 @@ def split_rate(text: object) -> tuple[int, int]:
 
 def _wall_ms(at: object) -> int:
     try:
-        moment = datetime.fromisoformat(at) if isinstance(at, str) else at
+        moment = parse_timestamp(at) if isinstance(at, str) else at
         assert isinstance(moment, datetime)
         return int(moment.timestamp() * 1_000)
     except (AssertionError, ValueError, OverflowError, OSError):
         wanted = "a datetime or a string like 2027-01-15T09:00"
-        raise ValueError(f"at: expected {wanted}, got {at!r}") from None
+        raise ValueError(f"at: expected {wanted}, got {quote_with_cause(at)}") from None

@@ -7,6 +7,7 @@ from datetime import date, datetime, timedelta
 
 import typer
 
+from tremula.values.timestamps import quote_with_cause, to_iso
 from tremula.values.units import parse_duration
 
 
@@ -21,7 +22,8 @@ def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) ->
     except ValueError:
         pass
     try:
-        return max(0, _end_of_day(text) if is_end else wall_ms_of(datetime.fromisoformat(text)))
+        iso = to_iso(text)
+        return max(0, _end_of_day(iso) if is_end else wall_ms_of(datetime.fromisoformat(iso)))
     except (ValueError, OverflowError, OSError):
         return None
 
@@ -33,7 +35,8 @@ def parse_time_option(option: str, text: str | None) -> int | None:
     wall_ms = parse_time(text, is_end=option == "--until")
     if wall_ms is None:
         raise typer.BadParameter(
-            f"{option}: expected a time like 2026-01-31T12:00 or an age like 10m, got {text!r}"
+            f"{option}: expected a time like 2026-01-31T12:00 or an age like 10m,"
+            f" got {quote_with_cause(text)}"
         )
     return wall_ms
 

@@ -1,7 +1,6 @@
 """`cluster pub`: publish a user event, now or later."""
 
 import json
-from datetime import datetime
 from typing import Annotated, Any
 
 import typer
@@ -12,6 +11,7 @@ from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.framework.wait_for import WaitFor, check_handlers, finish_write
 from tremula.events.topics import validate_topic
 from tremula.values import exact_json
+from tremula.values.timestamps import parse_timestamp, quote_with_cause
 from tremula.values.traceparent import validate_traceparent
 
 OrderingKey = Annotated[
@@ -127,10 +127,11 @@ def parse_headers(texts: list[str] | None) -> dict[str, str]:
 def _wall_ms(text: str) -> int:
     """Parse a time to milliseconds since the epoch. A time without a zone is local."""
     try:
-        return max(0, int(datetime.fromisoformat(text).timestamp() * 1_000))
+        return max(0, int(parse_timestamp(text).timestamp() * 1_000))
     except (ValueError, OverflowError, OSError):
         raise typer.BadParameter(
-            f"--at: expected a time like 2026-01-31T12:00, got {text!r}; for a delay, use --delay"
+            f"--at: expected a time like 2026-01-31T12:00, got {quote_with_cause(text)};"
+            " for a delay, use --delay"
         ) from None
 
 

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from cluster.cli.console.times import parse_time
+from tremula.values.timestamps import quote_with_cause
 
 START_HELP: Final = (
     'Log position: "latest", "earliest", a revision, a time (2026-01-31T12:00) or an age (10m).'
@@ -31,6 +32,6 @@ def parse_start(text: str, now_ms: int | None = None) -> int | str | list[object
     if wall_ms is None:
         raise typer.BadParameter(
             'expected "latest", "earliest", a revision from 1, a time like 2026-01-31T12:00 '
-            f"or an age like 10m, got {text!r}"
+            f"or an age like 10m, got {quote_with_cause(text)}"
         )
     return ["time", wall_ms]

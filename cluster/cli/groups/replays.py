@@ -18,6 +18,7 @@ from tremula.client import Client
 from tremula.client.api.events.event_store import EventFilter
 from tremula.errors import Forbidden, HistoryChanged, UnknownRequest
 from tremula.events.topics import validate_pattern
+from tremula.values.timestamps import quote_with_cause
 
 # The title of each column, and its field.
 COLUMNS = {
@@ -172,7 +173,7 @@ async def revision_at(client: Client, text: str, option: str, *, before: bool = 
         return int(text)
     wall_ms = parse_time(text, is_end=before)
     if wall_ms is None:
-        raise typer.BadParameter(f"{option}: {POSITION_HELP} Got {text!r}")
+        raise typer.BadParameter(f"{option}: {POSITION_HELP} Got {quote_with_cause(text)}")
     bounds: EventFilter = {"to_ms": wall_ms} if before else {"from_ms": wall_ms}
     async with aclosing(client.every_event(limit=1, descending=before, **bounds)) as pages:
         async for page in pages:

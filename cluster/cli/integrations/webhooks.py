@@ -24,6 +24,7 @@ from cluster.cli.framework.start_position import ResumeAt, parse_start
 from hooks.configuration.stored_webhook_settings import content_keys
 from tremula.client.api.admin.webhook_changes import TABLES
 from tremula.values.encoding import NotText, decode_secret
+from tremula.values.timestamps import quote_with_cause
 
 COLUMNS: Final = (
     "webhook",
@@ -288,7 +289,9 @@ async def _recover(
     """Resend all events that were dead-lettered since a given time."""
     since_ms = parse_time(since)
     if since_ms is None:
-        raise typer.BadParameter(f"--since: expected a time or an age like 2h, got {since!r}")
+        raise typer.BadParameter(
+            f"--since: expected a time or an age like 2h, got {quote_with_cause(since)}"
+        )
     async with cli.client() as client:
         found = await client.request("webhook.recover", [webhook, since_ms])
     recovered, superseded = found["recovered"], found.get("superseded", 0)

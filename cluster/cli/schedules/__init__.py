@@ -30,6 +30,7 @@ from tremula.client import Client
 from tremula.errors import Rejected, TremulaError
 from tremula.events.topics import did_you_mean
 from tremula.jobs.options import JobOptions, split_target
+from tremula.values.timestamps import quote_with_cause
 from tremula.values.units import format_duration
 
 SLOTS_SHOWN: int = 5
@@ -344,7 +345,7 @@ def _format_time(instant_ms: int, zone: Any) -> str:
 def _parse_past_time(text: str) -> int:
     found = parse_time(text)
     if found is None or found > time.time() * 1000:
-        raise typer.BadParameter(f"expected a time in the past, got {text!r}")
+        raise typer.BadParameter(f"expected a time in the past, got {quote_with_cause(text)}")
     return found
 
 
