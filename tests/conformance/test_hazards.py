@@ -102,3 +102,13 @@ def test_simulated_code_fails_only_for_its_own_hazard(monkeypatch: pytest.Monkey
 
     monkeypatch.setenv("TREMULA_STRICT", "true")
     SimulatedCluster(0).run(scenario, hooks=[*CORRECT, clears, first], nodes=1)
+
+
+@pytest.mark.slow
+def test_a_strict_local_cluster_has_strict_workers() -> None:
+    """They run in the test's process, which is strict only until the cluster stops."""
+    with LocalCluster(config="[hooks]\nstrict = true") as cluster:
+        cluster.start_worker(hazardous.clear)
+        with pytest.raises(JobFailed, match="HazardError"):
+            cluster.client.submit(hazardous.clear).wait(timeout=LONG)
+    assert put("cleared", None) == put("cleared", b"null")

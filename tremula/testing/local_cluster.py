@@ -44,7 +44,8 @@ from tremula.runtime.project import to_variables
 from tremula.testing.functions import Runnable, as_runnable, is_django_task
 from tremula.testing.node_program import node_environment, separate_program
 from tremula.testing.orm_connections import closing_job_connections
-from tremula.testing.redirection import HOST, redirect_clients
+from tremula.testing.redirection import HOST, redirect_clients, with_variable
+from tremula.values.hazards import STRICT_VARIABLE
 
 START_TIMEOUT_S: Final = 120.0  # a busy CI machine may start many nodes concurrently
 STOP_TIMEOUT_S: Final = 15.0
@@ -95,10 +96,13 @@ class LocalCluster:
             stack.callback(self._stop_processes)
             self._start_node(program, ports, [] if program else modules, config)
             self._wait_until(partial(_is_ready, ports["http"]), "the node")
+            declared = _declarations(config)
+            if STRICT_VARIABLE in declared:  # also for the functions that run in this process
+                stack.enter_context(with_variable(STRICT_VARIABLE, declared[STRICT_VARIABLE]))
             self.client: BlockingClient = stack.enter_context(open_client())
             """A blocking client for the test."""
             if program and modules:
-                self._start_hook_worker(modules, config, _reserve_port(stack))
+                self._start_hook_worker(modules, declared, _reserve_port(stack))
             self._wait_until(self._has_registered_handlers, "a handler")
             LocalCluster._current = self
             stack.callback(setattr, LocalCluster, "_current", None)  # after the workers' last task
@@ -199,10 +203,11 @@ class LocalCluster:
         command += ["node", "start", "--until-eof", "--config", str(file)]
         self._spawn("the node", command, variables)
 
-    def _start_hook_worker(self, modules: list[str], config: str, health_port: int) -> None:
+    def _start_hook_worker(
+        self, modules: list[str], declared: dict[str, str], health_port: int
+    ) -> None:
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-        table = tomllib.loads(config)
-        variables |= to_variables({**table, **table.get("hooks", {})})
+        variables |= declared
         command = [sys.executable, "-P", "-m", "tremula.testing.worker_main", *modules]
         command += ["--health", f"{HOST}:{health_port}", "--drain", "1s"]
         self._spawn("the worker", command, variables)
@@ -275,6 +280,15 @@ def _with_policy(task: Runnable, earlier: JobDispatcher | None) -> JobDispatcher
     """Register only the tasks that the test has named, so that no other schedule fires."""
     policies = earlier.policies if earlier else {}
     return JobDispatcher(task.function, {**policies, task.name: task.policy})
+
+
+def _declarations(config: str) -> dict[str, str]:
+    """Return the project's settings in a node's configuration, as environment variables."""
+    try:
+        table = tomllib.loads(config.removeprefix("\ufeff"))
+    except tomllib.TOMLDecodeError:  # the node also reads TOML 1.1, and tomllib may not
+        return {}
+    return to_variables({**table, **table.get("hooks", {})})
 
 
 def _reserve_port(stack: ExitStack) -> int:

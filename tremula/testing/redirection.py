@@ -29,3 +29,16 @@ def redirect_clients(port: int) -> Iterator[None]:
         Connector.redirection = None
         os.environ.pop(environment.ENDPOINTS, None)
         os.environ.update(saved)
+
+
+@contextmanager
+def with_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable during a block."""
+    previous = os.environ.get(name)
+    os.environ[name] = value
+    try:
+        yield
+    finally:
+        os.environ.pop(name, None)
+        if previous is not None:
+            os.environ[name] = previous
