@@ -148,6 +148,7 @@ async def make(target: Path) -> None:
                 await make_older_job(client)
                 await make_lost_worker(cluster, client)
                 await make_calls(client)
+                await client.request("job.hazard", ["mail", "send", "null_value", "format 15"])
                 await make_vetoes(client)
                 await make_requests(client)
                 await make_failure(client)
