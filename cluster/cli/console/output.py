@@ -21,7 +21,6 @@ from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 import typer
 
 from cluster.cli.console import json_output
-from cluster.cli.console.table import aligned, columns_that_fit
 from cluster.core.system.terminal import escape, escape_line, unfiltered
 from tremula.values import exact_json
 
@@ -103,6 +102,8 @@ class Output:
         briefs = {
             i for i, n in enumerate(order) if any(isinstance(row[n], Brief) for row in listed)
         }
+        from cluster.cli.console.table import aligned, columns_that_fit  # only for terminals
+
         width = shutil.get_terminal_size().columns
         shown = len(columns) if wide else columns_that_fit(texts, briefs, width)
         briefs = {number for number in briefs if number < shown}

@@ -11,7 +11,6 @@ from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.framework.wait_for import WaitFor, check_handlers, finish_write
 from tremula.events.topics import validate_topic
 from tremula.values import exact_json
-from tremula.values.timestamps import parse_timestamp, quote_with_cause
 from tremula.values.traceparent import validate_traceparent
 
 OrderingKey = Annotated[
@@ -126,6 +125,8 @@ def parse_headers(texts: list[str] | None) -> dict[str, str]:
 
 def _wall_ms(text: str) -> int:
     """Parse a time to milliseconds since the epoch. A time without a zone is local."""
+    from tremula.values.timestamps import parse_timestamp, quote_with_cause  # only for --at
+
     try:
         return max(0, int(parse_timestamp(text).timestamp() * 1_000))
     except (ValueError, OverflowError, OSError):

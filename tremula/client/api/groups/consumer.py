@@ -27,7 +27,6 @@ from tremula.client.api.requesting import Requesting, in_ms
 from tremula.client.connection.call import RETRY_WINDOW_REASONS, is_permanent
 from tremula.client.connection.connector import log
 from tremula.errors import Closed, Fenced, Malformed, OutcomeUnknown, RetryRefused, TremulaError
-from tremula.groups.lease import MemberLease
 from tremula.lazy_imports import trio
 from tremula.limits.events import RENEWED_MEMBERS_MAX
 from tremula.values.units import Duration
@@ -73,6 +72,8 @@ class Consumer:
         ttl: Duration | None = None,
         ttl_ms: int | None = None,
     ) -> None:
+        from tremula.groups.lease import MemberLease  # most programs have no consumer
+
         if prefetch is not None and not (isinstance(prefetch, int) and prefetch >= 1):
             raise Malformed(f"prefetch: expected a positive integer, got {prefetch!r}")
         self.group = group
