@@ -33,8 +33,14 @@ def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
         "remaining": key_feeds.count_remaining(connection, feed),
         "failing": failing_keys.count(connection, feed),
         "is_resetting": bool(feed.is_resetting),
-        "needs_resync": key_passes.resync_reason(connection, feed),
+        "needs_resync": _serious_reason(connection, feed),
     }
+
+
+def _serious_reason(connection: apsw.Connection, feed: key_feeds.Feed) -> str | None:
+    """Omit the warning that a resync leaves, or a script that resyncs on demand would never end."""
+    reason = key_passes.resync_reason(connection, feed)
+    return None if reason == RESYNCED_WITHOUT_RESET else reason
 
 
 def details(service: HookService, handler: KnownHandler) -> dict[str, Any]:
@@ -100,9 +106,8 @@ def problems(port: ClusterPort, handler: KnownHandler) -> Iterator[str]:
             )
     if any(feed.is_over_quota for feed in feeds):
         yield "its pass waits, because the daily quota of its owner is used up"
-    reasons = (key_passes.resync_reason(connection, feed) for feed in feeds)
-    serious = (each for each in reasons if each and each != RESYNCED_WITHOUT_RESET)
-    if reason := next(serious, None):
+    reasons = (_serious_reason(connection, feed) for feed in feeds)
+    if reason := next(filter(None, reasons), None):
         yield _report(handler, reason)
 
 

@@ -131,12 +131,6 @@ class Feed(NamedTuple):
         return self.reads_old and not self.has_reset
 
     @property
-    def is_unchecked_repetition(self) -> bool:
-        """Whether this pass repeats keys without `on_reset`, and has had no report."""
-        is_unchecked = self.needs_resync is None and self.checked_revision == self.pass_revision
-        return self.pass_number > 1 and not self.has_reset and is_unchecked
-
-    @property
     def round_end(self) -> int:
         """The last event of the latest round."""
         return max((revision for _, revision in msgpack.unpackb(self.round_ends)), default=0)

@@ -15,8 +15,7 @@ have failed, and releases those whose retry has succeeded.
 
 A checkpoint has *notes* of the form `[revision, retry, flags]`. `retry` is the number of the
 attempt if it ran an offer, and otherwise 0. The flags say whether the hook has read `old`, whether
-that value was unknown, whether its effects build on stored values, and whether its `on_reset`
-function has to run again.
+that value was unknown, and whether its `on_reset` function has to run again.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -35,14 +34,11 @@ from pubsub.consumer_groups.checkpoint import CheckpointOutcome
 from pubsub.group_state import worker_losses
 from pubsub.group_state.group_tables import DeadLetter
 from tremula.events.key_changes import (
-    ACCUMULATES,
     CONTINUES,
     KEY_CHANGED,
     NO_RESET_WARNING,
     READ_OLD,
     READ_UNKNOWN,
-    RESYNCED_WITHOUT_RESET,
-    KeyChange,
 )
 from tremula.limits.events import COMPLETIONS_MAX
 from tremula.values.arguments import is_count, malformed
@@ -130,8 +126,6 @@ class KeyCheckpoint:
                 feed = feed._replace(reads_old=True)
                 if feed.lacks_reset and feed.pass_number > 1:  # its resync could not know that
                     apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
-            if feed.is_unchecked_repetition and self._adds_existing_key(revision, flags):
-                feed = key_passes.report(apply, feed, RESYNCED_WITHOUT_RESET)
             if flags & READ_UNKNOWN and revision > feed.clean_revision:
                 feed = key_passes.report(
                     apply, feed, f"it read an unknown `old` in event {revision}"
@@ -142,16 +136,6 @@ class KeyCheckpoint:
         if feed != self._feed:
             key_feeds.store(apply.connection, feed)
         return failed
-
-    def _adds_existing_key(self, revision: int, flags: int) -> bool:
-        """Return whether the hook has built on its earlier results for a key of the pass."""
-        apply = self._apply
-        if apply.version < key_feeds.RESYNC_REPORTS_SINCE or not flags & (READ_OLD | ACCUMULATES):
-            return False
-        event = apply.event_at(revision)
-        if event is None or event.topic != KEY_CHANGED:
-            return False
-        return KeyChange.of(event.data).reason == "existing"
 
     def _complete_retry(self, feed: Feed, offer: Offer) -> Feed:
         """Apply the successful retry of a key or run of `on_reset`, and return the new feed."""

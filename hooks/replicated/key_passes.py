@@ -47,17 +47,16 @@ from tremula.groups.assignment import Partition
 
 
 def restart(apply: Apply, feed: Feed) -> None:
-    """Begin a pass. That clears the hook's report, unless it adds to results that stay."""
+    """Begin a pass. Without `on_reset`, a later pass leaves a report or a warning."""
     connection = apply.connection
     feed = feed.with_new_pass(apply.revision)
     if apply.version >= EXACT_SINCE:
         reason = None
         if feed.lacks_reset:
             apply.warn(NO_RESET_WARNING, handler=handler_of(feed.group))
-            if apply.version >= RESYNC_REPORTS_SINCE:
-                reason = resync_reason(connection, feed) or RESYNCED_WITHOUT_RESET
-        elif not feed.has_reset and feed.needs_resync == RESYNCED_WITHOUT_RESET:
-            reason = feed.needs_resync
+        if apply.version >= RESYNC_REPORTS_SINCE and feed.pass_number > 1 and not feed.has_reset:
+            kept = resync_reason(connection, feed) if feed.reads_old else None
+            reason = kept or RESYNCED_WITHOUT_RESET
         _keep_only_removals(connection, feed)
         owned = [each for each in load_partitions(connection, feed.group_id) if each.owner]
         feed = feed._replace(

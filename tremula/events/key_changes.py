@@ -11,16 +11,13 @@ NO_RESET_WARNING: Final = (
     "the hook reads `old` but has no on_reset, so a resync adds every key to its results again:"
     " deploy it with on_reset, and resync it after that"
 )
-RESYNCED_WITHOUT_RESET: Final = (
-    "it builds on its earlier results, and was resynced without on_reset"
-)
-"""The one reason for a report that is only a warning: an operator may have cleared the results."""
+RESYNCED_WITHOUT_RESET: Final = "a resync without on_reset keeps the earlier results"
+"""The one reason for a report that is only a warning: a repeated key may be harmless."""
 
 # The flags of a successful attempt:
 READ_OLD: Final = 1  # it has read `change.old`
 READ_UNKNOWN: Final = 2  # although that was unknown
 CONTINUES: Final = 4  # `on_reset` has asked for another transaction
-ACCUMULATES: Final = 8  # its effects build on stored values; the node sets this one
 
 
 class KeyChange(NamedTuple):

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple
 from tremula.events import calls
 from tremula.events.addressing import TIMER_FIRED, recipient
 from tremula.events.event import Event
-from tremula.events.key_changes import CONTINUES, NO_RESET_WARNING
+from tremula.events.key_changes import CONTINUES, NO_RESET_WARNING, RESYNCED_WITHOUT_RESET
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.testing.fake_keys import FakeFeed, change_in, with_old
@@ -165,7 +165,10 @@ class FakeHandler:
         warnings = [NO_RESET_WARNING] if self._needs_on_reset() else []
         if self.policy.rules and (warning := self.policy.rules.filter_warning()):
             warnings.insert(0, warning)
-        return {"key_progress": [progress], "failing_keys": failing, "warnings": warnings}
+        details: dict[str, Any] = {}
+        if self.feed.has_resync_warning and self.feed.needs_resync is None:
+            details["resync_warning"] = RESYNCED_WITHOUT_RESET
+        return details | {"key_progress": [progress], "failing_keys": failing, "warnings": warnings}
 
     def read(self) -> None:
         """Take the new events, and drop those that can no longer run."""
@@ -243,7 +246,7 @@ class FakeHandler:
             if state != "scheduled":
                 self._remove(item)
         if isinstance(outcome, Succeeded):
-            self.feed.note_success(batch[-1].delivery, outcome)
+            self.feed.note_reads(batch[-1].delivery.revision, outcome.key_flags)
             if outcome.key_flags & CONTINUES:
                 self._add_reset()
         return state

@@ -301,7 +301,11 @@ class FakeHooks:
         return self.handlers[name]
 
     def _dismiss(self, name: str) -> bool:
-        return self._find_on_keys(name).feed.dismiss()
+        feed = self._find_on_keys(name).feed
+        was_reported = feed.needs_resync is not None or feed.has_resync_warning
+        feed.has_resync_warning = False
+        feed.needs_resync = None
+        return was_reported
 
     def _info(self, name: str) -> dict[str, Any]:
         if self._find(name).policy.keys is None:

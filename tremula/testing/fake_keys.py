@@ -8,20 +8,10 @@ before it, as `old`. A *resync* is a new pass.
 from typing import Final
 
 from tremula.events.event import Event
-from tremula.events.key_changes import (
-    KEY_CHANGED,
-    READ_OLD,
-    READ_UNKNOWN,
-    RESET,
-    RESYNCED_WITHOUT_RESET,
-    KeyChange,
-    Reason,
-)
+from tremula.events.key_changes import KEY_CHANGED, READ_OLD, READ_UNKNOWN, RESET, KeyChange, Reason
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Succeeded
 from tremula.testing.fake_log import NO_TRACE, FakeLog
 from tremula.testing.fake_store import DELETED, EXPIRED, WRITTEN
-from tremula.values.read_sets import accumulated_keys
 
 _REASONS: Final[dict[str, Reason]] = {WRITTEN: "written", DELETED: "deleted", EXPIRED: "expired"}
 
@@ -35,7 +25,7 @@ class FakeFeed:
         self.listed = 0  # the keys of that pass
         self.reads_old = False
         self.needs_resync: str | None = None  # why the hook's results may be wrong
-        self._is_unchecked_repetition = False  # a later pass without on_reset or a dismissal
+        self.has_resync_warning = False
         self._log = log
         self._prefix = ""
         self._delivered: dict[str | None, tuple[int, bytes]] = {}  # revision and value, by key
@@ -45,10 +35,8 @@ class FakeFeed:
         self._prefix = prefix
         self._delivered.clear()
         self.pass_number += 1
-        self._is_unchecked_repetition = self.pass_number > 1 and not has_reset
-        if self.reads_old and not has_reset:
-            self.report(RESYNCED_WITHOUT_RESET)
-        elif has_reset or self.needs_resync != RESYNCED_WITHOUT_RESET:
+        self.has_resync_warning = self.pass_number > 1 and not has_reset
+        if has_reset or not self.reads_old:
             self.needs_resync = None
         newest = {str(each.key): each for each in self._log.events if self._covers(each)}
         existing = [each for _, each in sorted(newest.items()) if each.topic == WRITTEN]
@@ -64,28 +52,13 @@ class FakeFeed:
         event = self._log.make_event(revision, RESET, None, (self.group, self._prefix), NO_TRACE)
         return Delivery(event, RESET, triggered=False, fact=revision)
 
-    def note_success(self, delivery: Delivery, outcome: Succeeded) -> None:
-        """Report the hook if what it has read or written may make its results wrong."""
-        self.reads_old |= bool(outcome.key_flags & READ_OLD)
-        if outcome.key_flags & READ_UNKNOWN:
-            self.report(f"it read an unknown `old` in event {delivery.revision}")
-        is_existing = delivery.is_change and change_in(delivery).reason == "existing"
-        if self._is_unchecked_repetition and is_existing:
-            accumulated = accumulated_keys(outcome.effects) - {delivery.order_key}
-            if accumulated or outcome.key_flags & READ_OLD:
-                self.report(RESYNCED_WITHOUT_RESET)
+    def note_reads(self, revision: int, key_flags: int) -> None:
+        self.reads_old |= bool(key_flags & READ_OLD)
+        if key_flags & READ_UNKNOWN:
+            self.report(f"it read an unknown `old` in event {revision}")
 
     def report(self, reason: str) -> None:
-        if self.needs_resync in (None, RESYNCED_WITHOUT_RESET):
-            self.needs_resync = reason
-
-    def dismiss(self) -> bool:
-        """Clear the report, and return whether there was one."""
-        if self.needs_resync is None:
-            return False
-        self.needs_resync = None
-        self._is_unchecked_repetition = False
-        return True
+        self.needs_resync = self.needs_resync or reason
 
     def change_of(self, event: Event) -> Delivery | None:
         return self._change(event, _REASONS[event.topic]) if self._covers(event) else None

@@ -157,22 +157,6 @@ def written_keys(operations: Iterable[Any]) -> list[str] | None:
     return keys
 
 
-def accumulated_keys(operations: Iterable[Any]) -> set[str]:
-    """Return the keys that a transaction increments, or that it has read and gives a new value."""
-    read: dict[str, object] = {}
-    keys = set()
-    for name, arguments in operations:
-        match name, arguments:
-            case _, [reads, *_] if name == CHECK and are_reads(reads):
-                read = {key: expected for key, expected in reads if type(expected) is bytes}
-            case "increment", [str(key), amount, *_] if amount:
-                keys.add(key)
-            case "put", [str(key), bytes(value), *_] if key in read:
-                if read[key] != fingerprint(value):
-                    keys.add(key)
-    return keys
-
-
 def apply_writes(values: Values, operations: Iterable[Any]) -> bool:
     """Update `values` as the cluster would. Return False if a new value cannot be known. Hot path.
 

@@ -33,9 +33,9 @@ from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
 from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
-from tremula.events.key_changes import ACCUMULATES, READ_OLD
+from tremula.events.key_changes import READ_OLD
 from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
-from tremula.values.read_sets import RETRIED, accumulated_keys
+from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
 
@@ -119,11 +119,6 @@ class Checkpoints:
         feed = key_feeds.find(self._port.connection, lane.placement.group)
         if feed is None or not feed.is_exact:
             return []
-        if feed.is_unchecked_repetition:
-            pass_end = feed.round_end
-            for item in checkpoint.items:
-                if item.revision <= pass_end and accumulated_keys(item.effects) - {item.key}:
-                    item.key_flags |= ACCUMULATES
         known = READ_OLD if feed.reads_old else 0
         noted = (item for item in checkpoint.items if item.retry or item.key_flags & ~known)
         return [[item.revision, item.retry, item.key_flags] for item in noted]

@@ -1,4 +1,4 @@
-"""A resync without `on_reset` is reported if the hook builds on its earlier results."""
+"""A resync without `on_reset` leaves a warning, wherever the hook keeps its results."""
 
 import pytest
 
@@ -14,40 +14,33 @@ async def difference(context: AsyncHookContext, change: Change[int]) -> None:
 
 
 @hook(keys="a/", partitions=1)
-async def counter(context: AsyncHookContext, change: Change[int]) -> None:
-    context.store.increment("counter", change.new or 0)
+async def outside(context: AsyncHookContext, change: Change[int]) -> None:
+    await context.client.increment("outside", change.new or 0)
 
 
-@hook(keys="a/", partitions=1)
-async def adder(context: AsyncHookContext, change: Change[int]) -> None:
-    context.store.put("adder", (await context.store.get("adder", int) or 0) + (change.new or 0))
+async def clear(context: AsyncHookContext) -> None:
+    context.store.put("cleared", 0)
 
 
-@hook(keys="a/", partitions=1)
-async def mirror(context: AsyncHookContext, change: Change[int]) -> None:
-    context.store.put("mirror", change.new)
+@hook(keys="a/", partitions=1, on_reset=clear)
+async def cleared(context: AsyncHookContext, change: Change[int]) -> None:
+    context.store.increment("cleared", change.new or 0)
 
 
-@hook(keys="a/", partitions=1)
-async def ledger(context: AsyncHookContext, change: Change[int]) -> None:
-    counted = await context.store.get(f"counted/{change.key}", int) or 0
-    context.store.put(f"counted/{change.key}", change.new)
-    context.store.increment("ledger", (change.new or 0) - counted)
-
-
-HOOKS = [difference, counter, adder, mirror, ledger]
-TOTALS = {"difference": 15, "counter": 15, "adder": 15, "mirror": 5, "ledger": 5}
-WRONG = ["adder", "counter", "difference"]
+HOOKS = [difference, outside, cleared]
+TOTALS = {"difference": 15, "outside": 15, "cleared": 5}
+WRONG = ["difference", "outside"]
 
 
 @pytest.mark.slow
-def test_only_wrong_totals_get_a_warning() -> None:
+def test_a_resync_without_a_reset_gets_a_warning() -> None:
     """It does not fail `doctor`, and lasts until it is dismissed."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
             await client.put("a/1", 5)
             await cluster.settle()
+            assert not list(state_findings(await client.hooks.list()))
             for _ in range(2):
                 for name in TOTALS:
                     await client.hooks.resync(name)
@@ -73,4 +66,5 @@ def test_the_fake_cluster_reports_the_same_hooks(fake_cluster: FakeCluster) -> N
         client.hooks.resync(name)
         fake_cluster.run_hooks(*HOOKS)
     assert {name: client.get(name, int) for name in TOTALS} == TOTALS
+    assert [name for name in TOTALS if "resync_warning" in client.hooks.info(name)] == WRONG
     assert [name for name in sorted(TOTALS) if client.hooks.dismiss(name)] == WRONG

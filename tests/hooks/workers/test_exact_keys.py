@@ -14,7 +14,7 @@ from cluster.features.handlers import key_rounds
 from tests.hooks.workers.teams import Teams, Worker, simulated
 from tremula import Change, HookContext, Retry, Snooze, effects, hook
 from tremula.errors import Rejected
-from tremula.events.key_changes import READ_OLD, RESYNCED_WITHOUT_RESET, KeyChange
+from tremula.events.key_changes import READ_OLD, KeyChange
 from tremula.runtime.api.change import read_flags
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
@@ -122,7 +122,7 @@ def test_without_on_reset_there_is_a_warning_or_a_report(caplog: pytest.LogCaptu
         await admin.put("sum", 0)
         await admin.hooks.resync("total")
         assert "reads `old` but has no on_reset" in caplog.text
-        assert await result(teams) == (2, RESYNCED_WITHOUT_RESET)
+        assert await result(teams) == (2, None)
         total.is_down = True
         await admin.delete("shop/000")
         await info_once(teams, lambda info: info["failing_keys"])
