@@ -41,8 +41,9 @@ EXPIRED_WITH_KEY_TEXT: Final = (
 
 
 class CallFailed(Rejected):
-    """A called hook has failed, and nothing was committed.
+    """A called hook has failed, and this request has changed nothing.
 
+    Another request with the same `idempotency_key` can still run the hook.
     The `code` is "invalid_payload" if the payload does not fit the function, else "call_failed".
     """
 
