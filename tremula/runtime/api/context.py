@@ -191,7 +191,8 @@ class HookContext:
             report_client_reads()
 
     def _check_request(self, name: str, arguments: Sequence[Any]) -> None:
-        write_back.check_writes(self.deliveries, [Effect(name, tuple(arguments))], self.usage.store)
+        # A client's write commits at once, so the store's reads do not protect it.
+        write_back.check_writes(self.deliveries, [Effect(name, tuple(arguments))], None)
 
     def _report_hazard(self, hazard: Hazard) -> None:
         function = self.handler  # one function may run many jobs, as it does for Django

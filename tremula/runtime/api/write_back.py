@@ -1,11 +1,11 @@
 """Report a hook that writes the key of its own event without having read it.
 
 The event shows the key as it once was. By now, a client may have changed or deleted it. Only a read
-through the store, or an expected revision, keeps the hook from undoing that.
+through the store, or a condition on the key, keeps the hook from undoing that.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
 
 from tremula.effects import Effect
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
@@ -14,7 +14,6 @@ from tremula.runtime.api.store import Store, has_read
 from tremula.values import hazards
 
 _WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
-_REVISION_POSITIONS: Final = {"put": 3, "delete": 1}  # of `expected_revision` in the arguments
 
 
 def check_writes(
@@ -24,8 +23,7 @@ def check_writes(
     keys = {each.event.key for each in deliveries if each.is_change or each.topic == _WRITTEN}
     if not keys:
         return
-    for write in filter(_is_unconditional, writes):
-        key = str(write.arguments[0])
+    for key in _unconditional_keys((each.name, *each.arguments) for each in writes):
         if key in keys and (store is None or not has_read(store, key)):
             hazards.report(
                 "blind_write",
@@ -36,11 +34,17 @@ def check_writes(
             return
 
 
-def _is_unconditional(write: Effect) -> bool:
-    """Return whether an effect writes one key, whatever its revision is."""
-    if not write.arguments:
-        return False
-    position = _REVISION_POSITIONS.get(write.name)
-    if position is None:
-        return write.name == "increment"
-    return len(write.arguments) <= position or write.arguments[position] is None
+def _unconditional_keys(operations: Iterable[Any]) -> Iterator[str]:
+    """Yield the keys that `[name, *arguments]` items write, whatever their state is."""
+    for operation in operations:
+        match operation:
+            case ["put", _, _, _, int(), *_] | ["delete", _, int(), *_]:
+                pass  # it has an expected revision
+            case ["put" | "delete" | "increment", str(key), *_]:
+                yield key
+            case ["batch", [*items]]:
+                yield from _unconditional_keys(items)
+            case ["txn", [*compares], *branches]:
+                compared = [each[0] for each in compares if each]
+                for branch in filter(None, branches):
+                    yield from (key for key in _unconditional_keys(branch) if key not in compared)

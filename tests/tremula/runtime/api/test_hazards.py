@@ -11,16 +11,24 @@ from tremula import (
     Change,
     HazardError,
     HookContext,
+    compare,
     delete,
     hook,
     increment,
     publish_later,
     put,
+    txn,
 )
 from tremula.limits.events import HAZARD_REPEAT_MS
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.testing import FakeCluster
 from tremula.values.hazards import Hazard
+
+
+def put_with_client(context: HookContext, change: Change) -> None:
+    if context.store.get(change.key) == 1:
+        context.client.put(change.key, 2)
+
 
 Action = Callable[[HookContext, Change], Any]
 HAZARDS: list[tuple[str, Action]] = [
@@ -30,6 +38,9 @@ HAZARDS: list[tuple[str, Action]] = [
     ("blind_write", lambda context, change: put(change.key, 2)),
     ("blind_write", lambda context, change: increment(change.key)),
     ("blind_write", lambda context, change: put(change.key, 1 + context.store.count(prefix="k/"))),
+    ("blind_write", lambda context, change: txn([], [put(change.key, 2)])),
+    ("blind_write", lambda context, change: context.client.batch([put(change.key, 2)]) and None),
+    ("blind_write", put_with_client),
     ("unvalidated_read", lambda context, change: context.client.get("absent")),
     ("null_value", lambda context, change: put("other", None)),
 ]
@@ -37,6 +48,7 @@ CORRECT: list[Action] = [
     lambda context, change: put(change.key, 1 + context.store.get(change.key)),
     lambda context, change: put(change.key, 1 + context.store.range(prefix="k/")[change.key]),
     lambda context, change: delete(change.key, expected_revision=1),
+    lambda context, change: txn([compare(change.key, "value", "=", "1")], [put(change.key, 2)]),
     lambda context, change: put(f"copy/{change.key}", change.new),
 ]
 
