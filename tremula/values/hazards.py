@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 STRICT_VARIABLE: Final = "TREMULA_STRICT"
+_OFF: Final = ("", "false", "0", "no", "off")  # only nodes and workers refuse other spellings
 CURRENT_CONTEXT: Final[ContextVar[Any]] = ContextVar("hook", default=None)
 """The `HookContext` of the running hook or job, if any. Its class is in a higher layer."""
 
@@ -49,7 +50,7 @@ def report(kind: str, message: str, *, detail: str = "", only_warns: bool = Fals
         context._report_hazard(hazard)
         is_strict = context.usage.is_strict
     if is_strict is None:
-        is_strict = os.environ.get(STRICT_VARIABLE, "") not in ("", "false")
+        is_strict = os.environ.get(STRICT_VARIABLE, "").lower() not in _OFF
     if is_strict and not only_warns:
         error = HazardError(hazard.text)
         error.kind = kind

@@ -106,6 +106,9 @@ def test_strict_also_applies_outside_an_attempt(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("TREMULA_STRICT", "true")
     with pytest.raises(HazardError, match="a timer without a key"):
         publish_later("t", b"", delay="1s", name="n")
+    for off in ("0", "False"):
+        monkeypatch.setenv("TREMULA_STRICT", off)
+        publish_later("t", b"", delay="1s", name="n")
 
 
 async def test_a_report_is_repeated_but_not_its_log_line(autojump_clock: object) -> None:
