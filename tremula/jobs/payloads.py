@@ -29,24 +29,26 @@ def encode_value(value: object) -> bytes:
             'put(key, None) stores the same bytes as the string "null", and the key still exists:'
             " use delete(key) to remove it",
         )
-    unreadable: list[type] = []
+    unreadable: dict[type, Exception] = {}
     body = _as_json(value, unreadable)
-    if unreadable:
-        report_unreadable(unreadable[0])
+    for kind, error in unreadable.items():
+        report_unreadable(kind, error)
     return body
 
 
-def report_unreadable(kind: type) -> None:
+def report_unreadable(kind: type, error: Exception) -> None:
     """Report the hazard of storing a value that its own class rejects."""
     hazards.report(
         "unreadable_value",
         f"a put stores a value that its class {kind.__name__} cannot read back, so every typed read"
         " of the key will fail: check a change against the types and constraints of the class"
         " before the put, for example with pydantic's validate_assignment=True",
+        # These name a field or an annotation. Others may quote the value, and differ each time.
+        detail=str(error) if isinstance(error, TypeError) else "",
     )
 
 
-def _as_json(payload: object, unreadable: list[type] | None = None) -> bytes:
+def _as_json(payload: object, unreadable: dict[type, Exception] | None = None) -> bytes:
     try:
         text = as_json(payload)
     except TypeError:

@@ -153,3 +153,9 @@ def test_a_dataclass_is_checked_by_its_types(hint: Any, item: Any, name: str, ca
     value = make_dataclass(name, [("item", hint)])(item)
     assert transact(0, lambda store: store.put("k", value)) == {"item": item}
     assert f"{name} cannot read back" in caplog.text
+
+
+def test_an_unresolved_annotation_is_named(name: str, caplog: Any) -> None:
+    """No check of the value would help."""
+    put("k", make_dataclass(name, [("price", "Money")])(1))
+    assert "'Money' is not defined" in caplog.text

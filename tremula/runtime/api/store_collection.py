@@ -79,8 +79,11 @@ class StoreCollection:
     def put(self, record_id: Key, value: Any) -> None:
         """Write a record. Raises UniqueViolation, and then writes nothing."""
         data = self._layout.encode(value)
-        if is_record(value) and not self._is_readable(data):
-            report_unreadable(type(value))
+        if is_record(value):
+            try:
+                self._layout.codec.loads(data)
+            except Exception as error:  # validators may raise anything
+                report_unreadable(type(value), error)
         return self._store._run(self._write(record_id, lambda _: data))
 
     def delete(self, record_id: Key) -> None:
@@ -116,13 +119,6 @@ class StoreCollection:
         """
         bounds = self._layout.order(index)[prefix].range(start, end)
         return self._store._run(self._scan(index, bounds, limit))
-
-    def _is_readable(self, data: bytes) -> bool:
-        try:
-            self._layout.codec.loads(data)
-        except Exception:  # validators may raise anything
-            return False
-        return True
 
     async def _get(self, record_id: Key) -> Record | None:
         key = self.records.pack(record_id)

@@ -41,10 +41,10 @@ def encode_as(value: Any, hint: Any, tolerated: Severity = Severity.NONE) -> Any
     return data
 
 
-def encode_as_own_type(value: Any, unreadable: list[type] | None = None) -> Any:
+def encode_as_own_type(value: Any, unreadable: dict[type, Exception] | None = None) -> Any:
     """Like `encode_as`, for a reader whose annotation is unknown, such as that of a signal.
 
-    A class that cannot read its own data is added to `unreadable`.
+    A class that cannot read its own data is added to `unreadable`, with its error.
     """
     if not is_record(value):
         return encode(value)
@@ -52,14 +52,14 @@ def encode_as_own_type(value: Any, unreadable: list[type] | None = None) -> Any:
         return encode_as(value, type(value), Severity.CONVERTED)
     except ValueChanged:
         raise
-    except (TypeError, ValueError):
+    except (TypeError, ValueError) as error:
         # A reader that asks for this class gets the error, and others can use the data.
         if unreadable is not None:
-            unreadable.append(type(value))
+            unreadable[type(value)] = error
         return encode(value)
 
 
-def encode_members(value: Any, unreadable: list[type] | None = None) -> Any:
+def encode_members(value: Any, unreadable: dict[type, Exception] | None = None) -> Any:
     """Like `encode_as_own_type`, and also for the records inside dicts, lists and tuples."""
     token = REQUIRES_KEYS.set(unreadable is not None)  # as for the reader of a key
     try:
@@ -71,7 +71,7 @@ def encode_members(value: Any, unreadable: list[type] | None = None) -> Any:
         REQUIRES_KEYS.reset(token)
 
 
-def _with_encoded_records(value: Any, unreadable: list[type] | None) -> Any:
+def _with_encoded_records(value: Any, unreadable: dict[type, Exception] | None) -> Any:
     if type(value) in SCALARS:
         return value
     if is_record(value):
@@ -85,13 +85,13 @@ def _with_encoded_records(value: Any, unreadable: list[type] | None) -> Any:
     return value
 
 
-def _find_unreadable(value: Any, unreadable: list[type]) -> None:
+def _find_unreadable(value: Any, unreadable: dict[type, Exception]) -> None:
     """Search the other containers, whose records are stored without a comparison."""
     if is_record(value):
         try:
             decode(zoned_json.as_read(encode(value)), type(value))
-        except Exception:  # validators and constructors may raise anything
-            unreadable.append(type(value))
+        except Exception as error:  # validators and constructors may raise anything
+            unreadable[type(value)] = error
     elif isinstance(value, (*COLLECTIONS, Mapping)):
         for item in value.values() if isinstance(value, Mapping) else value:
             _find_unreadable(item, unreadable)
