@@ -202,6 +202,16 @@ def test_an_equal_record_from_a_constructor_gets_the_fields(kind: str) -> None:
     assert update({"members": [ZOE, ANN]}, team) == {"members": [ANN, ZOE]}
 
 
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+def test_a_pairing_by_content_is_reported(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """A function that renumbers its records looks like one that sorts them."""
+    row = create_model("Row", rank=(int, ...))
+    renumber = rearranging(lambda rows: [row(rank=rank) for rank in range(len(rows))])
+    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: renumber(self.rows))
+    update({"rows": [ZOE | {"rank": 1}, ANN | {"rank": 0}]}, table)
+    assert "a validator may have replaced" in caplog.text
+
+
 def test_items_with_the_same_repr_are_not_equal() -> None:
     """A class may hide a field there."""
     person = create_model("Person", name=(str, Field(repr=False)))

@@ -36,8 +36,9 @@ _LOGGED_FIELDS_MAX: Final = 100  # of one class, because the names may be data
 _REPORTED_FIELDS_MAX: Final = 5
 
 _INHERITED: Final = (
-    "a put gives unknown fields to another object than the one that was read: pass"
-    " keep_unknown=True if it is the same record, or keep_unknown=False if it is a new one"
+    "a put gives unknown fields to another object than the one that was read, or to one that a"
+    " validator may have replaced: pass keep_unknown=True if it is the same record, or"
+    " keep_unknown=False if it is a new one"
 )
 _DROPPED: Final = (
     "a put drops unknown fields: to keep them, change the objects that were read instead of"

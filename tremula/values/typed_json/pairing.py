@@ -36,6 +36,7 @@ class Node:
     parts: dict[Any, Node] = field(default_factory=dict)  # by field name, key or index
     stored: dict[str, Any] | None = None  # the JSON object of a record, once it is paired
     shape: Shape | None = None  # the names in that object, if pydantic has chosen them
+    is_paired_by_content: bool = False  # so a function may have made it from another object
 
     def walk(self) -> list[Node]:
         nodes = [self]
@@ -146,6 +147,7 @@ class Pairing:
         for content, paths in targets.items():
             for target, source in _among_equals(paths, sources[content]):
                 records[target].stored = objects[source]
+                records[target].is_paired_by_content = True
 
     def _content(self, value: Any) -> Hashable:
         """Return what two reads of the same JSON have in common."""

@@ -34,6 +34,7 @@ class Unknown(NamedTuple):
 
     record: Any
     fields: dict[str, Any]
+    is_inherited: bool  # from a stored object that is only known to be equal
 
     def names(self) -> list[FieldName]:
         return [(type(self.record), name) for name in self.fields]
@@ -102,7 +103,7 @@ class Finder:
             if len(copies) == len(removed.get(content, ())) == 1:
                 (source,) = removed[content]
                 if unknown := self._unknown.pop(id(source), None):
-                    self._unknown[id(copies[0])] = Unknown(copies[0], unknown.fields)
+                    self._unknown[id(copies[0])] = Unknown(copies[0], unknown.fields, True)
             else:
                 unpaired.add(type(copies[0]))
         lost = {type(each.record) for key, each in self._unknown.items() if key not in records}
@@ -127,12 +128,14 @@ class Finder:
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
             if node.stored is not None:
-                self._note(node.value, node.stored, node.shape)
+                self._note(node.value, node.stored, node.shape, node.is_paired_by_content)
         paired = {id(node.stored) for node in nodes}
         if any(node.stored is None for node in nodes) and not paired.issuperset(map(id, suspects)):
             self._is_incomplete = True
 
-    def _note(self, record: Any, data: dict[str, Any], shape: Shape | None) -> None:
+    def _note(
+        self, record: Any, data: dict[str, Any], shape: Shape | None, is_inherited: bool = False
+    ) -> None:
         self._decoded.append(record)
         names = data.keys() - (
             shape.known_names if shape else stored_fields(record.__class__) or ()
@@ -141,7 +144,7 @@ class Finder:
             names -= fields_of(record).keys()  # the extra fields that it allows
         if names:
             fields = {name: _as_written(item) for name, item in data.items() if name in names}
-            self._unknown[id(record)] = Unknown(record, fields)
+            self._unknown[id(record)] = Unknown(record, fields, is_inherited)
         if shape and shape.entered_names:
             paths = shape.locate(data).values()
             for name in shape.entered_names & data.keys():
@@ -247,7 +250,7 @@ class Restoration:
             self.dropped += unknown.names()
             return
         kind = type(unknown.record)
-        is_inherited = unknown.record is not node.value
+        is_inherited = unknown.is_inherited or unknown.record is not node.value
         for name, item in unknown.fields.items():
             if name not in node.stored:
                 self.additions.append(Addition((kind, name), item, node.stored, is_inherited))
