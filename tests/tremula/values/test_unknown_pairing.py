@@ -151,6 +151,20 @@ def test_a_model_may_change_rebuild_or_reorder_its_records(functions: list[Any])
     assert admins(update({"members": stored}, team)["members"]) == admins(stored)
 
 
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+def test_a_record_may_get_a_random_value(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """No two reads of it are equal."""
+
+    def stamp(self: Any) -> None:
+        self.token = self.token or uuid4().hex
+
+    member = make_class(kind, {"name": (str, ""), "token": (str, "")}, {}, stamp)
+    hint = Annotated[list[member], pydantic.AfterValidator(by_name)]
+    found = update({"members": [ZOE, ANN]}, create_model("Team", members=(hint, ...)))
+    assert admins(found["members"]) == admins([ZOE, ANN])
+    assert "hazard" not in caplog.text
+
+
 def test_a_dataclass_may_sort_the_list_of_a_model() -> None:
     """The model itself runs no function."""
     team = create_model("Team", members=(list[Member], ...))

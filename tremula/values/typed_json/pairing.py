@@ -87,6 +87,7 @@ class Pairing:
     def __init__(self, *, is_read: bool) -> None:
         self._is_read = is_read
         self._claimed: set[int] = set()  # the objects that a twin has paired
+        self._varying: set[tuple[type, str]] = set()  # the fields that differ in each read
 
     def pair(self, node: Node, data: Any, schema: ClassSchema | None = None) -> None:
         """Pair a node with its JSON. `schema` is that of the model around it."""
@@ -105,6 +106,8 @@ class Pairing:
         claims: dict[int, list[Node]] = defaultdict(list)
         try:
             twin, objects = models.validate_numbered(data, type(model.value))
+            if self._content(model.value) != self._content(twin):
+                self._note_varying(twin, models.validate_numbered(data, type(twin))[0])
             for name, part in model.parts.items():
                 if self._content(part.value) == self._content(getattr(twin, name)):
                     self._claim_numbers(part, getattr(twin, name), claims)
@@ -115,6 +118,16 @@ class Pairing:
                 self._claimed.add(id(objects[number]))
                 for each in nodes:
                     each.stored = objects[number]
+
+    def _note_varying(self, twin: Any, other_twin: Any) -> None:
+        """Find the fields that get a random value or the time, which comparisons must ignore."""
+        others = _by_number(other_twin)
+        for number, node in _by_number(twin).items():
+            other = members_of(others.get(number, node).value)
+            for name, item in members_of(node.value).items():
+                has_records = name in node.parts and _nearest_records(node.parts[name])
+                if not has_records and self._content(item) != self._content(other.get(name)):
+                    self._varying.add((type(node.value), name))
 
     def _pair_by_content(self, node: Node, data: Any, schema: ClassSchema) -> None:
         if is_model(type(node.value)):
@@ -161,7 +174,11 @@ class Pairing:
         if self._is_read and is_model(type(value)):  # a default may be random, or the time
             given = getattr(value, "model_fields_set", members)
             members = {name: item for name, item in members.items() if name in given}
-        contents = [(step, self._content(item)) for step, item in members.items()]
+        contents = [
+            (step, self._content(item))
+            for step, item in members.items()
+            if (type(value), step) not in self._varying
+        ]
         if isinstance(value, set | frozenset):
             return frozenset(content for _, content in contents)
         return frozenset(contents)
@@ -178,6 +195,11 @@ class Pairing:
             members = {step: equal[self._content(part.value)] for step, part in node.parts.items()}
         for step, part in node.parts.items():
             self._claim_numbers(part, members.get(step), claims)
+
+
+def _by_number(twin: Any) -> dict[int, Node]:
+    nodes = [node for node in tree_of(twin).walk() if hasattr(node.value, models.NUMBER)]
+    return {getattr(node.value, models.NUMBER): node for node in nodes}
 
 
 def _enter(node: Node, data: Any, schema: ClassSchema | None) -> list[tuple[Node, Any]]:
