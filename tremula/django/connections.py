@@ -47,8 +47,9 @@ def no_open_transaction() -> Iterator[None]:
 
 
 def used_connections() -> list[Any]:
-    """Return the database connections that this thread has used."""
-    return list(db.connections.all(initialized_only=True)) if settings.configured else []
+    """Return the database connections that this thread has used, and shares with no other."""
+    used = db.connections.all(initialized_only=True) if settings.configured else []
+    return [each for each in used if not each.allow_thread_sharing]
 
 
 def _has_transaction(connection: Any) -> bool:

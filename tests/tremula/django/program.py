@@ -8,10 +8,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 from asgiref.sync import async_to_sync
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 
 from tests.harness.django_project import receivers
-from tremula import AsyncioClient, JobContext, job, open_asyncio_client
+from tremula import (
+    AsyncioClient,
+    HookContext,
+    JobContext,
+    hook,
+    job,
+    open_asyncio_client,
+    open_client,
+)
 from tremula.testing import FakeCluster
 
 LONG = "90s"
@@ -30,15 +38,15 @@ def drop_connections() -> None:
 
 
 async def check_hooks(client: AsyncioClient) -> None:
-    async def run(hook: str, sql: str) -> str:
-        revision = await client.publish(f"sql.{hook}", sql)
-        return (await client.hooks.wait(hook, revision, timeout=LONG)).state
+    async def run(name: str, sql: str) -> str:
+        revision = await client.publish(f"sql.{name}", sql)
+        return (await client.hooks.wait(name, revision, timeout=LONG)).state
 
     async with client.hook_worker(receivers):
-        for hook in ("blocking", "awaited"):
-            assert await run(hook, "SELECT 1") == "done"
+        for name in ("blocking", "awaited"):
+            assert await run(name, "SELECT 1") == "done"
             drop_connections()
-            assert await run(hook, "SELECT 1") == "done", hook
+            assert await run(name, "SELECT 1") == "done", name
         assert await run("blocking", "BEGIN") == "dead_letter"
         assert await run("blocking", "SELECT 1") == "done"
 
@@ -67,6 +75,20 @@ def check_that_a_test_keeps_its_transaction() -> None:
         assert connection.in_atomic_block
 
 
+def check_that_a_test_may_share_its_connection() -> None:
+    shared = connections["default"]
+    shared.inc_thread_sharing()
+
+    @hook("shared", retry_count=0)
+    def borrows(context: HookContext) -> None:
+        connections["default"] = shared
+        receivers.query("SELECT 1")
+
+    with open_client() as client, client.hook_worker(borrows), transaction.atomic():
+        client.call(borrows, timeout=LONG)
+        receivers.query("SELECT 1")
+
+
 if __name__ == "__main__":
     own_executor = ThreadPoolExecutor(1, "own")
     if sys.argv[1] == "async_to_sync":  # `sync_to_async` then uses this thread
@@ -75,3 +97,4 @@ if __name__ == "__main__":
         asyncio.run(main(own_executor))
     assert all(thread.name != "own_0" for thread in threading.enumerate())
     check_that_a_test_keeps_its_transaction()
+    check_that_a_test_may_share_its_connection()
