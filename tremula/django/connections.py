@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cache
 from typing import Any, ParamSpec, TypeVar
 
 from django import db
@@ -91,9 +90,16 @@ class _CheckingExecutor(ThreadPoolExecutor):
         super().shutdown(wait, cancel_futures=cancel_futures)
 
 
-@cache
 def check_connections_in_threads(
     loop: asyncio.AbstractEventLoop, around: Around = _as_request
 ) -> None:
-    """Cover `asyncio.to_thread` and `sync_to_async(thread_sensitive=False)`, once for each loop."""
-    loop.set_default_executor(_CheckingExecutor(around, default_executor_of(loop)))
+    """Cover `asyncio.to_thread` and `sync_to_async(thread_sensitive=False)`."""
+    executor = default_executor_of(loop)  # the program may replace it at any time
+    if not _applies(executor, around):
+        loop.set_default_executor(_CheckingExecutor(around, executor))
+
+
+def _applies(executor: ThreadPoolExecutor | None, around: Around) -> bool:
+    if not isinstance(executor, _CheckingExecutor):
+        return False
+    return executor._around is around or _applies(executor._previous, around)

@@ -37,12 +37,14 @@ def drop_connections() -> None:
         assert own.execute(DROP).fetchall()
 
 
-async def check_hooks(client: AsyncioClient) -> None:
+async def check_hooks(client: AsyncioClient, executor: ThreadPoolExecutor) -> None:
     async def run(name: str, sql: str) -> str:
         revision = await client.publish(f"sql.{name}", sql)
         return (await client.hooks.wait(name, revision, timeout=LONG)).state
 
     async with client.hook_worker(receivers):
+        assert await run("awaited", "SELECT 1") == "done"
+        asyncio.get_running_loop().set_default_executor(executor)
         for name in ("blocking", "awaited"):
             assert await run(name, "SELECT 1") == "done"
             drop_connections()
@@ -60,9 +62,8 @@ async def check_jobs(client: AsyncioClient) -> None:
 
 
 async def main(executor: ThreadPoolExecutor) -> None:
-    asyncio.get_running_loop().set_default_executor(executor)
     async with open_asyncio_client() as client:
-        await check_hooks(client)
+        await check_hooks(client, executor)
         await check_jobs(client)
     assert (await asyncio.to_thread(threading.current_thread)).name == "own_0"
 
