@@ -86,6 +86,7 @@ class Store:
         self._clock = clock or current_clock()
         self._began = self._clock()
         self._reads: dict[str, bytes | None] = {}
+        self._unseen: set[str] = set()  # that a collection has read only to update its indexes
         # The ranges that were read, as an ordered set of (first key, range).
         self._ranges: dict[tuple[str, Range], None] = {}
         # The values found in those ranges. They need no entry of their own in the read set.
@@ -222,6 +223,10 @@ class Store:
         A new key gets the `ttl` or `lease`, and an existing one keeps its own.
         """
         return self._write(effects.increment(key, amount, ttl=ttl, lease=lease))
+
+    def _note_overwrite(self, key: str) -> None:
+        if not has_read(self, key):
+            self._unseen.add(key)
 
     # The next two have the types that a sync function sees. `AsyncStore` declares the others.
 
@@ -403,7 +408,9 @@ def prepare(store: Store) -> list[Effect]:
 
 
 def has_read(store: Store, key: str) -> bool:
-    """Return whether the commit validates the value of a key."""
+    """Return whether the function has read the value of a key, which the commit validates."""
+    if key in store._unseen:
+        return False
     return key in store._reads or any(
         read_sets.is_within(key, start, found.end) and found.size_bytes is not None
         for start, found in store._ranges

@@ -26,6 +26,7 @@ T = TypeVar("T")
 class _Store(Protocol):
     def _run(self, read: Coroutine[Any, Any, T]) -> T: ...
     def _write(self, effect: Effect) -> None: ...
+    def _note_overwrite(self, key: str) -> None: ...
     async def _read_keys(self, keys: Iterable[str]) -> dict[str, bytes]: ...
     async def _read_range(
         self, start: str, end: str, limit: int | None, *, keys_only: bool = False
@@ -84,11 +85,11 @@ class StoreCollection:
                 self._layout.codec.loads(data)
             except Exception as error:  # validators may raise anything
                 report_unreadable(type(value), error)
-        return self._store._run(self._write(record_id, lambda _: data))
+        return self._store._run(self._overwrite(record_id, data))
 
     def delete(self, record_id: Key) -> None:
         """Delete a record, if it exists."""
-        return self._store._run(self._write(record_id, lambda _: None))
+        return self._store._run(self._overwrite(record_id, None))
 
     def update(self, record_id: Key, function: Callable[[Any], Any]) -> Record | None:
         """Replace a record's value, or None, with `function(value)`. Return the new record."""
@@ -124,6 +125,10 @@ class StoreCollection:
         key = self.records.pack(record_id)
         found = await _Operation(self._store, self._layout).get(key)
         return self._layout.record(found[key]) if found else None
+
+    async def _overwrite(self, record_id: Key, data: bytes | None) -> None:
+        self._store._note_overwrite(self.records.pack(record_id))
+        await self._write(record_id, lambda _: data)
 
     async def _write(
         self, record_id: Key, change: Callable[[KeyEntry | None], bytes | None]

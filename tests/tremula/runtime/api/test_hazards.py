@@ -101,6 +101,24 @@ def test_strict_accepts_the_correct_forms(
     assert fake_cluster.client.get("ran")
 
 
+@pytest.mark.parametrize("reads", [True, False])
+def test_a_record_must_be_read_by_the_hook(
+    fake_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, reads: bool
+) -> None:
+    """The collection's own read, for its indexes, does not count."""
+    stored = fake_cluster.client.collection("users")
+
+    @hook(keys=stored.records.prefix)
+    def complete(context: HookContext, change: Change[dict]) -> None:
+        users = context.store.collection("users")
+        if change.new == {} and (not reads or users.get(1)):
+            users.put(1, {"plan": "free"})
+
+    stored.put(1, {})
+    fake_cluster.run_hooks(complete)
+    assert ("blind_write" in caplog.text) != reads
+
+
 def test_strict_also_applies_outside_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """A unit test may call a hook's function directly."""
     monkeypatch.setenv("TREMULA_STRICT", "true")
