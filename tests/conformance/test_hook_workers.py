@@ -73,4 +73,4 @@ def test_hooks_that_share_a_key_out_of_order_are_reported(client: Client) -> Non
     first = client.publish("placed", b"", key="7")
     client.publish("paid", b"", key="7")
     assert not dead_letters_of(client, "placed", first)
-    until_sync(lambda: "out of order" in str(client.hooks.history("placed")))
+    until_sync(lambda: "unordered_hooks" in str(client.hooks.list(search="placed")))
