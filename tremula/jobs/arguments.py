@@ -28,6 +28,7 @@ from tremula.jobs.parameters import (
     wrapper_signatures,
 )
 from tremula.values import typed_json
+from tremula.values.typed_json.shapes import without_python_names
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
@@ -162,7 +163,8 @@ class Arguments:
         for name, data in given.items():
             if name in self._signature.parameters:
                 try:
-                    bound.arguments[name] = typed_json.decode(data, self._hint(name))
+                    hint = self._hint(name)
+                    bound.arguments[name] = without_python_names(typed_json.decode, data, hint)
                 except Exception as error:  # the validators of models may raise anything
                     raise TypeError(f'argument "{name}": {error}') from None
             else:

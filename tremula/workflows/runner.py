@@ -26,6 +26,7 @@ from tremula.runtime.api.exceptions import GiveUp, Snooze
 from tremula.runtime.calls import results
 from tremula.runtime.tasks.callables import errors_in
 from tremula.values import typed_json, zoned_json
+from tremula.values.typed_json.shapes import without_python_names
 from tremula.workflows import dry_run, failures
 from tremula.workflows.attempt import RunAttempt
 from tremula.workflows.blocking_run import BlockingRun
@@ -145,6 +146,6 @@ def _decode_inputs(definition: Definition, job: LeasedRun, attempt: RunAttempt) 
         return []
     hint = typed_json.annotation(definition.function, parameter.name)
     try:
-        return [typed_json.decode(content, hint)]
+        return [without_python_names(typed_json.decode, content, hint)]
     except Exception as error:  # the validators of models may raise anything
         raise attempt.give_up(f"the input does not fit its annotation: {error}") from None

@@ -15,6 +15,7 @@ from tremula.runtime.api.store import Store
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.values import typed_json
 from tremula.values.error_types import error_type_of
+from tremula.values.typed_json.shapes import without_python_names
 from tremula.values.units import Duration
 
 T = TypeVar("T")
@@ -121,7 +122,7 @@ class Message(NamedTuple):
         """Return the data as `HookContext.content` does, converted to a type if one is given."""
         if self.event.is_erased:
             raise GiveUp(f"event {self.event.revision}, which this run needs, was erased")
-        return typed_json.decode(publisher.content(self.event), kind)
+        return without_python_names(typed_json.decode, publisher.content(self.event), kind)
 
 
 class _StepFields(NamedTuple):

@@ -14,6 +14,8 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from tests.tremula.values.transactions import transact, update
+from tremula import HookContext, JobContext, hook, job
+from tremula.testing import FakeCluster
 from tremula.values.typed_json import decode
 
 ZOE = {"name": "zoe", "is_admin": True}
@@ -278,3 +280,26 @@ def test_a_union_prefers_the_class_that_reads_a_name() -> None:
     snake = create_model("Snake", user_id=(int, ...))
     assert type(decode({"user_id": 7}, camel | snake)) is snake
     assert type(decode({"user_id": 7}, pydantic.RootModel[camel | snake]).root) is snake
+
+
+class Linked(BaseModel):
+    id: str | None = Field(None, alias="external_id")
+
+
+def test_a_payload_is_not_read_by_names_in_python(fake_cluster: FakeCluster) -> None:
+    """Its sender has an `id` of its own."""
+    received = []
+
+    @hook("t")
+    def on_event(context: HookContext, linked: Linked) -> None:
+        received.append(linked.id)
+
+    @job("q")
+    def link(job: JobContext, linked: Linked) -> None:
+        received.append(linked.id)
+
+    fake_cluster.client.publish("t", {"id": 7})
+    fake_cluster.client.submit("q", "link", {"linked": {"id": "7"}})
+    fake_cluster.run_hooks(on_event)
+    fake_cluster.run_jobs(link)
+    assert received == [None, None]

@@ -30,6 +30,7 @@ from tremula.values.typed_json import hints
 from tremula.values.typed_json.changes import warn_once
 from tremula.values.typed_json.decoding import decode_complete
 from tremula.values.typed_json.records import is_model
+from tremula.values.typed_json.shapes import without_python_names
 
 _WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
 _CACHE: Final = "__tremula_payload__"
@@ -56,7 +57,9 @@ class PayloadType:
         if event.topic == _WRITTEN and event.value is None:
             raise Refused("the event does not have the key's value: read it with context.client")
         try:
-            return self._decode(delivery)
+            if event.topic == _WRITTEN:
+                return self._decode(delivery)
+            return without_python_names(self._decode, delivery)
         except Exception as error:  # the validators of models may raise anything
             refused = Refused(f"the payload does not fit the function: {error}")
             refused.is_invalid_payload = True

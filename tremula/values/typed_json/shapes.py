@@ -8,13 +8,16 @@ Python, under which it was stored before it got an alias. `Shape.locate` accepts
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from functools import cached_property, lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
+T = TypeVar("T")
 Schema = Mapping[str, Any]
 Path = tuple[str | int, ...]
 
 MISSING: Final = object()
+READS_PYTHON_NAMES: Final = ContextVar("reads_python_names", default=True)
 _EMPTY: Final[Schema] = {}
 _WRAPPED: Final = ("schema", "json_schema", "lax_schema", "arguments_schema")
 
@@ -132,6 +135,8 @@ class Shape:
             namings = (Field.stored_paths, Field.read_paths, Field.python_paths)
         found: dict[str, Path] = {}
         for paths_of in namings:
+            if paths_of is Field.python_paths and not READS_PYTHON_NAMES.get():
+                continue
             taken = {path[0] for path in found.values()}
             for name, field in self.fields.items():
                 for path in () if name in found else paths_of(field):
@@ -248,6 +253,15 @@ class ClassSchema:
 
 
 schema_of: Final[Callable[[Any], ClassSchema]] = lru_cache(1_024)(ClassSchema)
+
+
+def without_python_names(decode: Callable[..., T], *arguments: Any) -> T:
+    """Decode data of another program, in which the name of an aliased field may mean another."""
+    token = READS_PYTHON_NAMES.set(False)
+    try:
+        return decode(*arguments)
+    finally:
+        READS_PYTHON_NAMES.reset(token)
 
 
 def item_at(data: Any, path: Path) -> Any:
