@@ -50,6 +50,7 @@ CORRECT: list[Action] = [
     lambda context, change: delete(change.key, expected_revision=1),
     lambda context, change: txn([compare(change.key, "value", "=", "1")], [put(change.key, 2)]),
     lambda context, change: put(f"copy/{change.key}", change.new),
+    lambda context, change: context.client.collection("c").put(1, {}) and None,
 ]
 
 

@@ -11,6 +11,7 @@ from tremula.client.api.results import Entry, Page, entry_from_wire
 from tremula.effects import Effect, compare
 from tremula.errors import Rejected
 from tremula.protocol import LINEARIZABLE
+from tremula.runtime.tasks import causes
 
 CONFLICT_ATTEMPTS: Final = 50  # with the default backoff, about 11 s
 
@@ -52,7 +53,12 @@ async def transact(
             longest_s = min(options.backoff_s * 2 ** (conflicts - 1), options.backoff_s_max)
             await client.driver.sleep(longest_s * client.random.random())
         txn = Transaction(client, conflicts)
-        prepared = await prepare(txn)
+        hook = causes.CURRENT.get()
+        causes.CURRENT.set(None)  # the commit validates these reads, so they are no hazard
+        try:
+            prepared = await prepare(txn)
+        finally:
+            causes.CURRENT.set(hook)
         compares = [compare(key, "mod_revision", "=", seen) for key, seen in txn.reads.items()]
         succeeded, results = await client.request(*effects.txn(compares, txn.writes))
         if succeeded:
