@@ -17,19 +17,28 @@ from tremula.runtime.api.context import ClientUnavailable, HookContext, report_c
 from tremula.runtime.api.store import Store
 from tremula.runtime.tasks import causes
 from tremula.runtime.tasks.coroutines import finish
+from tremula.values.hazards import Hazard
 from tremula.values.read_sets import Read
 from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
 
 
 class _StepHook:
-    """Stands for the job in `causes.CURRENT`, so that each step counts only its own reads."""
+    """Stands for the job in `causes.CURRENT`, so that each step has its own reads and hazards."""
 
-    def __init__(self, job: causes.Hook) -> None:
+    def __init__(self, job: Any, function: object) -> None:
+        self._function = function
         self.has_client_reads = False
         self._job = job
 
     def _note_key_read(self) -> None:
         self.has_client_reads = True
+
+    def _report_hazard(self, hazard: Hazard) -> None:
+        """Name the step's function, because the step's own name may contain data."""
+        function = self._function.func if isinstance(self._function, partial) else self._function
+        handler = self._job.handler
+        name = f"{handler}/{getattr(function, '__name__', 'step')}"
+        self._job.on_hazard(hazard._replace(handler=handler, function=name))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._job, name)
@@ -45,7 +54,7 @@ class StepTransaction:
         self._store: Store | None = None
         self._has_ended = False
         hook = causes.CURRENT.get()
-        self.hook = None if hook is None else _StepHook(hook)
+        self.hook = None if hook is None else _StepHook(hook, running.function)
 
     def open(self) -> Store:
         """Return the store. It refuses a thread that has outlasted the attempt."""

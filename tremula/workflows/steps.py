@@ -140,6 +140,7 @@ class StepCall(JournaledCall):
         running = RunningStep(self._function, self._policy.timeout_ms)
         transaction = StepTransaction(self._context, self.attempt.runtime, running)
         effects: list[Effect] = []
+        token = causes.CURRENT.set(transaction.hook)
         try:
             returned = await self._call_function(number, running, transaction)
             result, effects = results.split(returned, self._result_type)
@@ -165,6 +166,7 @@ class StepCall(JournaledCall):
             return
         finally:
             effects = transaction.close(effects)
+            causes.CURRENT.reset(token)
         try:
             await self._record(result=result, units=self.attempt.units(effects, traceparent))
         except REFUSALS as error:
@@ -220,7 +222,6 @@ class StepCall(JournaledCall):
         begun = self.journal.begun
         key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
         token = CURRENT_STEP.set(Step(self.name, number, key, should_stop, transaction.open))
-        hook_token = causes.CURRENT.set(transaction.hook)
         try:
             return await self.attempt.runtime.run_step(running)
         except (TimeoutError, StepStopped):
@@ -236,7 +237,6 @@ class StepCall(JournaledCall):
             if running.thread is not None and self.attempt.runtime.is_worker_stopping():
                 running.thread.stop()
                 self.attempt.left_steps.add(self.name, running)
-            causes.CURRENT.reset(hook_token)
             CURRENT_STEP.reset(token)
 
     async def record_cancellation(self) -> None:
