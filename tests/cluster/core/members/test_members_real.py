@@ -134,11 +134,13 @@ async def test_a_node_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     """If nodes of two clusters meet at a reused address, both log the error."""
     async with RealCluster(tmp_path / "other", ["e", "g"]) as other:
         await other.stop("g")
+        await other.stop("e")  # a new node joins the first cluster that reaches it
         async with RealCluster(tmp_path / "ours", ["a"]) as ours, ours.client("a") as client:
             joining = ours.add("d", joins=True)
             joining.ports = joining.ports._replace(peer=other.nodes["g"].ports.peer)
             await joining.start()
             await add_learner(ours, client, "d")
+            await other.nodes["e"].start()
             await other.until_logged("e", "code=wrong_cluster")
             await ours.until_logged("d", "code=wrong_cluster")
 
