@@ -173,11 +173,11 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     """A new one needs a test here, or where its page is run."""
     here = {*RECIPES, "transfer", "mirror", "total", "mark_paid", "in_lower_case"}
     here |= {"book_payment", "price", "recall", "advance", "forget_prices"}
-    here |= {"pay_interest", "migrate_accounts", "overdrawn"}
+    here |= {"pay_interest", "migrate_accounts", "overdrawn", "add_plan"}
     elsewhere = {"charge_order"}  # tests/simulation/testing/test_plugin.py
     # tests/test_guides.py
     elsewhere |= {"count_large", "print_label", "book_courier", "preview", "count_views"}
-    elsewhere |= {"spend"}  # tests/cluster/features/handlers/calls/
+    elsewhere |= {"spend", "remind"}  # tests/cluster/features/handlers/calls/
     elsewhere |= {"admit", "assign"}  # tests/hooks/execution/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
     assert set(found) == here | elsewhere
@@ -281,6 +281,20 @@ def test_the_hooks_on_keys_follow_the_store(
                 assert await client.count(prefix="overdrawn/") == count
 
     SimulatedCluster(1).run(scenario, hooks=[bank["overdrawn"]], nodes=1)
+
+
+def test_completing_a_key_does_not_undo_its_deletion(tmp_path: Path) -> None:
+    """The hook gets the write of a key that is gone."""
+    (block,) = (each for each in blocks("python") if "def add_plan" in each)
+    (tmp_path / "users.py").write_text(f"from tremula import Change, HookContext, hook\n{block}")
+    names = runpy.run_path(str(tmp_path / "users.py"))
+    with FakeCluster() as cluster:
+        cluster.run_hooks(names["add_plan"])
+        cluster.client.batch([put("users/ann", {}), put("users/bob", {})])
+        cluster.client.delete("users/bob")
+        cluster.run_hooks(names["add_plan"])
+        assert cluster.client.get("users/ann", dict) == {"plan": "free"}
+        assert cluster.client.get("users/bob") is None
 
 
 def test_the_test_of_the_testing_guide_passes(tmp_path: Path) -> None:

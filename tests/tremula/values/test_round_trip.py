@@ -18,7 +18,7 @@ from pydantic import create_model
 from tests.cluster.client_cluster import client_of, cluster_of
 from tremula import put
 from tremula.runtime.api.stored_values import StoredValues
-from tremula.values.typed_json.changes import warn_once
+from tremula.values.hazards import log_once
 
 Typed = tuple[Any, st.SearchStrategy[Any]]
 PARIS = ZoneInfo("Europe/Paris")
@@ -124,7 +124,7 @@ def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Other programs parse it. It keeps its instant, and a warning says how to keep its zone."""
-    warn_once.cache_clear()
+    log_once.cache_clear()
     assert read(REPEATED_HOUR[1], bytes) == b'"2027-10-31T02:30:00+01:00"'
     assert read(REPEATED_HOUR[1], datetime) == REPEATED_HOUR[1].astimezone(UTC)
     assert "use a dataclass to keep its zone" in caplog.text
@@ -132,7 +132,7 @@ def test_a_time_outside_a_class_is_stored_as_in_earlier_releases(
 
 def test_putting_none_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     """The stored bytes and the untyped read are those of earlier releases."""
-    warn_once.cache_clear()
+    log_once.cache_clear()
     assert (read(None, bytes), read(None, Any), read("null", str)) == (b"null", None, "null")
     assert caplog.text.count("put(key, None)") == 1
 

@@ -79,7 +79,7 @@ def test_a_block_begins_and_ends_without_a_cluster(kind: str, port: str, caplog:
 def test_a_refused_hook_is_logged_and_the_others_run(client: Client, caplog: Any) -> None:
     """They are ready when the block begins. A mistake that needs no cluster still raises."""
     local = hook("background.in", name="local", scope="node")(lambda context: None)
-    with client.hook_worker(counts, local, background_after="1h"):
+    with client.hook_worker(counts, local, background_after="1h", callbacks=False):
         client.call(counts, timeout=LONG)
     (error,) = [each.message for each in caplog.records if each.levelname == "ERROR"]
     assert 'does not run the hook "local"' in error
