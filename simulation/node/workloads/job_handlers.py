@@ -207,6 +207,9 @@ class PlannedJobProducer(RoundsClient[JobHandlers]):
         if any(not response.is_ok for response in listed):
             return not self.workload.is_defined
         jobs = [each for response in listed for each in response.result]
+        members = self.workload.world.members()
+        if members and all(each.labels != SELECTOR for each in members):  # the others were removed
+            jobs = [each for each in jobs if each["queue"] != ON_NODES]
         await trio.sleep(0.3)
         return all(each["ended_ms"] is not None or each["name"] == "unknown" for each in jobs)
 
