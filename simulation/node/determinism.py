@@ -116,6 +116,30 @@ class _Deadlines(trio_run.Deadlines):
         return has_expired
 
 
+class VirtualLock:
+    """Replaces a `threading.Lock`. A simulated thread runs ahead of the clock and releases the lock
+    in the future, so the next holder is charged the time until then."""
+
+    def __init__(self, spend: Callable[[float], None]) -> None:
+        self._spend = spend
+        self._free_at = -inf
+
+    def acquire(self, blocking: bool = True) -> bool:
+        wait_s = self._free_at - trio.current_time()
+        if wait_s > 0 and blocking:
+            self._spend(wait_s)
+        return blocking or wait_s <= 0
+
+    def release(self) -> None:
+        self._free_at = trio.current_time()
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *exception: object) -> None:
+        self.release()
+
+
 class Scheduler(trio.abc.Instrument):
     """Virtual time, timers and stalls for a simulated world."""
 
@@ -188,13 +212,13 @@ class Scheduler(trio.abc.Instrument):
         """Charge virtual time to the current step."""
         self._ahead_s += seconds
 
-    def host_time(self) -> float:
-        """Return the latest time that the current task's host has seen.
+    def host_time(self, host: str | None = None) -> float:
+        """Return the latest time that a host has seen, by default that of the current task.
 
         `resume` can end a stall before the time that a blocking call has reached. The host's
         messages must not leave before that time, or they would carry timestamps of the future.
         """
-        return max(self._now(), self._busy_until.get(_HOST.get(), 0.0))
+        return max(self._now(), self._busy_until.get(host or _HOST.get(), 0.0))
 
     def run_as_thread(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run work as if in a thread. Return its result and the virtual time that it took."""

@@ -87,9 +87,12 @@ class SimulatedPorts:
         raise OSError(f"{host}: the simulator has no DNS")
 
     async def _run_blocking(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Simulate a worker thread, whose disk waits block no other task."""
-        result, seconds = self._scheduler.run_as_thread(lambda: function(*arguments))
+        """Simulate a worker thread, whose disk waits block only those who need its locks."""
+        disk = self._machine.disk
+        with disk.in_thread():
+            result, seconds = self._scheduler.run_as_thread(lambda: function(*arguments))
         await trio.sleep(seconds)
+        disk.finish_due_syncs()
         return result
 
 
@@ -183,6 +186,7 @@ class Machine:
         self._folder.mkdir()
         self.disk = site.disks.add(self._folder, Random(random.getrandbits(64)))
         self.disk.charge_time = self.charge_time = site.scheduler.spend
+        self.disk.clock = lambda: site.scheduler.host_time(name)
         self.disk.on_call = self._on_call
         self.on_sync: Callable[[], None] = lambda: None
         self.crash_in: int | None = None  # disk calls until it crashes

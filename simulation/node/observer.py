@@ -35,6 +35,7 @@ from simulation.invariants import Invariants
 from simulation.node import apply_cost
 from simulation.node.archive import Archive
 from simulation.node.cursors import CursorChecker
+from simulation.node.determinism import VirtualLock
 from simulation.node.machine import Machine
 from simulation.responses import Responses
 from simulation.true_time import EPOCH_MS, TrueTime
@@ -156,6 +157,7 @@ class Observer:
             self._watch_requests(process)
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
+            node.storage._lock = VirtualLock(machine.charge_time)  # type: ignore[assignment]
             apply_cost.count(node.storage, machine.charge_time, self._recording_violations)
             self.check(machine)
             redial()
@@ -322,7 +324,7 @@ class Observer:
             check_removal_from(base.index + 1)
             reset(base)
 
-        append, store = log.append, log._store
+        append, store, finish_commit = log.append, log._store, log.finish_commit
 
         def watched_append(entry: LogEntry) -> None:
             if process.is_current:
@@ -338,10 +340,20 @@ class Observer:
                 with self._recording_violations():
                     self.invariants.check_commit_advance(process)
             store(changes)
+            check_synced()
+
+        def watched_finish_commit() -> None:
+            if log.running_commit is not None:
+                finish_commit()
+                check_synced()
+
+        def check_synced() -> None:
             if process.is_current and process.machine.disk.has_unsynced_writes("data/raft.db-wal"):
                 with self._recording_violations():
                     raise Violation(f"{process.name} has not synced a commit of its log")
 
+        log._storing = VirtualLock(process.machine.charge_time)  # type: ignore[assignment]
+        log.finish_commit = watched_finish_commit  # type: ignore[method-assign]
         log.append = watched_append  # type: ignore[method-assign]
         log._store = watched_store  # type: ignore[method-assign]
         log.truncate = watched_truncate  # type: ignore[method-assign]

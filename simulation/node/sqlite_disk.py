@@ -12,6 +12,9 @@ loss. They count as durable, because the product syncs what it renames and then 
 is synced with the first sync of a new file in it. Until then a deleted file may reappear, and a new
 one may be missing.
 
+A simulated thread does all its work at once, ahead of the clock, so its syncs stay *running* until
+their time has come. A power cut takes a database back to the start of its first running sync.
+
 Nothing is really synced, and nothing outside the added folders is changed. Several threads may use
 a disk, but a seed then no longer reproduces a run.
 """
@@ -23,6 +26,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import ClassVar, Final, Literal, NamedTuple
@@ -34,6 +38,7 @@ from cluster.core.machine.state import CHECKSUMS, register_checksums
 NAME: Final = "simulated"
 SECTOR_BYTES: Final = 512
 DISK_BYTES: Final = 1 << 40
+_ROUNDING_S: Final = 1e-7  # a wait for the end of a sync may miss it by this much
 _WAL_INDEX: Final = "-shm"
 
 SyncFailure = Literal["never", "once", "always"]
@@ -175,6 +180,14 @@ def _drop_checksums() -> None:
         apsw.unregister_vfs(CHECKSUMS)
 
 
+class _RunningSync(NamedTuple):
+    """A sync that makes nothing durable before `ends_at`."""
+
+    ends_at: float
+    file: _FileState
+    change_counts: dict[_FileState, int]  # of its database's files, when it began
+
+
 class NodeDisk:
     """One node's disk. Its attributes inject faults and may be set at any time."""
 
@@ -187,6 +200,7 @@ class NodeDisk:
         self.write_fault: WriteFault | None = None  # reset when it has happened
         self.sync_s = (0.0, 0.0)  # the duration of a sync: minimum and random spread
         self.charge_time: Callable[[float], None] = lambda seconds: None
+        self.clock: Callable[[], float] = lambda: 0.0  # includes the time that was charged
         # Called with "before write", "after write" and likewise for sync, truncate and delete. An
         # exception kills the process and propagates out of the SQLite call.
         self.on_call: Callable[[str], None] = lambda kind: None
@@ -196,6 +210,8 @@ class NodeDisk:
         self._base = base
         self._files: dict[str, _FileState] = {}
         self._unsynced_deletes: dict[str, _FileState] = {}  # their folder is not synced yet
+        self._running_syncs: dict[str, list[_RunningSync]] = {}  # by database, oldest first
+        self._is_in_thread = False
         self._handles = 0  # open in the current process
         # Held while a real file and its book may differ.
         self._lock = threading.RLock()
@@ -208,6 +224,7 @@ class NodeDisk:
         with self._lock:
             if self.dead:
                 return
+            self.finish_due_syncs()
             self.dead = True
             self.incarnation += 1
             self._handles = 0
@@ -224,8 +241,34 @@ class NodeDisk:
                     connection.close(True)
                 except Killed:
                     pass  # it still had data to write
+        for database in list(self._running_syncs):  # they outlive a killed process
+            self._finish_syncs(database)
         self.dead = False
         self.files_max = None
+
+    @contextmanager
+    def in_thread(self) -> Iterator[None]:
+        """Leave the syncs of this block running, because the node continues while they last."""
+        self._is_in_thread = True
+        try:
+            yield
+        finally:
+            self._is_in_thread = False
+
+    def finish_due_syncs(self) -> None:
+        """Make durable what the syncs that have ended by now cover."""
+        for database in list(self._running_syncs):
+            self._finish_syncs(database, self.clock())
+
+    def _finish_syncs(self, path: str, until: float = inf) -> None:
+        """Finish a database's syncs up to the last one that has ended, which may rely on them."""
+        database = _database_of(path)
+        running = self._running_syncs.pop(database, [])
+        while any(sync.ends_at <= until for sync in running):
+            oldest = running.pop(0)
+            oldest.file.sync(oldest.change_counts[oldest.file])
+        if running:
+            self._running_syncs[database] = running
 
     def run_out_of_files(self) -> None:
         """Allow one more open file than now, which is too few for another database connection."""
@@ -233,13 +276,24 @@ class NodeDisk:
 
     def has_unsynced_writes(self, name: str) -> bool:
         """Return whether a power loss could undo a write to a file, by its path below the root."""
-        file = self._files.get(f"{self.root}/{name}")
-        return file is not None and any(isinstance(change, Write) for change in file.unsynced)
+        path = f"{self.root}/{name}"
+        file = self._files.get(path)
+        if file is None:
+            return False
+        unsynced = file.unsynced
+        for sync in self._running_syncs.get(_database_of(path), []):
+            if sync.file is file and sync.ends_at <= self.clock():
+                unsynced = file.unsynced[sync.change_counts[file] - file.synced_count :]
+        return any(isinstance(change, Write) for change in unsynced)
 
     def lose_power(self) -> None:
         """Keep the durable data and a random part of the rest. No file may be open."""
         assert not self._handles, "kill the process or close all files before a power loss"
         self._detect_external_changes()
+        for path, file in self._files.items():
+            if running := self._running_syncs.get(_database_of(path)):
+                del file.unsynced[running[0].change_counts.get(file, 0) - file.synced_count :]
+        self._running_syncs.clear()
         books, self._files = self._files, {}
         # A ghost is a deleted file that may reappear, because its folder was not synced.
         ghosts, self._unsynced_deletes = self._unsynced_deletes, {}
@@ -310,6 +364,7 @@ class NodeDisk:
                 self._handles -= 1
 
     def on_deleted(self, path: str, folder_synced: bool) -> None:
+        self._finish_syncs(path)  # a power cut could not undo the deletion that relies on them
         book = self._files.pop(path, None)
         self.left_bytes += 0 if book is None else book.stamp[0]
         if folder_synced:
@@ -339,14 +394,20 @@ class NodeDisk:
             raise
         self.refuse_if_dead(life)
 
-    def sync(self, book: _FileState) -> None:
+    def sync(self, path: str, book: _FileState) -> None:
         low, spread = self.sync_s
         self.charge_time(low + self._random.random() * spread)
         if self.sync_fails != "never":
             if self.sync_fails == "once":
                 self.sync_fails = "never"
             raise apsw.exception_for(apsw.SQLITE_IOERR_FSYNC)
-        book.sync()
+        database = _database_of(path)
+        files = [file for name, file in self._files.items() if _database_of(name) == database]
+        counts = {file: file.synced_count + len(file.unsynced) for file in (book, *files)}
+        sync = _RunningSync(self.clock() - _ROUNDING_S, book, counts)
+        self._running_syncs.setdefault(database, []).append(sync)
+        if not self._is_in_thread:
+            self._finish_syncs(database)
         if not book.is_listed:
             self._unsynced_deletes.clear()
             for other in self._files.values():
@@ -362,6 +423,7 @@ class NodeDisk:
             stamp = _stamp(path)
             if stamp == book.stamp:
                 continue
+            self._finish_syncs(path)
             self._unsynced_deletes.clear()
             if stamp is None:
                 del self._files[path]
@@ -419,7 +481,7 @@ class SimulatedFile(apsw.VFSFile):
 
     def xSync(self, flags: int) -> None:
         with self._disk.call("sync", self._incarnation):
-            self._disk.sync(self.state)
+            self._disk.sync(self._path, self.state)
 
     def xFileSize(self) -> int:
         self._disk.refuse_if_dead(self._incarnation)
@@ -444,6 +506,7 @@ class _FileState:
         self.durable = bytearray(durable)
         self.is_listed = listed
         self.unsynced: list[Write | Truncate] = []
+        self.synced_count = 0  # of the changes before those
 
     def adopt(self, stamp: Stamp, content: bytes) -> None:
         self.stamp = stamp
@@ -457,10 +520,13 @@ class _FileState:
         if stamp is not None and stamp[2] == self.stamp[2]:  # the same inode
             self.stamp = stamp  # otherwise it was replaced, which the next open detects
 
-    def sync(self) -> None:
-        for change in self.unsynced:
+    def sync(self, change_count: int) -> None:
+        """Make the file's first `change_count` changes durable."""
+        new_count = change_count - self.synced_count
+        for change in self.unsynced[:new_count]:
             change.apply_to(self.durable)
-        self.unsynced = []
+        del self.unsynced[:new_count]
+        self.synced_count = change_count
 
     def content_after_power_loss(self, random: Random) -> bytes:
         """Return a random content that a power loss could leave."""
@@ -480,6 +546,10 @@ class _FileState:
 
 Stamp = tuple[int, int, int]
 """Size, modification time and inode, which together identify a file's content."""
+
+
+def _database_of(path: str) -> str:
+    return path.removesuffix("-wal").removesuffix("-journal")
 
 
 def _stamp(path: str) -> Stamp | None:
