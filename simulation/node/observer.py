@@ -30,6 +30,7 @@ from cluster.core.raft.messages import Message
 from cluster.core.raft.proposals import Done
 from cluster.core.raft.sqlite_log import SqliteLog
 from cluster.core.storage.datadir import DirectoryIdentity
+from cluster.core.storage.storage import Storage
 from pubsub.log import Batch
 from simulation.invariants import Invariants
 from simulation.node import apply_cost
@@ -157,7 +158,7 @@ class Observer:
             self._watch_requests(process)
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
-            node.storage._lock = VirtualLock(machine.charge_time)  # type: ignore[assignment]
+            _simulate_locks(node.storage, machine)
             apply_cost.count(node.storage, machine.charge_time, self._recording_violations)
             self.check(machine)
             redial()
@@ -420,3 +421,17 @@ def digest_tables(connection: apsw.Connection) -> dict[str, str]:
             digest.update(repr(row).encode())
         digests[str(table)] = digest.hexdigest()
     return digests
+
+
+def _simulate_locks(storage: Storage, machine: Machine) -> None:
+    """Have a thread hold the state's lock, and SQLite's for checkpoints, until it ends."""
+    lock = VirtualLock(machine.charge_time)
+    checkpoint = storage.checkpoint
+
+    async def checkpoint_unless_busy() -> int | None:
+        durable_index = await checkpoint()
+        ran_in_thread = storage.disk.is_slow
+        return durable_index if ran_in_thread or lock.acquire(blocking=False) else None
+
+    storage._lock = lock  # type: ignore[assignment]
+    storage.checkpoint = checkpoint_unless_busy  # type: ignore[method-assign]
