@@ -23,7 +23,7 @@ from cluster.core.raft.copies import Confirmation
 from cluster.core.raft.election import Election
 from cluster.core.raft.log import ForgottenEntries, LogEntry, LogStore
 from cluster.core.raft.membership import Membership
-from cluster.core.raft.messages import Message
+from cluster.core.raft.messages import STALL_MAX_S, Message
 
 REGULAR, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 HEADER_VERSION = 1
@@ -219,6 +219,13 @@ class Consensus:
         return self._stamp_floor
 
     # --- elections ---
+
+    def term_persisted(self, now: float, seconds: float) -> None:
+        """Record that a thread has stored a term or a vote. The election only starts now."""
+        self._restart_election_timer(now)
+        if self.is_candidate and seconds > STALL_MAX_S:
+            # A voter may be as slow, and may first have to finish another commit.
+            self._election_deadline += 2 * seconds
 
     def _restart_election_timer(self, now: float) -> None:
         self._compensated_stalls = 0

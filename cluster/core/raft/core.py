@@ -204,10 +204,6 @@ class Core(Replicator):
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
 
-    def term_persisted(self, now: float) -> None:
-        """Record that a thread has stored a term or a vote. The election only starts now."""
-        self._restart_election_timer(now)
-
     def take_committed(self, count: int, bytes_max: int) -> list[LogEntry]:
         """Return the next committed entries to apply, in order."""
         index = self.applied_index

@@ -16,6 +16,7 @@ HANG_S, HANG_FACTOR = 1.0, 4
 """A commit hangs after this long, plus a multiple of the longest recent one: with a checkpoint, a
 commit has several fsyncs."""
 HANG_S_MAX = 10.0
+"""A single long commit raises that time to at most this. A steadily slow disk raises it further."""
 
 
 class DiskLatency:
@@ -43,9 +44,10 @@ class DiskLatency:
     @property
     def current_s(self) -> float:
         """The median of the last three commits, which follows a change sooner."""
-        return median_low(list(self._samples)[-3:])
+        return median_low(list(self._samples)[-3:]) if self._samples else 0.0
 
     @property
     def hang_s(self) -> float:
         """The time after which a commit hangs."""
-        return min(HANG_S + HANG_FACTOR * max(self._samples, default=0.0), HANG_S_MAX)
+        after_stall_s = min(HANG_S + HANG_FACTOR * max(self._samples, default=0.0), HANG_S_MAX)
+        return max(after_stall_s, HANG_S + HANG_FACTOR * self.current_s)

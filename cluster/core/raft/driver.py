@@ -187,7 +187,7 @@ class RaftDriver:
             background.seconds = self._monotonic() - background.began_at
         self._record_commit(now, background.seconds)
         if background.has_new_term:
-            self.core.term_persisted(now)
+            self.core.term_persisted(now, background.seconds)
         self._send_all(background.held)
 
     def _send_independent(self, queue: list[tuple[str, Message]]) -> None:

@@ -261,7 +261,8 @@ class Storage:
 
     def is_checkpoint_due(self) -> bool:
         """Return whether enough time has passed or enough was written to pay for a checkpoint."""
-        due = self._checkpointed_at + CHECKPOINT_EVERY_FSYNCS * self.disk.median_s
+        fsync_s = max(self.disk.median_s, self.disk.current_s)
+        due = self._checkpointed_at + CHECKPOINT_EVERY_FSYNCS * fsync_s
         pages = state.pages_written(self.machine.connection) - self._checkpointed_pages
         return trio.current_time() >= due or pages * state.PAGE_BYTES >= state.CACHE_BYTES // 2
 
@@ -304,7 +305,10 @@ class Storage:
         """
         with scope:
             while True:
-                await trio.sleep(self.disk.hang_s)
+                began = trio.current_time()
+                # The limit grows if the whole disk slows down meanwhile.
+                while trio.current_time() < began + self.disk.hang_s:  # noqa: ASYNC110
+                    await trio.sleep_until(began + self.disk.hang_s)
                 with self._lock:  # the checkpoint's thread holds it, once it has started
                     pass
 

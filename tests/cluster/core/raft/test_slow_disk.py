@@ -65,3 +65,21 @@ def test_a_leader_is_elected_although_a_vote_outlasts_the_election_timeout(seed:
     world.run()
     assert world.invariants.leaders == early_leaders
     assert world.checker.acknowledged > 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_a_leader_is_elected_although_each_fsync_takes_5_s(seed: int) -> None:
+    """Rival candidates must not start the next term while a voter stores its vote."""
+    world = World(seed, 3, options=replace(calm_world(seed, 0.0).options, think_s=1.0))
+    leaders: list[str] = []
+
+    def set_fsync(seconds: float) -> None:
+        for process in world.processes.values():
+            process.fsync_s = (seconds, 0.0)
+
+    world.at(0.0, lambda: set_fsync(5.0))
+    world.at(28.0, lambda: leaders.extend(world.invariants.leaders.values()))
+    world.at(28.0, lambda: set_fsync(0.0))
+    world.run()
+    assert leaders
