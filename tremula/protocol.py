@@ -45,6 +45,8 @@ BOOKMARK: Final = 3
 CHANGE: Final = 4
 # The results of all requests of a series, in the order of their ids.
 RESULTS: Final = 5
+# With NO_REQUEST: the node is much slower than its peers.
+SLOW: Final = 6
 
 # Several requests of one kind that a client sends as a single request (ADR 0013).
 SERIES: Final = "series"

@@ -79,6 +79,11 @@ class Engine:
     def snapshots(self) -> Snapshots:
         return self._driver.snapshots
 
+    def take_stall_s(self) -> float:
+        """Return `stalled_s`, and start measuring it again."""
+        stalled_s, self.stalled_s = self.stalled_s, 0.0
+        return stalled_s
+
     def wake(self) -> None:
         """Schedule a step."""
         if not self._due:

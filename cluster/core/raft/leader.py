@@ -313,6 +313,7 @@ class Replicator(Consensus):
         if now >= progress.clock_read_at + self.timing.heartbeat * REFRESH_SHARE:
             progress.clock_read_at = now
             progress.fsync_s = message.get("fsync", 0.0)
+            progress.stall_s = message["stall"]
             self.clock.observe(sender, message["wall"], now)
         if message["round"] > progress.round:
             progress.round = message["round"]

@@ -67,6 +67,10 @@ _KEYS: dict[str, _Keys] = {
     "digest": {"index": _INT, "digest": _BYTES},
     "probe": {"id": _INT, "slow": _BOOL},
     "probe_reply": {"id": _INT, "seconds": _NUMBER},
+    "delay": {"id": _INT},
+    "delay_reply": {"id": _INT, "stall": _NUMBER, "trip": _NUMBER},
+    "echo": {"id": _INT},
+    "echo_reply": {"id": _INT},
     "expedite": {"handler": (str,), "revision": _INT},
     "compare_request": {"id": _INT, "paced": _BOOL},
     "compare": {

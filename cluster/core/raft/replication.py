@@ -41,6 +41,7 @@ class ReplicationProgress:
         "snapshot_from",
         "snapshot_percent",
         "snapshotting",
+        "stall_s",
     )
 
     def __init__(self, next_index: int, connected: bool) -> None:
@@ -52,6 +53,7 @@ class ReplicationProgress:
         self.active_at = float("-inf")  # for check-quorum: `heard_at`, plus stalls and slow fsyncs
         self.clock_read_at = float("-inf")
         self.fsync_s = 0.0  # its usual one; earlier releases do not report it
+        self.stall_s = 0.0  # its longest recent one
         self.connected = connected
         self.is_deferred = False  # its new entries wait, because the majority does not need it
         self.is_idle = False  # it has reported that nothing waits for its state

@@ -73,6 +73,7 @@ class Caller:
         "responses",
         "rights",
         "session",
+        "slow_notice_at",
         "splits_outcomes",
         "streams",
     )
@@ -87,6 +88,7 @@ class Caller:
         self.is_older_submitter = False  # its greeting names a release without job definitions
         self.reads_traceparents = True  # false for a Python client before release 0.7
         self.reads_leases = False  # its greeting says that it accepts key rows with a lease
+        self.slow_notice_at = inf  # when it may next be told that this node is slow
         self.is_leaving = False  # no new requests are started
         self.streams: dict[int, OpenStream] = {}
         self.draining = False  # a task waits for the session to send its buffer

@@ -67,6 +67,8 @@ class Handshake:
             raise self.admission.refusal(credentials)
         authorizer = Authorizer(self.node, self.admission, self.contain, credentials, rights)
         session.send_nowait(protocol.server_greeting(version, self._greeting_fields()))
+        if details.get("leaves_slow_nodes"):
+            caller.slow_notice_at = trio.current_time()
         return authorizer
 
     async def refuse(self, session: Session, reason: TremulaError) -> None:

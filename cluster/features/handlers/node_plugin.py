@@ -1,7 +1,7 @@
 """Connect the parts of the handlers feature to a node when it starts.
 
 - `WorkerSessions` serves the users' processes that run hooks.
-- `SlowNodes` detects that this node lags, and `move_hooks` then leaves its hooks to other nodes.
+- `SlowNodes` detects that this node lags, and `move_work` then sends its hooks and clients away.
 - `CallWaiters` responds to the clients that wait for a hook's result.
 - `NodeTimerWarnings` logs the timers that lose their function, and cancellations that miss.
 - `expedite` asks the node that runs a handler to commit an event's completion without delay,
@@ -36,7 +36,7 @@ def _install(node: Node) -> None:
     timer_warnings = NodeTimerWarnings(node, node.server, sessions.warn_of_miss)
     node.server.on_metadata.append(timer_warnings.applied)
 
-    def move_hooks() -> None:
+    def move_work() -> None:
         sessions.redirect_if_slow()
         if (service := node.hooks.runtime.service) is not None:
             service.note_slowness()
@@ -55,7 +55,7 @@ def _install(node: Node) -> None:
     node.hooks.waiters.expedite = expedite
     node.peering.handlers["expedite"] = on_expedite
 
-    slow_nodes = SlowNodes(node, move_hooks)
+    slow_nodes = SlowNodes(node, move_work)
     node.hooks.slow_nodes = slow_nodes.names
     node.client.observe_write = slow_nodes.observe_write
     node.peering.handlers |= {"probe": slow_nodes.on_probe, "probe_reply": slow_nodes.on_reply}

@@ -1,15 +1,17 @@
-"""Find out whether this node lags behind its peers, so that they should run its hooks.
+"""Find out whether this node lags behind its peers, so that they should take over its work.
 
-1. A slow write of this node wakes `run`, which sends a *probe* message to each peer.
+1. A write that is slow on this node makes it send a *probe* message to each peer.
 2. This node and each peer time an empty write, from its proposal until they have applied it.
 3. The peers' times give a limit. `Slowness` compares this node's time with that limit.
 
 A slow node keeps probing until it has recovered. Each probe says whether its sender is slow, which
-is how the peers learn it. Fast nodes send no probes. See ADR 0089.
+is how the peers learn it. Fast nodes send no probes. A slow leader delays all nodes alike, so it
+gets its limit from delays.py. See ADR 0089.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final
@@ -18,16 +20,24 @@ import trio
 
 from cluster.core.machine import operations
 from cluster.core.node.node import Node
+from cluster.core.raft.core import Core
 from cluster.core.raft.messages import Message
 from cluster.core.system.findings import Finding
+from cluster.features.handlers.delays import SAMPLE_EVERY_S, Delays
 from hooks.execution.membership.lane import SLOW_NODE
-from hooks.execution.membership.slowness import SLOW_FROM_S, Slowness, latency_limit_s
+from hooks.execution.membership.slowness import (
+    SLOW_FROM_S,
+    Slowness,
+    latency_limit_s,
+    leader_limit_s,
+)
 from tremula.errors import TremulaError
 from tremula.runtime.tasks.callback_result import await_callback
 
 PROBE_PAUSE_S: Final = 0.5
 ALL_SLOW_PAUSE_S: Final = 10.0  # probes must not add to the load of a slow cluster
 PROBE_TIMEOUT_S: Final = 10.0
+HANDOVER_MEASUREMENTS: Final = 3  # of a second or more each, so that a hiccup moves nothing
 RETRY_PAUSE_S: Final = SLOW_FROM_S / 10
 REPORT_VALID_S: Final = 3 * PROBE_TIMEOUT_S  # a slow peer may have restarted
 # The write that is timed: a keepalive for no member, without a session. It changes nothing.
@@ -45,6 +55,8 @@ class SlowNodes:
         self._probe_id = 0
         self._latencies_s: dict[str, float] = {}  # of the current probe, by node
         self._suspected = trio.Event()
+        self._suspected_as_leader = trio.Event()
+        self._has_slow_writes = False  # of its own, such as keepalives, which make no revision
         self._measured = trio.Event()
 
     def names(self) -> set[str]:
@@ -54,7 +66,8 @@ class SlowNodes:
 
     def observe_write(self, seconds: float) -> None:
         if seconds >= SLOW_FROM_S:
-            self._suspected.set()
+            self._has_slow_writes = True
+            self._suspect()
 
     def on_probe(self, sender: str, message: Message) -> None:
         def respond(seconds: float) -> None:
@@ -72,29 +85,106 @@ class SlowNodes:
             yield Finding("latency", "warning", SLOW_NODE, "Check its disk, CPU and network.")
 
     async def run(self) -> None:
-        """Probe for as long as this node is or may be slow."""
-        slowness, core = self._slowness, self._node.core
+        """Watch this node until cancelled."""
+        core = self._node.core
         assert core is not None, "the node is serving"
+        delays = Delays(self._node, core)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_log, core, delays)
+            nursery.start_soon(self._watch_leadership, core, delays)
+            await self._run_probes(core)
+
+    def _suspect(self) -> None:
+        self._suspected.set()
+        self._suspected_as_leader.set()
+
+    async def _watch_log(self, core: Core, delays: Delays) -> None:
+        """Suspect this node if it is late with the writes of others.
+
+        Each probe needs a new revision, or the nodes' probes would cause each other for ever.
+        """
+        node = self._node
+        last_indexes = deque([0], maxlen=round(SLOW_FROM_S / SAMPLE_EVERY_S))
+        revision = node.machine.revision
+        was_late = False
+        while True:
+            await trio.sleep(SAMPLE_EVERY_S)
+            lags = core.applied_index < last_indexes[0]
+            if lags:
+                self._suspected_as_leader.set()
+            if delays.sample() >= SLOW_FROM_S or lags:
+                was_late = node.has_caught_up()
+            last_indexes.append(core.log.last.index)
+            if was_late and revision != node.machine.revision:
+                revision = node.machine.revision
+                was_late = False
+                self._suspect()
+
+    async def _watch_leadership(self, core: Core, delays: Delays) -> None:
+        while True:
+            await self._suspected_as_leader.wait()
+            await trio.sleep(max(0.0, self._slowness.next_handover_at - trio.current_time()))
+            self._suspected_as_leader = trio.Event()
+            if core.is_leader:
+                await self._hand_over_if_slow(core, delays)
+
+    async def _hand_over_if_slow(self, core: Core, delays: Delays) -> None:
+        """Transfer the leadership if this node is too slow in several measurements in a row."""
+        term = core.term
+        for _ in range(HANDOVER_MEASUREMENTS):
+            own_s, peers_s = await delays.measure()
+            limit_s = leader_limit_s(peers_s.values(), core.members.quorum)
+            if limit_s > PROBE_TIMEOUT_S or (own_s < limit_s and not self._slowness.is_slow):
+                return
+            with trio.move_on_after(limit_s):
+                await await_callback(self._time_write)
+                return  # The delay is over.
+        if core.term != term or not core.is_leader:
+            return
+        slow = self.names()
+        target = min(peers_s, key=lambda name: (name in slow, peers_s[name]))
+        self._node.log.warning("this leader is much slower than its peers", successor=target)
+        core.transfer_leadership(trio.current_time(), target, lambda outcome: None)
+        self._slowness.record_handover(trio.current_time())
+        self._update_verdict(inf, limit_s)
+        self._suspect()
+
+    async def _run_probes(self, core: Core) -> None:
+        """Probe for as long as this node is or may be slow."""
+        slowness = self._slowness
+        revision = 0
+        is_reported_slow = False
         while True:
             await self._suspected.wait()
-            was_slow, term = slowness.is_slow, core.term
-            own_s, limit_s = await self._probe(election_s=2 * core.timing.election_max)
-            if core.term != term:
-                continue  # An election delays the nodes' writes unequally.
-            slowness.record(own_s, limit_s, trio.current_time())
-            if slowness.is_slow and not was_slow:
-                self._node.log.warning(SLOW_NODE, limit_ms=round(limit_s * 1000))
-            elif was_slow and not slowness.is_slow:
-                self._node.log.info("this node keeps up again, and takes its share of the hooks")
-            if was_slow or slowness.is_slow:
-                self._on_probed()
-            if was_slow != slowness.is_slow:
-                continue  # The next probe reports the change.
-            if slowness.is_slow:
-                await trio.sleep(PROBE_PAUSE_S)
+            is_idle = revision == self._node.machine.revision and not self._has_slow_writes
+            is_current = core.applied_index == core.log.last.index
+            if is_idle and is_current and slowness.is_slow and is_reported_slow:
+                own_s, limit_s = 0.0, inf  # It delays nothing, so it adds nothing to the log.
             else:
-                await trio.sleep(PROBE_PAUSE_S if own_s < SLOW_FROM_S else ALL_SLOW_PAUSE_S)
+                revision, term = self._node.machine.revision, core.term
+                is_reported_slow = slowness.is_slow
+                own_s, limit_s = await self._probe(election_s=2 * core.timing.election_max)
+                if core.term != term:
+                    continue  # An election delays the nodes' writes unequally.
+            self._update_verdict(own_s, limit_s)
+            if is_reported_slow != slowness.is_slow:
+                continue  # The next probe reports the change.
+            are_all_slow = own_s >= SLOW_FROM_S and not slowness.is_slow
+            await trio.sleep(ALL_SLOW_PAUSE_S if are_all_slow else PROBE_PAUSE_S)
+            if not slowness.is_slow:
                 self._suspected = trio.Event()
+                self._has_slow_writes = False
+
+    def _update_verdict(self, own_s: float, limit_s: float) -> None:
+        slowness = self._slowness
+        was_slow = slowness.is_slow
+        slowness.record(own_s, limit_s, trio.current_time())
+        if slowness.is_slow and not was_slow:
+            self._node.log.warning(SLOW_NODE, limit_ms=round(limit_s * 1000))
+        elif was_slow and not slowness.is_slow:
+            self._node.log.info("this node keeps up again, and takes its share of the hooks")
+        if was_slow or slowness.is_slow:
+            self._on_probed()
 
     async def _probe(self, election_s: float) -> tuple[float, float]:
         """Return this node's write latency, and the latency from which it counts as slow.

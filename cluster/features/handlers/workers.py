@@ -8,7 +8,9 @@ with an error that makes the worker connect to another node.
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
+from typing import Any, Final
+
+import trio
 
 from cluster.core.node.node import Node
 from cluster.core.server import Server
@@ -20,6 +22,9 @@ from cluster.features.handlers.worker_session import WorkerSession
 from hooks.limits import OWNER_HOOKS_MAX
 from hooks.replicated import registrations, worker_hooks
 from tremula.errors import LimitExceeded, Overloaded, Stopping
+from tremula.protocol import NO_REQUEST, SLOW
+
+SLOW_NOTICE_EVERY_S: Final = 5.0  # more often would keep a client from noticing a silent node
 
 
 class WorkerSessions:
@@ -62,7 +67,7 @@ class WorkerSessions:
         self._server.start_task(self._serve, session, hooks, bool(is_resumed))
 
     def redirect_if_slow(self) -> None:
-        """If this node is slow, send each worker to another node, but only once.
+        """If this node is slow, send each worker to another node once, and notify other clients.
 
         A worker that comes back may be unable to reach any other node, so it may stay.
         """
@@ -74,6 +79,14 @@ class WorkerSessions:
             if identity not in self._redirected:
                 self._redirected.append(identity)
                 session.drain(Overloaded("the node's queue of entries to apply"))
+        now = trio.current_time()
+        for caller in self._server.connections:
+            # A worker would lose its running attempts with its connection.
+            is_worker = any(isinstance(each, WorkerSession) for each in caller.streams.values())
+            if now >= caller.slow_notice_at and not is_worker:
+                caller.slow_notice_at = now + SLOW_NOTICE_EVERY_S
+                caller.send(NO_REQUEST, SLOW, None)
+        self._server.callers.flush()
 
     def warn_of_miss(self, miss: MissedCancel) -> None:
         for session in self._sessions:

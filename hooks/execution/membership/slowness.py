@@ -1,6 +1,6 @@
 """Decide from the write latencies of a node and its peers whether it is slow. This does no I/O.
 
-A slow node leaves its partitions to the other nodes (docs/adr/0089-hooks-keep-up.md).
+A slow node leaves its leadership, clients and partitions to the other nodes (ADR 0089).
 """
 
 from collections.abc import Collection
@@ -21,6 +21,16 @@ def latency_limit_s(peers_s: Collection[float]) -> float:
     return max(SLOW_FROM_S, SLOW_FACTOR * median_high(peers_s)) if peers_s else inf
 
 
+def leader_limit_s(peers_s: Collection[float], quorum: int) -> float:
+    """Return the delay from which a leader is slower than a majority that does not need it."""
+    return latency_limit_s(sorted(peers_s)[quorum - 1 : quorum])
+
+
+def _next_period_s(period_s: float, calm_s: float) -> float:
+    """Double a period after a relapse, or start again after a long calm."""
+    return min(2 * period_s, RECOVERY_S_MAX) if calm_s < RECOVERY_S_MAX else RECOVERY_S_FIRST
+
+
 class Slowness:
     """Whether this node is slow.
 
@@ -33,6 +43,13 @@ class Slowness:
         self._fast_since = inf
         self._recovered_at = -inf
         self._recovery_s = RECOVERY_S_FIRST
+        self.next_handover_at = -inf
+        self._handover_pause_s = RECOVERY_S_FIRST
+
+    def record_handover(self, now: float) -> None:
+        """Postpone the next one: it may fail, or any node may be slow while it leads."""
+        self._handover_pause_s = _next_period_s(self._handover_pause_s, now - self.next_handover_at)
+        self.next_handover_at = now + self._handover_pause_s
 
     def record(self, own_s: float, limit_s: float, now: float) -> None:
         """Record a probe. An infinite limit means that there is nothing to compare with."""
@@ -44,6 +61,4 @@ class Slowness:
             self._recovered_at = now
         elif not self.is_slow and has_peers and own_s >= limit_s:
             self.is_slow = True
-            is_relapse = now - self._recovered_at < RECOVERY_S_MAX
-            doubled_s = min(2 * self._recovery_s, RECOVERY_S_MAX)
-            self._recovery_s = doubled_s if is_relapse else RECOVERY_S_FIRST
+            self._recovery_s = _next_period_s(self._recovery_s, now - self._recovered_at)

@@ -160,6 +160,8 @@ class Connector:
             "splits_outcomes": True,
             "reads_leases": True,
         }
+        if len(self.endpoints) > 1:
+            info["leaves_slow_nodes"] = True
         if self._options.for_others:
             info["for_others"] = True
             if self._options.caller_certificate:

@@ -36,7 +36,7 @@ from tremula.client.connection.congestion import Congestion
 from tremula.client.connection.connector import Connector
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
-from tremula.client.connection.silence import SilenceMonitor
+from tremula.client.connection.silence import PATIENCE_FACTOR, SilenceMonitor, SlowEndpoints
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
     CLIENT_BACKLOG,
@@ -124,6 +124,7 @@ class Dispatcher:
         self._abandon_attempt = abandon_attempt
         self._is_checking_link = False
         self._silence = SilenceMonitor()
+        self._slow_endpoints = SlowEndpoints(connector, options)
 
     def start(
         self,
@@ -257,6 +258,7 @@ class Dispatcher:
         """Resume subscriptions and queued calls on a new link."""
         self.link = link
         self.connector.link_up()
+        self._slow_endpoints.link_up(link)
         self._congestion = Congestion(self.options.mutations_in_flight_max)
         if link.cluster_id not in (None, self._cluster_id):
             # In a new cluster at the same address, the session's number may be another client's.
@@ -389,10 +391,12 @@ class Dispatcher:
         self._wake(at)
 
     def _maybe_switch_endpoint(self, error: TremulaError) -> None:
-        """Switch endpoints if the node is stopping, or has only returned errors for a while."""
+        """Switch endpoints if the node is stopping or slow, or has long returned only errors."""
         link = self.link
         if link is None:
             return
+        if isinstance(error, Timeout):
+            self._slow_endpoints.on_timeout(link, error.timeout_ms)
         now = link.received_at
         if link.refusing_since is None or now > self._refused_at + self.options.silence_s_max:
             link.refusing_since = now
@@ -453,6 +457,8 @@ class Dispatcher:
         if not pending:
             self._start_silence_timer(link)
         timeout_ms = self._attempt_timeout_ms
+        if link.received_at < link.patient_until:
+            timeout_ms *= PATIENCE_FACTOR
         left_ms: float = call.timeout_ms - waited_ms or 1
         if call.attempts:
             left_ms = max(1, (call.deadline - self.now()) * 1000)
@@ -467,7 +473,7 @@ class Dispatcher:
     def _open_session(self, link: Link) -> None:
         if self._session_open_call is None:
             # The waiting calls have deadlines, so this one needs none.
-            timeout_ms = self.options.attempt_timeout_ms
+            timeout_ms = self._attempt_timeout_ms * PATIENCE_FACTOR
             call = ClientCall(SESSION_OPEN, [], self._session_opened, timeout_ms, inf, None)
             self._session_open_call = call
             if not self._send(link, call):

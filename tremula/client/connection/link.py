@@ -111,6 +111,8 @@ class Link:
         self.received_at = now  # also the start of the current wait for a response
         self.written_at = -inf  # when a mutation last succeeded
         self.refusing_since: float | None = None  # start of a run of temporary errors
+        self.patient_until = -inf  # until then, attempts get a longer timeout
+        self.on_slow: Callable[[Link], None] = lambda link: None  # the node says that it is slow
         self.pinged = False
         self.received_bytes = 0
         self._undelivered_at_ping = 0
@@ -340,6 +342,8 @@ class Link:
             sink.take_bookmark(value)
         elif sink is not None and status == CHANGE:
             sink.take_change(*value)
+        elif status == protocol.SLOW:
+            self.on_slow(self)
 
     def _allocate_id(self) -> int:
         self._close_series()  # the IDs in a series must be consecutive

@@ -1,10 +1,12 @@
-"""Ping a silent node, and close its link if it stays silent. No I/O."""
+"""Leave a node that stays silent after a ping, or that is slow. No I/O."""
 
 from __future__ import annotations
 
 from math import inf
 from typing import Final
 
+from tremula.client.connection.call import OTHER
+from tremula.client.connection.connector import Connector, Endpoint
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
 
@@ -13,6 +15,11 @@ UPLOAD_BACKOFF: Final = 4
 
 A proxy that buffers them hides their progress, so a slow link looks like a dead one.
 """
+NOTICE_PAUSE_S: Final = 30.0
+"""A client that has left a node at its notice ignores further ones for this long."""
+PATIENCE_S: Final = 300.0
+PATIENCE_FACTOR: Final = 10
+"""After an attempt has timed out, those at that node get this much more time, for PATIENCE_S."""
 
 
 class SilenceMonitor:
@@ -49,3 +56,38 @@ class SilenceMonitor:
     def _silence_s_max(self, link: Link, options: ClientOptions) -> float:
         upload_s = link.large_bytes / options.line_bytes_per_s_min
         return options.silence_s_max + upload_s * self._upload_factor
+
+
+class SlowEndpoints:
+    """Leaves a slow node once. A client that comes back has found no better one, and waits."""
+
+    def __init__(self, connector: Connector, options: ClientOptions) -> None:
+        self._connector = connector
+        self._attempt_timeout_ms = int(options.attempt_timeout_ms)
+        self._patient_until: dict[Endpoint, float] = {}
+        self._left_at: dict[Endpoint, float] = {}  # after a notice
+
+    def link_up(self, link: Link) -> None:
+        link.patient_until = self._patient_until.get(self._connector.endpoint, -inf)
+        link.on_slow = self._on_notice
+
+    def on_timeout(self, link: Link, timeout_ms: int) -> None:
+        """Count the node as slow if it has completed no write during a whole attempt."""
+        now = link.received_at
+        if timeout_ms < self._attempt_timeout_ms or now < link.written_at + timeout_ms / 1000:
+            return
+        if self._may_leave(link):
+            link.session.close(f"trying another endpoint: no result within {timeout_ms} ms")
+        link.patient_until = self._patient_until[self._connector.endpoint] = now + PATIENCE_S
+
+    def _on_notice(self, link: Link) -> None:
+        endpoint, now = self._connector.endpoint, link.received_at
+        if now >= self._left_at.get(endpoint, -inf) + NOTICE_PAUSE_S and self._may_leave(link):
+            self._left_at[endpoint] = now
+            link.session.close("trying another endpoint: the node is much slower than its peers")
+
+    def _may_leave(self, link: Link) -> bool:
+        """Return whether there is another endpoint, and all calls can be repeated there."""
+        return len(self._connector.endpoints) > 1 and all(
+            call.kind is not OTHER or call.client_id for call in link.pending.values()
+        )

@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from cluster.core.node.node import Node
 from simulation.testing import Cluster, SimulatedCluster
+from tests.hooks.execution.membership.slow_disks import a_follower, node_of
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import HookContext, hook
 from tremula.client import Client
@@ -44,16 +44,6 @@ def slow_disk(cluster: Cluster, node: str) -> None:
 
 def slow_cpu(cluster: Cluster, node: str) -> None:
     node_of(cluster, node).on_applied.append(partial(cluster._machine(node).charge_time, 0.6))
-
-
-def a_follower(cluster: Cluster) -> str:
-    return next(name for name in cluster.names if name != cluster.leader)
-
-
-def node_of(cluster: Cluster, name: str) -> Node:
-    node = cluster._machine(name).node
-    assert node is not None
-    return node
 
 
 async def owners(client: Client, group: str = "hook.somewhere") -> set[str]:

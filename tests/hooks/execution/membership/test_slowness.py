@@ -40,3 +40,12 @@ def test_a_node_that_is_fast_only_without_partitions_gets_them_ever_more_rarely(
         was_slow = slowness.is_slow
         slowness.record(0, 0.5, next(clock))
         assert (was_slow, slowness.is_slow) == (True, False)
+
+
+def test_a_node_hands_over_ever_more_rarely() -> None:
+    """So nodes that are slow only while they lead do not keep passing the leadership on."""
+    slowness, now = Slowness(), 0.0
+    for pause_s in (10, 20, 40, 80, 160, 320, 600, 600):
+        slowness.record_handover(now)
+        now += pause_s
+        assert slowness.next_handover_at == now

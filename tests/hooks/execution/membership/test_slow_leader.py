@@ -1,0 +1,117 @@
+"""A leader hands over if, and only if, a majority is much faster."""
+
+from functools import partial
+from random import Random
+
+import pytest
+
+from cluster.features.handlers.slow_nodes import SlowNodes
+from simulation.testing import Cluster, SimulatedCluster
+from tests.hooks.execution.membership.slow_disks import node_of, slow_down, write_for
+from tests.simulation.mutants.mutant import edit
+
+pytestmark = pytest.mark.slow
+FULL = pytest.mark.full
+
+
+async def degrade(cluster: Cluster, fault: str, names: list[str]) -> None:
+    if fault == "growing fsync":
+        await slow_down(cluster, names, 5)
+    for name in names:
+        if fault == "disk":
+            cluster.slow_disk(name, 0.7)
+        elif fault == "cpu":
+            node_of(cluster, name).on_applied.append(partial(starve, cluster, name, Random(name)))
+    if fault == "links":
+        for step in range(1, 8):
+            for name in names:
+                for other in cluster.names:
+                    cluster.slow_link(name, other, step / 20)
+                    cluster.slow_link(other, name, step / 20)
+            await cluster.sleep(0.5)
+
+
+def starve(cluster: Cluster, name: str, random: Random) -> None:
+    cluster._machine(name).charge_time(random.uniform(0.3, 0.45))
+
+
+def handovers(cluster: Cluster) -> int:
+    logs = (cluster._machine(name).log.getvalue() for name in cluster.names)
+    return sum(log.count("this leader is much slower") for log in logs)
+
+
+async def replace_leader(fault: str, has_old_peers: bool, cluster: Cluster) -> None:
+    leader = cluster.leader
+    await slow_down(cluster, [leader], 0.1)  # in a thread, so that it causes no election
+    if has_old_peers:
+        for name in cluster.names:
+            del node_of(cluster, name).peering.handlers["delay"]
+    await degrade(cluster, fault, [leader])
+    last_put_s = await write_for(cluster, 8, via=leader)
+    assert cluster.leader != leader, "the slow node still leads"
+    assert last_put_s < 0.5
+
+
+@pytest.mark.parametrize(
+    ("fault", "nodes", "has_old_peers"),
+    [
+        ("growing fsync", 3, False),
+        ("links", 3, False),
+        pytest.param("disk", 3, True, marks=FULL),
+        pytest.param("cpu", 3, False, marks=FULL),
+        pytest.param("growing fsync", 5, False, marks=FULL),
+    ],
+)
+def test_a_slow_leader_hands_over(fault: str, nodes: int, has_old_peers: bool) -> None:
+    """Its client follows. The cluster has no hooks, so the node writes nothing itself."""
+    SimulatedCluster(0).run(partial(replace_leader, fault, has_old_peers), nodes=nodes)
+
+
+@FULL
+@pytest.mark.parametrize("fault", ["disk", "links"])
+def test_a_slow_leader_that_stays_is_caught(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No election replaces it in these scenarios."""
+    edit("a_slow_leader_stays", SlowNodes._watch_leadership, "core.is_leader", "False")(monkeypatch)
+    with pytest.raises(AssertionError, match="still leads"):
+        SimulatedCluster(0).run(partial(replace_leader, fault, False))
+
+
+@pytest.mark.parametrize(
+    ("fault", "count"),
+    [
+        pytest.param("disk", 2, marks=FULL),
+        ("cpu", 3),
+        pytest.param("disk", 3, marks=FULL),
+        pytest.param("growing fsync", 3, marks=FULL),
+        pytest.param("links", 3, marks=FULL),
+    ],
+)
+def test_a_leader_stays_without_a_faster_majority(fault: str, count: int) -> None:
+    """Neither the start nor the end of the slowness moves it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        names = sorted(cluster.names, key=lambda name: name != cluster.leader)[:count]
+        await slow_down(cluster, names, 0.1)
+        await degrade(cluster, fault, names)
+        await write_for(cluster, 15)
+        cluster.heal()
+        await write_for(cluster, 4)
+        assert handovers(cluster) == 0
+
+    SimulatedCluster(0).run(scenario)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@FULL
+def test_an_idle_cluster_with_slow_nodes_writes_nothing(count: int) -> None:
+    """Probes cause no further probes."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await slow_down(cluster, cluster.names[:count], 1)
+        await write_for(cluster, 4)
+        await cluster.sleep(25)
+        index = node_of(cluster, "a").raft_log.last.index
+        await cluster.sleep(15)
+        assert node_of(cluster, "a").raft_log.last.index == index
+
+    SimulatedCluster(0).run(scenario)
