@@ -158,6 +158,9 @@ class ClusterPort(Keys, Protocol):
     def is_connected(self, node: str) -> bool:
         """Return whether this node has a connection to another member."""
 
+    def needs_long_leases(self) -> bool:
+        """Return whether commits are too slow for the usual lease, and all nodes can extend it."""
+
     def slow_nodes(self) -> set[str]:
         """Return the nodes that lag so much that others should handle their events."""
 

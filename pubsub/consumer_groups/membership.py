@@ -59,6 +59,9 @@ SLICED_SINCE: Final = 4
 SLICED_BY_PARTITIONS_SINCE: Final = 10
 REASSIGNED_PARTITIONS_MAX: Final = 4_096
 """Partitions of the groups that members leave in one command: about 30 ms."""
+EXTENDS_SINCE: Final = 15
+EXTENDED_TTLS: Final = 4
+"""`extend` renews a session for this multiple of its TTL. No later renewal takes that back."""
 
 
 def join(
@@ -88,7 +91,7 @@ def join(
     if row is None:
         return unknown_group(group)
     execute = apply.connection.execute
-    deadline_ms = _deadline(apply, member)
+    deadline_ms = session_deadline(apply.connection, member)
     if deadline_ms is not None and deadline_ms <= apply.elapsed_ms:
         # The session has expired but is not deleted yet, and must not be revived.
         _leave_all_now(apply, member)
@@ -99,6 +102,9 @@ def join(
     if member not in others and len(others) >= MEMBERS_MAX:
         return Rejection("limit_exceeded", f"a group has at most {MEMBERS_MAX} members")
     deadline_ms = apply.elapsed_ms + int(ttl_ms)
+    if apply.version >= EXTENDS_SINCE:  # joining a further group keeps what `extend` has granted
+        query = "SELECT deadline_ms FROM group_sessions WHERE member = ? AND ttl_ms = ?"
+        deadline_ms = max(deadline_ms, execute(query, (member, ttl_ms)).get or 0)
     execute("INSERT OR REPLACE INTO group_sessions VALUES(?, ?, ?)", (member, ttl_ms, deadline_ms))
     execute("INSERT OR IGNORE INTO group_members VALUES(?, ?)", (member, row.id))
     execute("DELETE FROM group_leavers WHERE group_id = ? AND member = ?", (row.id, member))
@@ -115,15 +121,24 @@ def join(
 
 def keepalive(apply: Apply, member: Any) -> int | Rejection:
     """Renew the session of `member` for all its groups, and return the new deadline."""
-    deadline_ms = _deadline(apply, member)
+    return _renew_session(apply, member, ttls=1)
+
+
+def extend(apply: Apply, member: Any) -> int | Rejection:
+    """Renew a session like `keepalive`, but for EXTENDED_TTLS times as long."""
+    return _renew_session(apply, member, ttls=EXTENDED_TTLS)
+
+
+def _renew_session(apply: Apply, member: Any, ttls: int) -> int | Rejection:
+    deadline_ms = session_deadline(apply.connection, member)
     if deadline_ms is None or deadline_ms <= apply.elapsed_ms:
         shown = member if isinstance(member, str) else "?"
         return Rejection("unknown_member", f'member "{shown}" has no session; it must join again')
     apply.connection.execute(
-        "UPDATE group_sessions SET deadline_ms = ttl_ms + ? WHERE member = ?",
-        (apply.elapsed_ms, member),
+        "UPDATE group_sessions SET deadline_ms = max(deadline_ms, ttl_ms * ? + ?) WHERE member = ?",
+        (ttls, apply.elapsed_ms, member),
     )
-    return _deadline(apply, member) or 0
+    return session_deadline(apply.connection, member) or 0
 
 
 def renew(apply: Apply, members: Any) -> list[str] | Rejection:
@@ -133,7 +148,7 @@ def renew(apply: Apply, members: Any) -> list[str] | Rejection:
     if len(members) > RENEWED_MEMBERS_MAX:
         return Rejection("limit_exceeded", f"group.renew: at most {RENEWED_MEMBERS_MAX} members")
     rows = apply.connection.executemany(
-        "UPDATE group_sessions SET deadline_ms = ttl_ms + ?1"
+        "UPDATE group_sessions SET deadline_ms = max(deadline_ms, ttl_ms + ?1)"
         " WHERE member = ?2 AND deadline_ms > ?1 RETURNING member",
         [(apply.elapsed_ms, each) for each in members],
     )
@@ -237,10 +252,11 @@ def _within_partitions(apply: Apply, groups: list[Group], partitions_max: int) -
     return groups[: sum(total <= partitions_max for total in totals)]
 
 
-def _deadline(apply: Apply, member: Any) -> int | None:
+def session_deadline(connection: apsw.Connection, member: Any) -> int | None:
+    """Return when a member's session expires, or None if it has none."""
     if not isinstance(member, str):
         return None
-    value = apply.connection.execute(
+    value = connection.execute(
         "SELECT deadline_ms FROM group_sessions WHERE member = ?", (member,)
     ).get
     return None if value is None else int(value)

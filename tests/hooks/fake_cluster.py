@@ -240,6 +240,9 @@ class FakePort:
     def is_connected(self, node: str) -> bool:
         return node != self.node
 
+    def needs_long_leases(self) -> bool:
+        return False
+
     def slow_nodes(self) -> set[str]:
         return self.cluster.slow_nodes
 

@@ -136,6 +136,13 @@ def group_keepalive(member: str) -> t.Deadline:
 
 
 @Request(
+    "group.extend", INTERNAL, "pubsub.consumer_groups.membership:extend", "", BOUNDED, since=15
+)
+def group_extend(member: str) -> t.Deadline:
+    """Extend the session of a node's hooks by four times its TTL, while commits are slow."""
+
+
+@Request(
     "group.renew",
     MUTATION,
     "pubsub.consumer_groups.membership:renew",

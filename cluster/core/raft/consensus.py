@@ -114,6 +114,11 @@ class Consensus:
         """The usual fsync of the slowest disk that a write through this node has to wait for."""
         return max(self.fsync_s, self._quorum_fsync_s)
 
+    @property
+    def is_quorum_slow(self) -> bool:
+        """Whether every commit waits for the longest fsync that nodes report, or a longer one."""
+        return self.leader is not None and self._quorum_fsync_s >= STALL_MAX_S
+
     def receive_part(self, now: float, sender: str) -> None:
         """Count a part of a message, or of a snapshot, as a sign of life.
 

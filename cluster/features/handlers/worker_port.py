@@ -25,7 +25,7 @@ from cluster.core.access.worker_view import redact_delivery
 from cluster.core.machine import operations
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.machine.compared_values import with_digests
-from cluster.core.node.local_client import ATTEMPT_TIMEOUT_S, TIMEOUT_S
+from cluster.core.node.local_client import TIMEOUT_S
 from cluster.core.node.node import Node
 from cluster.core.server.authorizer import Authorizer
 from cluster.features.handlers.permissions import need_to_deploy
@@ -160,7 +160,7 @@ class WorkerPort:
             client_id=0, request_seq=0, name=_CHECKPOINT, args=arguments, actor=principal, meta=meta
         )
         submit = node.gate.submit if node.gate.is_on else partial(node.submit, is_own=True)
-        with trio.move_on_after(TIMEOUT_S if node.gate.is_on else ATTEMPT_TIMEOUT_S):
+        with trio.move_on_after(TIMEOUT_S):
             return await await_callback(partial(submit, operation))
         raise Unavailable("the checkpoint got no response")
 

@@ -217,9 +217,9 @@ class WorkerSession:
         while True:
             await trio.sleep(self._heartbeat_ms / 1000)
             now_ms = lease_clock_ms()
-            if service.needs_membership:
+            if service.needs_membership and not self._node.hooks.needs_long_leases():
                 useful_until_ms = max(useful_until_ms, service.session.valid_until_ms)
-            else:  # without a group, it has no membership to renew
+            else:  # it has no membership to renew, or any other node would be as slow
                 useful_until_ms = now_ms + self._lease_ms
             if now_ms > max(attached_ms, self._heard_ms) + self._lease_ms:
                 self._note_loss()

@@ -8,6 +8,8 @@ The node measures its lease on its own clock, from when it sent a keepalive. The
 from when it applied that keepalive, so the lease expires on the node first. A member that cannot
 renew therefore stops its attempts before a successor starts. A paused process cannot notice in
 time, but the fencing token rejects its checkpoints.
+
+While the quorum's disks are too slow to renew a lease in time, the member asks for a longer one.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,6 +24,7 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import transitions
 from pubsub import groups
+from pubsub.consumer_groups.membership import EXTENDED_TTLS, session_deadline
 from pubsub.group_state.group_tables import Group, load_group
 from tremula.groups.lease import MemberLease
 from tremula.values.rejection import Rejection
@@ -45,6 +48,8 @@ class MemberSession:
     def __post_init__(self) -> None:
         self._groups: dict[str, None] = {}
         self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
+        self._joins_in_flight = 0
+        self._extended_to_ms = 0  # the session's deadline on which the lease relies
         self._has_sent_join = False  # whether a join was ever sent
         self._lease = MemberLease(self._limits.member_ttl_ms - self._limits.lease_margin_ms)
         self._renewed = trio.Event()
@@ -69,8 +74,10 @@ class MemberSession:
             while True:
                 await trio.sleep_until(sent_at + self._limits.keepalive_ms / 1000)
                 sent_at = trio.current_time()
-                if self._groups:
-                    await self._keep_alive()
+                is_long = self._port.needs_long_leases()
+                # The session could expire before a slow join or keepalive has its response.
+                if self._groups or (is_long and self._joins_in_flight):
+                    nursery.start_soon(self._keep_alive, is_long)
 
     async def join(
         self, definition: HandlerDefinition, *, defines: bool = True
@@ -80,8 +87,12 @@ class MemberSession:
         With `defines`, first create or update the group if necessary. The refusal `deploy_waiting`
         means that a deploy has changed the handler, and its group cannot be converted yet.
         """
-        async with self._joins if defines else nullcontext():
-            return await self._join(definition, defines)
+        self._joins_in_flight += 1
+        try:
+            async with self._joins if defines else nullcontext():
+                return await self._join(definition, defines)
+        finally:
+            self._joins_in_flight -= 1
 
     async def _join(self, definition: HandlerDefinition, defines: bool) -> Rejection | None:
         group = definition.group_of(self._port.node)
@@ -103,6 +114,9 @@ class MemberSession:
             if defines and self._group_in_transition(definition):  # a deploy overtook the join
                 await self.remove_member(group, self.member)
                 return Rejection("deploy_waiting", "waiting for another deploy")
+            if not self._has_session_until(self._extended_to_ms):
+                self._lease.end()  # it belongs to an earlier session
+                self._extended_to_ms = 0
             self._groups[group] = None
             self._memberships += 1
             self._renew(sent_ms)
@@ -180,16 +194,21 @@ class MemberSession:
             arguments.append(self.predecessor)
         return arguments
 
-    async def _keep_alive(self) -> None:
+    async def _keep_alive(self, is_long: bool) -> None:
         """Renew the lease, or detect that the cluster no longer knows this member."""
         memberships = self._memberships
         sent_ms = lease_clock_ms()
+        operation = "group.extend" if is_long else "group.keepalive"
         try:
-            result = await self._port.submit("group.keepalive", [self.member])
+            result = await self._port.submit(operation, [self.member])
         except Unavailable:
             return
         if not isinstance(result, Rejection):
-            self._renew(sent_ms)
+            if is_long:
+                sent_ms += (EXTENDED_TTLS - 1) * self._limits.member_ttl_ms
+            if self._has_session_until(result):  # a leave may have ended it since
+                self._extended_to_ms = max(self._extended_to_ms, result)
+                self._renew(sent_ms)
             # A join after the session expired starts a new session that has only that group.
             current_groups = set(groups.memberships(self._port.connection, self.member))
             if lost := [group for group in self._groups if group not in current_groups]:
@@ -203,6 +222,9 @@ class MemberSession:
             self._groups.clear()
             self._lease.end()
             self.on_session_end(lost)
+
+    def _has_session_until(self, deadline_ms: int) -> bool:
+        return (session_deadline(self._port.connection, self.member) or 0) >= deadline_ms
 
     def _renew(self, sent_ms: int) -> None:
         self._lease.renew(sent_ms)

@@ -84,7 +84,7 @@ class JobLeases(dict[int, JobLease]):
         if step.code is not None:
             return
         now_ms = step.elapsed_ms
-        if step.name == "group.keepalive":  # takes a member, and returns its new deadline
+        if step.name in ("group.keepalive", "group.extend"):  # they return the new deadline
             self._sessions[step.args[0]] = step.result
         elif step.name == "group.renew":  # takes members, and returns those not renewed
             for member in step.args[0]:

@@ -39,7 +39,7 @@ from hooks.execution.runtime import HookRuntime
 from hooks.ports import Spawn, Unavailable
 from hooks.replicated import deploys, hazards
 from pubsub import chains
-from pubsub.consumer_groups import idle_floors
+from pubsub.consumer_groups import idle_floors, membership
 from pubsub.group_state import failed_changes, first_failures
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from tremula.client.api.jobs.consumer import Jobs
@@ -181,6 +181,10 @@ class HookPort:
         """Yield a `cluster doctor` warning for each handler that keeps failing or will fail."""
         if self.runtime.service is None:
             return
+        if self._is_quorum_slow():
+            text = "every write waits for an fsync of 2 s or more, so hooks may lose their leases"
+            remedy = "If the log has `hook lease ended`, set limits.hooks.member_ttl to ten fsyncs."
+            yield Finding("handlers", "warning", text, remedy)
         for handler in self.runtime.service.handlers:
             if warning := load_warning(handler.filter):
                 text = f"{handler.name}: {warning}"
@@ -319,6 +323,13 @@ class HookPort:
 
     def members(self) -> list[tuple[str, str]]:
         return sorted((name, address) for name, _, address, *_ in self._replica.machine.members)
+
+    def needs_long_leases(self) -> bool:
+        can_extend = self._replica.machine.entry_version >= membership.EXTENDS_SINCE
+        return can_extend and self._is_quorum_slow()
+
+    def _is_quorum_slow(self) -> bool:
+        return (core := self._replica.core) is not None and core.is_quorum_slow
 
     def is_connected(self, node: str) -> bool:
         return (core := self._replica.core) is not None and core.is_connected(node)
