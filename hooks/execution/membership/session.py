@@ -75,9 +75,11 @@ class MemberSession:
                 await trio.sleep_until(sent_at + self._limits.keepalive_ms / 1000)
                 sent_at = trio.current_time()
                 is_long = self._port.needs_long_leases()
-                # The session could expire before a slow join or keepalive has its response.
-                if self._groups or (is_long and self._joins_in_flight):
+                if is_long and (self._groups or self._joins_in_flight):
+                    # The session could expire before a join or this keepalive has its response.
                     nursery.start_soon(self._keep_alive, is_long)
+                elif self._groups:
+                    await self._keep_alive(is_long)
 
     async def join(
         self, definition: HandlerDefinition, *, defines: bool = True
