@@ -39,7 +39,8 @@ IO_MODULES = {
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",
     "cluster/features/handlers": (
-        "call_requests deployer requests slow_nodes timer_warnings worker_port worker_session"
+        "call_requests delays deployer requests slow_nodes timer_warnings worker_port"
+        " worker_session workers"
     ),
     "cluster/features/jobs": "findings node_plugin node_worker waiting",
     "cluster/features/locks": "waiting",
