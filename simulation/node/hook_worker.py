@@ -1,121 +1,188 @@
-"""A hook worker without processes, written from docs/reference/protocol.md.
+"""A hook worker with the production session, whose attempts are tasks instead of processes.
 
-A *hook worker* is a program outside the cluster that attaches to a node and runs hooks for it. The
-node sends it messages on a stream: run an attempt, stop one, or extend the *lease*, which is the
-time until which attempts may run. The worker sends heartbeats and outcomes with `hooks.report`. The
-client's connection calls the `take_` methods with what arrives on the stream.
+A *hook worker* is a program outside the cluster that attaches to a node and runs hooks for it.
+Attaching, reconnecting, draining and all messages are those of `HookAttachment` and `HookSession`.
+Only the executor is simulated. Like the real ones, it gives up an attempt at the end of the
+*lease*, which is the time until which no other worker gets its event. It enforces no timeouts.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 from typing import Any
 
-import msgpack
 import trio
 
 from tremula.client import Client
-from tremula.client.connection.link import Link
-from tremula.errors import TremulaError, from_wire
-from tremula.groups import worker_session as messages
-from tremula.groups.worker_session import HookRefusal
-from tremula.protocol import NO_REQUEST
+from tremula.client.api.jobs.work.hook_attachment import HookAttachment
+from tremula.client.api.jobs.work.hook_session import HookSession, Message
+from tremula.errors import TremulaError
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Outcome, outcome_to_wire
-from tremula.runtime.runner.protocol import DONE, RUN, STOP, AttemptRequest
+from tremula.runtime.api.earlier import Earlier, SeriesState
+from tremula.runtime.calls.logs import log
+from tremula.runtime.calls.outcomes import Outcome, Succeeded, outcome_to_wire
+from tremula.runtime.calls.series import SERIES_MS_MAX
+from tremula.runtime.loading.plans import FunctionPlan
+from tremula.runtime.project import BY_DEFAULT
+from tremula.runtime.runner.protocol import AttemptRequest
+from tremula.runtime.supervisor.call import SupervisedCall
 
 Handle = Callable[[AttemptRequest, Delivery], Awaitable[Outcome]]
 
+log.addHandler(logging.NullHandler())  # lost nodes are expected, and the trace has the faults
 
-class HookWorker:
-    """One session. It keeps running its attempts for as long as the protocol allows, even after it
-    has lost its node."""
 
-    def __init__(self, hooks: Sequence[dict[str, Any]], handle: Handle) -> None:
-        self.refusals: dict[str, HookRefusal] = {}
-        self.warnings: list[str] = []
-        self.standby: dict[str, str | None] = {}
-        self.is_ready = False
-        self.has_ended = False
-        self.error: TremulaError | None = None
-        self._is_silent = False
-        self._hooks = hooks
+class _TaskExecutor:
+    """Implements `CallExecutor`."""
+
+    can_start = True
+
+    def __init__(self, handle: Handle, ignores_stop: bool) -> None:
+        self.nursery: trio.Nursery | None = None  # while its worker runs
         self._handle = handle
-        self._link: Link | None = None
-        self._stream_id = 0
-        self._attached_at = self._lease_until = 0.0
-        self._heartbeat_s = 1.0
-        self._running: dict[int, trio.CancelScope] = {}
+        self._ignores_stop = ignores_stop
+        self._scopes: dict[SupervisedCall, trio.CancelScope] = {}
 
-    async def run(self, client: Client, *, is_resumed: bool = False) -> None:
-        """Attach, and return once the stream and all attempts have ended."""
-        await client.request("ping")
-        if (link := client.dispatcher.link) is None:
-            return
-        async with trio.open_nursery() as self._nursery:
-            self._link, self._attached_at = link, trio.current_time()
-            self._stream_id = link.open_sink(self, ["sim", self._hooks, is_resumed], "hooks.attach")
-            while not (self.has_ended or link.session.closed):
-                await trio.sleep(self._heartbeat_s)
-                self.send(messages.HEARTBEAT, trio.current_time())
+    def start(self, call: SupervisedCall) -> None:
+        assert self.nursery is not None, "its worker runs"
+        call.on_begin()
+        self._scopes[call] = trio.CancelScope()
+        self.nursery.start_soon(self._run, call)
+
+    def stop(self, call: SupervisedCall, kill_after_s: float) -> None:
+        call.is_stopped = True
+        if not self._ignores_stop:
+            self._scopes[call].cancel()
+
+    async def _run(self, call: SupervisedCall) -> None:
+        outcome = None
+        with self._scopes[call]:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._kill_after_lease, call)
+                if call.request.following:
+                    nursery.start_soon(_cut_slow_series, call)
+                outcome = await self._run_series(call)
+                nursery.cancel_scope.cancel()
+        del self._scopes[call]
+        call.on_end(outcome)
+
+    async def _run_series(self, call: SupervisedCall) -> Outcome | None:
+        """Run the call's events until one fails, and return the last outcome."""
+        state = SeriesState(Earlier(call.request.follows, call.request.values))
+        while not call.is_stopped and trio.current_time() < call.safe_until():
+            earlier = state.current
+            request = call.request._replace(follows=earlier.follows, values=earlier.values)
+            delivery = Delivery.from_wire(request.deliveries[-1])
+            outcome = await self._handle(request, delivery)
+            if call.is_stopped:
+                break
+            if not (call.request.following and isinstance(outcome, Succeeded)):
+                return outcome
+            call.advance([outcome_to_wire(outcome)])
+            state.advance(delivery.revision, outcome.effects, call.request.follows)
+        return None
+
+    async def _kill_after_lease(self, call: SupervisedCall) -> None:
+        while trio.current_time() < call.safe_until():  # noqa: ASYNC110
+            await trio.sleep_until(call.safe_until())  # it may be renewed meanwhile
+        self._scopes[call].cancel()
+
+
+async def _cut_slow_series(call: SupervisedCall) -> None:
+    await trio.sleep(SERIES_MS_MAX / 1000)
+    call.cut()
+
+
+class _ObservedSession(HookSession):
+    """Keeps the notices that production only logs, and can lose its reports."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.standby: dict[str, str | None] = {}
+        self.warnings: list[str] = []
+        self.is_silent = False
+
+    def _on_standby(self, hook: str, reason: str | None) -> None:
+        self.standby[hook] = reason
+
+    def _on_warning(self, hook: str, text: str) -> None:
+        self.warnings.append(f"{hook}: {text}")
+
+    def _report(self, messages: list[Message]) -> None:
+        if not self.is_silent:
+            super()._report(messages)
+
+
+class HookWorker(HookAttachment):
+    """Calls `handle` for each attempt. Its properties describe its latest session."""
+
+    _session_type = _ObservedSession
+    _session: _ObservedSession | None
+    _executor: _TaskExecutor
+
+    def __init__(
+        self,
+        hooks: Sequence[dict[str, Any]],
+        handle: Handle,
+        *,
+        name: str = "sim",
+        ignores_stop: bool = False,
+    ) -> None:
+        """With `ignores_stop`, an attempt runs on within its lease, as a sync function may."""
+        by_name = {each["name"]: each for each in hooks}
+        executor = _TaskExecutor(handle, ignores_stop)
+        super().__init__(by_name, _plan_of, executor, keeps_trying=True, name=name)
+        self.has_ended = False
+
+    async def serve(self, client: Client) -> None:
+        """Work through one node after another, until it has drained."""
+        async with trio.open_nursery() as self._executor.nursery:
+            await self.keep_attached(client.dispatcher)
         self.has_ended = True
 
-    def send(self, *message: object) -> None:
-        if self._link is not None and not (self._is_silent or self._link.session.closed):
-            request = NO_REQUEST, "hooks.report", [self._stream_id, [message]], None
-            self._link.session.send_nowait(msgpack.packb(request))
+    async def run(self, client: Client, *, is_resumed: bool = False) -> None:
+        """Run a single session, for a test of how that ends."""
+        self._has_deployed = is_resumed
+        async with trio.open_nursery() as self._executor.nursery:
+            await self._run_session(client.dispatcher)
+        self.has_ended = True
 
-    def drain(self) -> None:
-        self.send(messages.DRAIN)
+    @property
+    def is_ready(self) -> bool:
+        session = self._session
+        return session is not None and session.ready.is_set() and not session.is_over
+
+    @property
+    def error(self) -> TremulaError | None:
+        return self._session.error if self._session else None
+
+    @property
+    def standby(self) -> dict[str, str | None]:
+        """Why a hook gets no events, by name."""
+        return self._session.standby if self._session else {}
+
+    @property
+    def warnings(self) -> list[str]:
+        return self._session.warnings if self._session else []
+
+    def drain(self, stop_at: float = inf) -> None:
+        super().drain(stop_at)
+
+    def send(self, *message: object) -> None:
+        assert self._session is not None, "it runs"
+        self._session.send(*message)
 
     def fall_silent(self) -> None:
-        """Send nothing more, as if all messages were lost."""
-        self._is_silent = True
+        """Lose all further reports of this session, although its connection works."""
+        if self._session is not None:
+            self._session.is_silent = True
 
     def disconnect(self) -> None:
-        if self._link is not None:
-            self._link.session.close()
+        if self._session is not None and self._session.link is not None:
+            self._session.link.session.close()
 
-    def take_events(self, first_number: int, events: list[Any]) -> None:
-        for kind, *fields in events:
-            if kind == RUN:
-                call_id, request = fields
-                self._running[call_id] = trio.CancelScope(deadline=self._lease_until)
-                self._nursery.start_soon(self._attempt, call_id, AttemptRequest(*request))
-            elif kind == STOP and fields[0] in self._running:
-                self._running[fields[0]].cancel()
-            elif kind == messages.LEASE:
-                # `stamp` is the time that this worker sent in a heartbeat.
-                stamp, lease_ms = fields
-                self._lease_until = (stamp or self._attached_at) + lease_ms / 1000
-                for scope in self._running.values():
-                    scope.deadline = self._lease_until
-            elif kind == messages.ATTACHED:
-                heartbeat_ms, refusals, _ = fields
-                self._heartbeat_s = heartbeat_ms / 1000
-                self.refusals = {each.name: each for each in map(HookRefusal._make, refusals)}
-                self.send(messages.BEGUN)
-            elif kind == messages.STANDBY:
-                name, reason = fields
-                self.standby[name] = reason
-            elif kind == messages.WARNING:
-                self.warnings.append(": ".join(fields))
-            elif kind == messages.READY:
-                self.is_ready = True
 
-    def take_end(self, error: list[Any] | None) -> None:
-        self.has_ended, self.error = True, from_wire(error) if error else None
-
-    def take_bookmark(self, revision: int) -> None:
-        """This stream has no bookmarks."""
-
-    def take_change(self, kind: str, partition: int, token: int) -> None:
-        """The node keeps track of the partitions."""
-
-    async def _attempt(self, call_id: int, request: AttemptRequest) -> None:
-        outcome = None
-        with self._running[call_id]:
-            await trio.lowlevel.checkpoint()
-            outcome = await self._handle(request, Delivery.from_wire(request.deliveries[-1]))
-        del self._running[call_id]
-        self.send(DONE, call_id, outcome_to_wire(outcome))
+def _plan_of(name: str) -> FunctionPlan:
+    return FunctionPlan(name, (None, name), "async", BY_DEFAULT, "asyncio", BY_DEFAULT)

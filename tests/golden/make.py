@@ -368,8 +368,7 @@ async def make_lost_worker(cluster: RealCluster, client: Client) -> None:
     async def has_left() -> bool:
         return not (await client.hooks.info("in_worker"))["members"]
 
-    hook = {"name": "in_worker", "pattern": "teams.>", "runs_on": ["asyncio", "the default"]}
-    worker = HookWorker([hook], vanish)
+    worker = HookWorker([{"name": "in_worker", "pattern": "teams.>"}], vanish)
     await client.publish("teams.fatal", b"")
     async with connect(cluster, INITIAL_TOKEN) as own:
         await worker.run(own)

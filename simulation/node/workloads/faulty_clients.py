@@ -14,7 +14,7 @@ from typing import TypeVar
 import trio
 
 from simulation.node.hosts import client_host
-from simulation.node.workloads.clients import LoopingClient
+from simulation.node.workloads.clients import Actor, LoopingClient
 
 W = TypeVar("W")
 
@@ -26,23 +26,10 @@ FAULT_TTLS = (0.4, 0.9, 1.02, 1.6)
 logging.getLogger("tremula.client").addHandler(logging.NullHandler())
 
 
-class FaultyClient(LoopingClient[W]):
-    """A client on a host that can fail on its own, whatever faults the nodes have."""
+class FaultyHost(Actor[W]):
+    """A program on a host that can fail on its own, whatever faults the nodes have."""
 
     resumes_s = 0.0  # the end of its last pause
-
-    async def run(self) -> None:
-        async with trio.open_nursery() as nursery:
-            with self.world.site.scheduler.on_host(client_host(self.number)):
-                nursery.start_soon(super().run)
-
-    def maybe_fail(self, ttl_ms: int, within_s: float) -> None:
-        """Sometimes schedule a fault that lasts about as long as a lease."""
-        random = self.random
-        if random.random() < FAULT_PROBABILITY:
-            fault = random.choice([self._pause, self._isolate, self._deafen])
-            seconds = random.choice(FAULT_TTLS) * ttl_ms / 1000
-            self.world.faults.later(random.random() * within_s, partial(fault, seconds))
 
     def _pause(self, seconds: float) -> None:
         host = client_host(self.number)
@@ -66,3 +53,20 @@ class FaultyClient(LoopingClient[W]):
             stage.delay(name, host, seconds / 4)
             stage.after(seconds, partial(stage.delay, name, host, 0.0))
         self.world.faults.later(seconds / 2, partial(self._isolate, seconds))
+
+
+class FaultyClient(FaultyHost[W], LoopingClient[W]):
+    """A looping client on such a host."""
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            with self.world.site.scheduler.on_host(client_host(self.number)):
+                nursery.start_soon(super().run)
+
+    def maybe_fail(self, ttl_ms: int, within_s: float) -> None:
+        """Sometimes schedule a fault that lasts about as long as a lease."""
+        random = self.random
+        if random.random() < FAULT_PROBABILITY:
+            fault = random.choice([self._pause, self._isolate, self._deafen])
+            seconds = random.choice(FAULT_TTLS) * ttl_ms / 1000
+            self.world.faults.later(random.random() * within_s, partial(fault, seconds))

@@ -11,8 +11,6 @@ and publishes `[revision, old value, new value]` for each change.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
-from functools import partial
 from itertools import count
 from random import Random
 from typing import Final
@@ -24,12 +22,11 @@ from hooks.configuration.definition import group_name
 from hooks.control import key_progress
 from pubsub import groups
 from simulation.node.environment import Environment
-from simulation.node.hook_worker import HookWorker
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, RoundsClient
+from simulation.node.workloads.worker_hosts import WorkerHost
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
-from tremula.errors import TremulaError
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.runtime.api.delivery import Delivery
@@ -45,7 +42,6 @@ HOOK: Final = {"name": NAME, "keys": PREFIX, "partitions": 2}
 KEYS: Final = [f"{PREFIX}{number:02}" for number in range(24)]
 CHANGING_KEYS: Final = KEYS[1::4]  # the hook learns of the others only from its pass
 BAD: Final = b"bad"  # the hook always fails for this value
-SESSION_S_MAX: Final = 6.0
 FAILURE_PROBABILITY: Final = 0.1
 SERIES_PROBABILITY: Final = 0.3  # concurrent puts travel together, and may be applied in bulk
 
@@ -56,35 +52,7 @@ class Mirrors(ClientsWorkload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, MirroredKeyWriter, [WRITER])
         self.has_keys = trio.Event()
-        self.tasks = [partial(self._work, number, self.fork_random()) for number in WORKERS]
-
-    async def _work(self, number: int, random: Random) -> None:
-        await self.has_keys.wait()
-        while True:
-            worker = HookWorker([HOOK], self._handle)
-            async with (
-                self.world.open_client(number, random) as client,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(self._disturb, worker, random)
-                with suppress(TremulaError):
-                    await worker.run(client)
-                nursery.cancel_scope.cancel()
-            await trio.sleep(random.random())
-
-    async def _disturb(self, worker: HookWorker, random: Random) -> None:
-        await trio.sleep(random.random() * SESSION_S_MAX)
-        if not self.stopping:
-            random.choice([worker.drain, worker.disconnect])()
-
-    async def _handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
-        change = KeyChange.of(delivery.event.data)
-        await trio.sleep(self.random.random() * 0.02)
-        is_unlucky = not change.failures and self.random.random() < FAILURE_PROBABILITY
-        if change.value == BAD or is_unlucky:
-            return Failed("a planned failure")
-        handled = msgpack.packb([change.revision, change.old_value, change.value])
-        return Succeeded((effects.publish(DONE, handled, key=delivery.order_key),))
+        self.tasks = [each.run for each in self.create(MirrorWorker, WORKERS)]
 
     def is_done(self) -> bool:
         """Return whether the hook has finished its pass, and the last change of every key."""
@@ -118,6 +86,27 @@ class Mirrors(ClientsWorkload):
                 mirrored[key], revisions[key] = new, revision
         if differing := [key for key in KEYS if stored[key] != mirrored[key]]:
             raise Violation(f"{NAME}: the copy differs from the store in {differing}")
+
+
+class MirrorWorker(WorkerHost[Mirrors]):
+    """Runs the hook."""
+
+    HOOKS = (HOOK,)
+    CALM_S_MAX = 6.0
+
+    async def run(self) -> None:
+        await self.workload.has_keys.wait()
+        await super().run()
+
+    async def handle(self, request: AttemptRequest, delivery: Delivery) -> Outcome:
+        """See `WorkerHost`."""
+        change = KeyChange.of(delivery.event.data)
+        await trio.sleep(self.random.random() * 0.02)
+        is_unlucky = not change.failures and self.random.random() < FAILURE_PROBABILITY
+        if change.value == BAD or is_unlucky:
+            return Failed("a planned failure")
+        handled = msgpack.packb([change.revision, change.old_value, change.value])
+        return Succeeded((effects.publish(DONE, handled, key=delivery.order_key),))
 
 
 class MirroredKeyWriter(RoundsClient[Mirrors]):

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
+from tremula.errors import Timeout
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed
 from tremula.runtime.runner.protocol import AttemptRequest
@@ -49,6 +50,7 @@ async def test_the_cause_is_found_across_nodes_hooks_and_batches(teams: Teams) -
     for node in "abcab":
         worker = await teams.start(token, *hooks, handle=handle, node=node)
         await teams.eventually(lambda: worker.has_ended, within_s=60)  # noqa: B023
+        assert isinstance(worker.error, Timeout)
     await teams.start(token, *hooks, handle=handle, node="c")
     for revision in revisions:
         assert await teams.outcome(revision, "shop.ship") == "done"

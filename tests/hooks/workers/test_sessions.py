@@ -7,7 +7,7 @@ import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.effects import put
-from tremula.errors import Overloaded, Stopping, Timeout
+from tremula.errors import ConnectionLost, Overloaded, Stopping
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import DONE, Outcome, Succeeded
 from tremula.runtime.runner import protocol
@@ -68,7 +68,7 @@ async def test_a_silent_worker_stops_before_its_successor_starts(teams: Teams) -
     assert steps == ["stopped", "started"]
     assert second.requests[0].token > first.requests[0].token
     assert second.requests[0].attempt == 1
-    assert isinstance(first.error, Timeout)
+    assert isinstance(first.error, ConnectionLost)
 
 
 @pytest.mark.slow

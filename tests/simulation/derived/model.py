@@ -255,8 +255,8 @@ class Model:
         self._toggle_trouble(None, *KEYS)
 
     async def crash_worker(self) -> None:
-        if session := self._random.choice(self._workers).session:
-            self._random.choice([session.disconnect, session.drain])()
+        worker = self._random.choice(self._workers)
+        self._random.choice([worker.disconnect, worker.leave_node])()
 
     async def crash_node(self) -> None:
         node = self._random.choice(self._cluster.names)
@@ -365,7 +365,7 @@ class Model:
             await self._write()
         self._workers = [Worker(module) for _ in range(self._random.randint(1, 2))]
         for worker in self._workers:
-            self._cluster.spawn(f"worker{next(self._numbers)}", worker.run)
+            self._cluster.spawn(f"worker{next(self._numbers)}", worker.serve)
         await self._write()
         await self._stop(former)
         await self._cluster.eventually(self._are_workers_active, WAIT_S, "the deploy ends")

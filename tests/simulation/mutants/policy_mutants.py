@@ -16,6 +16,8 @@ from hooks.handlers.inprocess import InlineRunner
 from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.webhook_mutants import QUIET
+from tremula.client.api.jobs.work.hook_attachment import HookAttachment
+from tremula.client.api.jobs.work.hook_session import HookSession
 from tremula.jobs.backoff import Backoff
 
 POLICIES = {**QUIET, "workloads": ("policies",)}
@@ -58,13 +60,23 @@ POLICY_MUTANTS = [
          "may_be_skipped(handler.definition)", "False", "but the event is skipped"),
     )
 ]  # fmt: skip
+WORKERS = {
+    **QUIET, "workloads": ("hook_workers",), "safety_s": 12.0, "write_share": 0.9, "keys": 5,
+    "member_ttl_ms": 2_000,
+}  # fmt: skip
 POLICY_MUTANTS += [
-    Mutant(
-        edit("a_lost_worker_is_not_awaited", WorkerSession._fence, "self._granted_ms + ", ""),
-        "in_workers: .* overlapped",
-        pinned={**QUIET, "safety_s": 4.0, "write_share": 0.9, "workloads": ("hook_workers",)},
+    Mutant(edit(name, function, old, new), by, pinned=WORKERS)
+    for name, function, old, new, by in (
+        ("a_lost_worker_is_not_awaited", WorkerSession._fence,
+         "self._granted_ms + ", "", "in_workers: .* overlapped"),
+        ("a_worker_overrates_its_lease", HookSession.take_events,
+         "lease_ms / 1000", "lease_ms", "in_workers: .* overlapped"),
+        ("a_session_ends_before_its_attempts", HookSession.run,
+         "while self._calls:", "while False:", "in_workers: .* overlapped"),
+        ("a_worker_does_not_reconnect", HookAttachment.keep_attached,
+         "self._gives_up()", "True", "has exited by itself"),
     )
-]
+]  # fmt: skip
 POLICY_MUTANTS += [
     Mutant(plant, "quick: .* overtakes", pinned={**QUIET, "workloads": ("series",)})
     for plant in (

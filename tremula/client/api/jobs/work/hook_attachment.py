@@ -8,6 +8,8 @@ the refusals. To *drain* is to finish the running attempts, and take no more.
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any, Final
@@ -38,6 +40,8 @@ TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its no
 class HookAttachment:
     """Opens one session after another, until it has drained."""
 
+    _session_type = HookSession
+
     def __init__(
         self,
         hooks: Mapping[str, Any],
@@ -45,11 +49,14 @@ class HookAttachment:
         executor: CallExecutor,
         *,
         keeps_trying: bool,
+        name: str | None = None,
     ) -> None:
         """`hooks` has each one's declaration, or the reason why it cannot run.
 
-        With `keeps_trying`, it goes on after the cluster has ceased to accept any of them.
+        With `keeps_trying`, it goes on after the cluster has ceased to accept any of them. `name`
+        identifies the worker, by default with its host and its process id.
         """
+        self._name = name or f"{socket.gethostname()[:48]}-{os.getpid()}"
         self._hooks = hooks
         self._plan_of = plan_of
         self._executor = executor
@@ -97,7 +104,9 @@ class HookAttachment:
         for each in self._declarations:
             plan = self._plan_of(each["name"])
             hooks.append({**each, "runs_on": [plan.loop, plan.loop_reason]})
-        session = HookSession(self._executor, hooks, self._decide, self._has_deployed)
+        session = self._session_type(
+            self._name, self._executor, hooks, self._decide, self._has_deployed
+        )
         self._session = session
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._announce, session)

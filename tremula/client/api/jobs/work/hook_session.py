@@ -11,8 +11,6 @@ successes of a series, and CUT gives back the events that have not started.
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
@@ -97,6 +95,7 @@ class HookSession:
 
     def __init__(
         self,
+        worker: str,
         executor: CallExecutor,
         hooks: Sequence[dict[str, object]],
         on_attach: Callable[[list[HookRefusal]], None],
@@ -109,6 +108,7 @@ class HookSession:
         self.lease_until = -inf
         self.link: Link | None = None
         self.hazards = HazardReporter(partial(self.send, worker_session.HAZARD))
+        self._worker = worker
         self._executor = executor
         self._on_attach = on_attach
         self._hooks = hooks
@@ -163,7 +163,7 @@ class HookSession:
             hooks = self._hooks
             if not link.node_info.get("accepts_runs_on"):  # older nodes refuse an unknown key
                 hooks = [{**each, "runs_on": None} for each in hooks]
-            arguments = [f"{socket.gethostname()[:48]}-{os.getpid()}", hooks, self._is_resumed]
+            arguments = [self._worker, hooks, self._is_resumed]
             self._stream_id = link.open_sink(self, arguments, "hooks.attach")
 
     def link_lost(self) -> None:
@@ -195,15 +195,22 @@ class HookSession:
                     self.attached.set()
                 case [worker_session.READY, *_]:
                     self.ready.set()
-                case [worker_session.STANDBY, name, None, *_]:
-                    log.info('the hook "%s" gets events again', name)
                 case [worker_session.STANDBY, name, reason, *_]:
-                    log.warning('the hook "%s" gets no events in this worker: %s', name, reason)
+                    self._on_standby(name, reason)
                 case [worker_session.WARNING, name, text, *_]:
-                    log.warning('the hook "%s": %s', name, text)
+                    self._on_warning(name, text)
                 case [worker_session.GAVE_UP, name, revision, error, fate, *_]:
                     verdict = _FATES.get(fate, "has failed")
                     log.error('event %d of the hook "%s" %s: %s', revision, name, verdict, error)
+
+    def _on_standby(self, hook: str, reason: str | None) -> None:
+        if reason is None:
+            log.info('the hook "%s" gets events again', hook)
+        else:
+            log.warning('the hook "%s" gets no events in this worker: %s', hook, reason)
+
+    def _on_warning(self, hook: str, text: str) -> None:
+        log.warning('the hook "%s": %s', hook, text)
 
     def _refusal_of(self, fields: Sequence[Any]) -> HookRefusal:
         """Decode a refusal. Replace the text of a 0.6 node, which takes a group for a typo."""
