@@ -11,6 +11,7 @@ import trio
 from cluster.core.node.node import Node
 from pubsub import groups
 from pubsub.jobs import queues
+from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.violation import Violation
 from tremula.events.event import Event
@@ -23,6 +24,12 @@ def add_labels(machine: Machine) -> None:
     """Give the labels of `SELECTOR` to every machine except one."""
     if machine.name != "b":
         machine.labels = SELECTOR
+
+
+def is_selector_unmatched(world: Environment) -> bool:
+    """Return whether the operator has removed all nodes that have the labels of `SELECTOR`."""
+    members = world.members()
+    return bool(members) and all(each.labels != SELECTOR for each in members)
 
 
 async def work(random: Random, takes_s: float, fails: float) -> None:

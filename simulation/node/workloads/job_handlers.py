@@ -22,7 +22,7 @@ from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, FunctionRun
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
-from simulation.node.workloads.handler_checks import SELECTOR, add_labels
+from simulation.node.workloads.handler_checks import SELECTOR, add_labels, is_selector_unmatched
 from simulation.violation import Violation
 from tremula import effects
 from tremula.client import Client
@@ -207,8 +207,7 @@ class PlannedJobProducer(RoundsClient[JobHandlers]):
         if any(not response.is_ok for response in listed):
             return not self.workload.is_defined
         jobs = [each for response in listed for each in response.result]
-        members = self.workload.world.members()
-        if members and all(each.labels != SELECTOR for each in members):  # the others were removed
+        if is_selector_unmatched(self.world):
             jobs = [each for each in jobs if each["queue"] != ON_NODES]
         await trio.sleep(0.3)
         return all(each["ended_ms"] is not None or each["name"] == "unknown" for each in jobs)

@@ -22,7 +22,7 @@ from pubsub import groups
 from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
-from simulation.node.workloads.handler_checks import SELECTOR, add_labels
+from simulation.node.workloads.handler_checks import SELECTOR, add_labels, is_selector_unmatched
 from simulation.node.workloads.health import Health, wait_until
 from simulation.node.workloads.policy_checks import (
     DONE,
@@ -129,8 +129,14 @@ class Policies(ClientsWorkload):
         """See `Workload`."""
         return super().is_done() and self.is_caught_up()
 
+    def runnable(self) -> list[str]:
+        """Return the handlers that some member may run."""
+        if is_selector_unmatched(self.world):
+            return [name for name, policy in POLICIES.items() if "selector" not in policy]
+        return list(POLICIES)
+
     def is_caught_up(self) -> bool:
-        """Return whether every handler has completed every event."""
+        """Return whether every runnable handler has completed every event."""
         node = self.world.any_node()
         if node is None:
             return False
@@ -138,14 +144,14 @@ class Policies(ClientsWorkload):
         positions = [(e.key or "", e.revision) for e in events]
         return all(
             groups.is_completed(node.machine.connection, group_name(name), key, revision)
-            for name in POLICIES
+            for name in self.runnable()
             for key, revision in positions
         )
 
     def check(self, events: Sequence[Event]) -> None:
         """Check each handler's calls against its policy, and then the timing of the probe."""
         for name in POLICIES:
-            self.check_of(name).run()
+            self.check_of(name).run(must_finish=name in self.runnable())
         probe = ProbeCheck(self._calls, self.probe, self.world.archive.seen_s)
         for name, policy in POLICIES.items():
             probe.check_waits(name, policy)
@@ -180,7 +186,7 @@ class BurstPublisher(RoundsClient[Policies]):
         workload.check(self.world.archive.events)  # a run that has failed needs no probe
         began_s, revisions = trio.current_time(), list[int]()
         await self._publish_probe(client, "succeed", revisions)
-        if not revisions or not await self._wait_handled(client, list(POLICIES), revisions[0]):
+        if not revisions or not await self._wait_handled(client, workload.runnable(), revisions[0]):
             return False
         for plan in PROBE_PLANS:
             next_s = trio.current_time() + PROBE_EVERY_S

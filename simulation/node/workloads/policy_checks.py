@@ -80,8 +80,8 @@ class HandlerCheck:
             passing = (e for e in self._events.values() if json.loads(e.payload)["number"] > least)
             self._events = {event.revision: event for event in passing}
 
-    def run(self) -> None:
-        """Raise Violation if a guarantee is broken."""
+    def run(self, *, must_finish: bool) -> None:
+        """Raise Violation if a guarantee is broken. Without `must_finish`, events may be left."""
         by_key: defaultdict[tuple[object, ...], list[ObservedAttempt]] = defaultdict(list)
         for call in self._all_calls[self._name]:
             self._check_call(call)
@@ -93,7 +93,7 @@ class HandlerCheck:
             self._check_retries(calls)
             self._check_key_rates(calls)
         self._check_shared_rate()
-        self._check_results()
+        self._check_results(must_finish)
 
     def check_handled(self, handled: Handled) -> None:
         """Check that the log already has the outcome that `wait_handled` has just returned."""
@@ -200,7 +200,7 @@ class HandlerCheck:
         events = self._archive.events[:up_to]
         return [int(event.payload) for event in events if event.topic == f"{DONE}{handler}"]
 
-    def _check_results(self) -> None:
+    def _check_results(self, must_finish: bool) -> None:
         """Check that each event has one effect, ran out of retries, or was coalesced."""
         name, policy, done = self._name, self._policy, self._effects(self._name)
         check_key_order(name, ((self._events[revision].key, revision) for revision in done))
@@ -216,6 +216,8 @@ class HandlerCheck:
                 raise Violation(f"{name} gave up wrongly: {event.data}")
             done.append(revision)
         check_no_repeats(name, done)
+        if not must_finish:
+            return
         wanted = list(self._events)
         if policy.keys() & {"debounce_ms", "throttle_ms"}:
             wanted = list(
