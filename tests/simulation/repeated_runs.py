@@ -1,6 +1,7 @@
 """A program that prints the fingerprints of some runs, for test_replay.py.
 
-Its arguments are the speed of the real clock, and the runs: node seeds, or `scenario`.
+Its arguments are the speed of the real clock, and the runs: `scenario`, or node seeds. A seed may
+name its workloads, as in `3:jobs,locks`.
 """
 
 import json
@@ -42,10 +43,11 @@ async def scenario(cluster: Cluster) -> None:
 def fingerprint_of(name: str) -> str:
     if name == "scenario":
         simulated = SimulatedCluster(0)
-        simulated.run(scenario, hooks=[count, report])
+        simulated.run(scenario, hooks=[count, report], nodes=1)
         return re.findall(r"trace (\w{32})", "\n".join(simulated.story()))[0]
-    options = replace(World(int(name)).options, safety_s=3.0)
-    world = World(int(name), options=options)
+    seed, _, workloads = name.partition(":")
+    drawn = World(int(seed), workloads=tuple(workloads.split(",")) if workloads else None).options
+    world = World(int(seed), options=replace(drawn, safety_s=3.0))
     world.run()
     return world.trace.fingerprint
 

@@ -12,6 +12,8 @@ from simulation.node.world import ROUND_SEEDS
 from tests.harness.paths import ROOT
 
 EVERY_WORKLOAD = [str(seed) for seed in range(ROUND_SEEDS)]
+CHEAP_RUNS = ["0:hook_workers", "scenario", "3:partitioned"]
+"""Workers send their names, and the scenario stores a traceback and durations."""
 LAZY_IMPORT = """
 from simulation.limits import overridden
 with overridden({"pubsub.log:SHARED_FROM_EVENTS": 1}):
@@ -30,12 +32,12 @@ def fingerprints(folder: Path, clock_speed: int, runs: list[str]) -> dict[str, s
 @pytest.mark.parametrize(
     "runs",
     [
-        pytest.param(["0", "scenario", "3"], id="some", marks=pytest.mark.slow),
+        pytest.param(CHEAP_RUNS, id="some", marks=pytest.mark.slow),
         pytest.param(EVERY_WORKLOAD, id="every workload", marks=pytest.mark.full),
     ],
 )
 def test_seeds_replay_elsewhere(runs: list[str], tmp_path: Path) -> None:
-    """The second process has another folder, order of runs, string hash and real clock."""
+    """The second process has another folder, pid, order of runs, string hash and real clock."""
     elsewhere = tmp_path / "another checkout"
     elsewhere.symlink_to(ROOT)
     first = fingerprints(ROOT, 1, runs)
