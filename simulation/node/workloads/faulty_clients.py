@@ -31,6 +31,11 @@ class FaultyHost(Actor[W]):
 
     resumes_s = 0.0  # the end of its last pause
 
+    @property
+    def is_paused(self) -> bool:
+        """This includes the moment at which it continues, when it has yet to notice the time."""
+        return trio.current_time() <= self.resumes_s
+
     def _pause(self, seconds: float) -> None:
         host = client_host(self.number)
         self.world.stage.record(f"{host} is frozen", seconds)

@@ -69,7 +69,7 @@ class SlowWorker(WorkerHost[HookWorkers]):
             return DONE
         running = self.workload.running[delivery.order_key]
         # A paused worker runs no code, and must stop its attempt as soon as it continues.
-        if any(trio.current_time() > each.resumes_s for each in running):
+        if not all(each.is_paused for each in running):
             raise Violation(f"{NAME}: event {delivery.revision} overlapped another of its key")
         running.append(self)
         try:

@@ -13,6 +13,7 @@ from hooks.execution.scheduling.rates import KeyRate, SharedRate
 from hooks.execution.scheduling.start_queue import StartQueue
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.inprocess import InlineRunner
+from hooks.replicated import key_passes
 from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.webhook_mutants import QUIET
@@ -100,6 +101,13 @@ POLICY_MUTANTS += [
          "next_key = key", "next_key = key + ' '", "on_keys: the copy differs"),
         ("an_unlisted_key_has_an_old_value", Feed.is_new_to_hook,
          "return is_ahead and", "return False and", "on_keys: .* had None"),
+        ("a_resync_misses_its_first_keys", Feed.with_new_pass,
+         "next_key=self.prefix", "next_key=self.prefix + '1' * self.pass_number",
+         "on_keys: (the copy differs|.* had None)"),
+        ("a_resync_skips_its_reset", key_passes.restart,
+         "feed.with_new_pass(apply.revision)",
+         "feed.with_new_pass(apply.revision)._replace(has_reset=not feed.pass_number)",
+         "on_keys: no reset"),
         ("a_change_passes_its_failed_predecessor", retry.drop_later_changes,
          "partition.discard(later)", "pass", "on_keys: .* had"),
     )
