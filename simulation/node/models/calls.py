@@ -19,7 +19,8 @@ class CallsModel:
     """A call has a number, which is in its program and is its idempotency key."""
 
     def __init__(self) -> None:
-        self.outcomes: dict[int, object] = {}  # by number: its caller's result or exception
+        # By number: the result or the exception of each caller that has used it.
+        self.outcomes: dict[int, list[object]] = {}
         self._declined_at: dict[int, int] = {}  # by call, the revision before its refusal
 
     def apply(self, step: AppliedStep, connection: apsw.Connection) -> None:
@@ -33,19 +34,20 @@ class CallsModel:
         """Compare each caller's outcome with the log."""
         results = {e.causation_id: e.payload for e in log if e.topic == programs.RESULTS}
         sent = [event for event in log if event.topic.startswith(programs.TOPICS)]
-        for number, outcome in self.outcomes.items():
+        for number, outcomes in self.outcomes.items():
             events = [each for each in sent if programs.steps_of(each).get("call") == number]
             found = [json.loads(results[e.revision]) for e in events if e.revision in results]
-            if isinstance(outcome, Decline | DefiniteError):
-                expect(f"the commits of call {number}, which raised {outcome!r}", found, [])
-            elif not isinstance(outcome, TremulaError):
-                expect(f"the commits of call {number}", found, [outcome])
-            elif len(found) > 1:
-                raise Violation(f"call {number} has committed more than once")
-            if isinstance(outcome, Decline):
-                serial = [
-                    programs.refusal_at(log, self._declined_at[each.revision], each)
-                    for each in events
-                    if each.revision in self._declined_at
-                ]
-                expect(f"the reads of the declined call {number}", [outcome.details], serial)
+            declined = [
+                programs.refusal_at(log, self._declined_at[each.revision], each)
+                for each in events
+                if each.revision in self._declined_at
+            ]
+            if len(found) + len(declined) > 1:
+                raise Violation(f"call {number} has run more than once: {found + declined}")
+            if all(isinstance(each, Decline | DefiniteError) for each in outcomes):
+                expect(f"the commits of call {number}, which raised {outcomes[0]!r}", found, [])
+            for outcome in outcomes:
+                if isinstance(outcome, Decline):
+                    expect(f"the reads of the declined call {number}", [outcome.details], declined)
+                elif not isinstance(outcome, TremulaError):
+                    expect(f"the commits of call {number}", found, [outcome])

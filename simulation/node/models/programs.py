@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from simulation.violation import Violation
 from tremula import effects
 from tremula.effects import Effect
+from tremula.events import addressing, decoded
 from tremula.events.event import Event
 from tremula.runtime.api.exceptions import Decline, GiveUp
 
@@ -100,6 +101,13 @@ def _draw_argument(random: Random, step: str) -> object:
     return random.choice(GUARDED if step == "guard" else KEYS)
 
 
+def carried(event: Event) -> Event:
+    """Return the event inside a call or a timer, and any other event itself."""
+    if event.topic in addressing.CARRIERS:
+        event = event._replace(topic=event.data[1], data=tuple(event.data[2]))
+    return decoded.Event._make(event)
+
+
 def handler_of(event: Event) -> str:
     """Return the handler that runs an event's program."""
     return event.topic.removeprefix(TOPICS).partition(".")[0]
@@ -143,10 +151,17 @@ async def run(events: Sequence[Event], context: Any) -> list[Effect]:
     return [*returned, effects.publish(RESULTS, result)]
 
 
-def _timer_effect(step: str, event: Event, key: str, name: str, delay_ms: int) -> Effect:
+def _timer_effect(
+    step: str, event: Event, key: str, name: str, delay_ms: int, *last_steps: list[Any]
+) -> Effect:
     if step == "cancel timer":
         return effects.cancel_timer(name, key=key)
-    program = [["timer", [name, event.revision]], ["read", KEYS[0]], ["write", KEYS[1]]]
+    program = [
+        ["timer", [name, event.revision]],
+        ["read", KEYS[0]],
+        ["write", KEYS[1]],
+        *last_steps,
+    ]
     return effects.publish_later(event.topic, program, key=key, delay_ms=delay_ms, name=name)
 
 
@@ -281,25 +296,6 @@ def refusal_at(log: Sequence[Event], revision: int, call: Event) -> object:
     except Decline as refusal:
         return refusal.details
     return None
-
-
-def check_timers(committed: Iterable[Event]) -> None:
-    """Check that a timer commits exactly if it was the last one set, and was not cancelled."""
-    # The revision that set each pending timer, by handler, key and name.
-    setters: dict[tuple[str, str | None, str], int] = {}
-    for event in committed:
-        handler = handler_of(event)
-        for step, argument in json.loads(event.payload):
-            if step == "set timer":
-                setters[handler, argument[0], argument[1]] = event.revision
-            elif step == "cancel timer":
-                setters.pop((handler, argument[0], argument[1]), None)
-            elif step == "timer":
-                name, setter = argument
-                if setters.pop((handler, event.key, name), None) != setter:
-                    raise Violation(f"the obsolete timer {event.revision} has committed")
-    if setters:
-        raise Violation(f"timers were lost: {setters}")
 
 
 def _is_change(event: Event) -> bool:

@@ -4,24 +4,26 @@ A *program* is a list of reads and writes in an event's payload (`simulation.nod
 A hook runs it, and runs it again if a key that it has read changes before the commit. The commits
 must have a serial order that keeps the order of each event key, also across the functions of a
 group. Each published program commits once, and only one that gives up becomes a dead letter.
-Programs are also sent with `client.call`, and set timers.
+Programs are also sent with `client.call`, and set timers. A call is repeated with its idempotency
+key while it runs, and after it has ended.
 
-After the faults, three *probes* check that transactions make progress:
+After the faults, four *probes* check that transactions make progress:
 
 1. A slow program must commit although the client keeps changing the key that it reads. After
    conflicts, the cluster *reserves* the key for it, which delays other writers for a limited time.
 2. An empty program must commit promptly, without waiting for a periodic timer.
-3. In some runs, a *stuck* program takes longer than a reservation lasts, so it keeps conflicting.
+3. A timer must start its program promptly when it is due.
+4. In some runs, a *stuck* program takes longer than a reservation lasts, so it keeps conflicting.
    It must not block another program that writes its key.
 """
 
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 import trio
@@ -34,13 +36,14 @@ from simulation.node.machine import Machine
 from simulation.node.models import programs
 from simulation.node.models.calls import CallsModel
 from simulation.node.models.deduplication import SHORT_WINDOWS
+from simulation.node.models.timers import TimersModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.handler_checks import check_key_order, check_once
 from simulation.violation import Violation
 from tremula import CallExpired, CallFailed, Decline, HookGroup, WithEffects, effects
 from tremula.client import Client
 from tremula.errors import DefiniteError, TremulaError
-from tremula.events import addressing, decoded, sources
+from tremula.events import sources
 from tremula.events.event import Event
 from tremula.limits.keys import WRITE_DELAY_MS_MAX
 from tremula.runtime.api.context import HookContext
@@ -56,7 +59,8 @@ GROUP: Final = "group"
 FUNCTIONS: Final = ("group.a", "group.b")
 CALLS: Final = 4  # programs that are called in each round
 CALL_TIMEOUTS_MS: Final = (50, 1_000, 1_000)
-BURST: Final = 12  # programs that are published in each round
+TWIN_PROBABILITY: Final = 0.25  # that two callers use one idempotency key at the same time
+BURST: Final = 10  # programs that are published in each round
 WRITES: Final = 4  # by the client, while the programs of a burst run
 WRITE_PAUSE_S: Final = 0.05
 SLOW_PROBABILITY: Final = 0.1
@@ -64,10 +68,23 @@ SLOW_S: Final = 0.1
 PROBE: Final = "probe"  # the event key of the slow probe; QUICK and STUCK are those of the others
 PROBE_RUNS_MAX: Final = 25  # a probe needs about five runs, unless nodes are still recovering
 QUICK: Final = "quick"
+TIMER_MS: Final = 100
+TIMER_POLL_S: Final = 0.1  # for the leader to notice a new timer
+TIMER_PROBES_MAX: Final = 8
 STUCK: Final = "stuck"
 STUCK_PROBABILITY: Final = 0.3
 STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000  # longer than a reservation may delay a write
 STUCK_RUNS_MAX: Final = 6  # the stuck program should lose its reservation after its second run
+
+
+class Call(NamedTuple):
+    """The arguments of a call, which are the same when it is repeated."""
+
+    number: int
+    function: str
+    program: programs.Program
+    key: str
+    timeout_ms: int
 
 
 class Programs(ClientsWorkload):
@@ -78,7 +95,13 @@ class Programs(ClientsWorkload):
         self.runs: Counter[str | None] = Counter()  # by event key
         self.is_stuck = random.random() < STUCK_PROBABILITY  # until that probe has passed
         self.calls = CallsModel()
-        self.models = [self.calls]
+        self.settled: list[Call] = []  # a caller has got their result or their refusal
+        # Use no idempotency key in a run with the deduplication model. That model expects only its
+        # own keys, and shortens their window so much that a repeat would come too late.
+        self.has_idempotency_keys = SHORT_WINDOWS.keys().isdisjoint(world.options.limits)
+        self.timer_starts: defaultdict[str, trio.Event] = defaultdict(trio.Event)  # by name
+        self._timers = TimersModel()
+        self.models = [self.calls, self._timers]
         self._misrouted: list[int] = []
 
     def register(self, machine: Machine, registry: Registry) -> None:
@@ -95,6 +118,8 @@ class Programs(ClientsWorkload):
         async def handle(context: HookContext) -> Any:
             if context.topic != programs.TOPICS + name:
                 self._misrouted.append(context.revision)
+            if timer := programs.steps_of(context.events[0]).get("timer"):
+                self.timer_starts[timer[0]].set()
             returned = await programs.run(context.events, context)
             self.runs[context.key] += 1
             if context.key == STUCK and self.is_stuck:
@@ -117,7 +142,7 @@ class Programs(ClientsWorkload):
             groups.is_completed(
                 connection, group_name(programs.handler_of(e)), e.key or "", e.revision
             )
-            for e in map(_carried, reversed(self.world.archive.events))
+            for e in map(programs.carried, reversed(self.world.archive.events))
             if e.topic.startswith(programs.TOPICS)
         )
 
@@ -125,7 +150,7 @@ class Programs(ClientsWorkload):
         """Check the serial order of all commits, and that each program has exactly one outcome."""
         if self._misrouted:
             raise Violation(f"events went to the wrong function: {self._misrouted}")
-        log = [decoded.Event._make(_carried(event)) for event in events]
+        log = [programs.carried(event) for event in events]
         committed = programs.check_serial_order(log)
         published = [event for event in events if event.topic.startswith(programs.TOPICS)]
         connection = self.world.final_node().machine.connection
@@ -141,14 +166,7 @@ class Programs(ClientsWorkload):
             check_once(name, [*dead, *(each for _, each in done)], sent)
             _check_sources(connection, name, {each for _, each in done}, events)
         self.calls.check(log)
-        programs.check_timers(committed)
-
-
-def _carried(event: Event) -> Event:
-    """Return the event inside a call or a timer, and any other event itself."""
-    if event.topic not in addressing.CARRIERS:
-        return event
-    return event._replace(topic=event.data[1], data=tuple(event.data[2]))
+        self._timers.check()
 
 
 def _check_sources(
@@ -178,47 +196,64 @@ class ProgramWriter(RoundsClient[Programs]):
         ]
         await self.send(client, "txn", [], effects.items(events), [])
         async with trio.open_nursery() as nursery:
+            if self.workload.settled:
+                nursery.start_soon(self._repeat, client, random.choice(self.workload.settled))
             for program in drawn[BURST:]:
-                timeout_ms = random.choice(CALL_TIMEOUTS_MS)
-                nursery.start_soon(self._call, client, program, random.choice(keys), timeout_ms)
+                call = self._new_call(program, random.choice(keys), random.choice(CALL_TIMEOUTS_MS))
+                nursery.start_soon(self._call, client, call)
+                if random.random() < TWIN_PROBABILITY:
+                    nursery.start_soon(self._repeat, client, call)
             for _ in range(WRITES):
                 await trio.sleep(random.random() * WRITE_PAUSE_S)
                 key, n = random.choice(programs.KEYS), random.randrange(100)
                 writes = effects.put(key, n), effects.increment(key, n), effects.delete(key)
                 await self.send(client, "txn", [], effects.items([random.choice(writes)]), [])
 
-    async def _call(
-        self, client: Client, program: programs.Program, key: str, timeout_ms: int
-    ) -> object:
-        """Call a program, and once more if the outcome is unknown. Return the outcome."""
+    def _new_call(self, program: programs.Program, key: str, timeout_ms: int) -> Call:
         outcomes = self.workload.calls.outcomes
         number = len(outcomes)
-        outcomes[number] = None
-        name = self.random.choice(("single", *FUNCTIONS))
-        # Use no idempotency key in a run with the deduplication model. That model expects only its
-        # own keys, and shortens their window so much that a repeat would come too late.
-        has_key = SHORT_WINDOWS.keys().isdisjoint(self.world.options.limits)
-        for is_repeat in (False, True) if has_key else (False,):
+        outcomes[number] = []
+        return Call(number, self.random.choice(("single", *FUNCTIONS)), program, key, timeout_ms)
+
+    async def _call(self, client: Client, call: Call) -> object:
+        """Call a program, and once more if the outcome is unknown. Return the outcome."""
+        has_key = self.workload.has_idempotency_keys
+        outcome: object = None
+        for is_retry in (False, True) if has_key else (False,):
             try:
-                outcomes[number] = await client.call(
-                    name.partition(".")[0],
-                    [["call", number], *program],
-                    topic=programs.TOPICS + name,
-                    key=key,
-                    timeout_ms=timeout_ms,
-                    idempotency_key=f"program {number}" if has_key else None,
+                outcome = await client.call(
+                    call.function.partition(".")[0],
+                    [["call", call.number], *call.program],
+                    topic=programs.TOPICS + call.function,
+                    key=call.key,
+                    timeout_ms=call.timeout_ms,
+                    idempotency_key=f"program {call.number}" if has_key else None,
                 )
             except (Decline, CallExpired, CallFailed) as error:
-                outcomes[number] = error
+                outcome = error
             except DefiniteError as error:  # it says nothing about an earlier request
-                if not is_repeat:
-                    outcomes[number] = error
+                if not is_retry:
+                    outcome = error
             except TremulaError as error:
-                outcomes[number] = error
+                outcome = error
                 continue
             break
-        self.record(f"call {number} of {name}: {outcomes[number]!r}")
-        return outcomes[number]
+        self.record(f"call {call.number} of {call.function}: {outcome!r}")
+        self.workload.calls.outcomes[call.number].append(outcome)
+        if isinstance(outcome, Decline) or not isinstance(outcome, TremulaError):
+            self.workload.settled.append(call)
+        return outcome
+
+    async def _repeat(self, client: Client, call: Call) -> None:
+        """Use a call's idempotency key again. The model compares the results."""
+        if not self.workload.has_idempotency_keys:
+            return
+        was_settled = call in self.workload.settled
+        outcome = await self._call(client, call)
+        if was_settled and isinstance(outcome, CallExpired | CallFailed):
+            raise Violation(f"call {call.number} has run more than once: {outcome!r}")
+        if isinstance(outcome, TremulaError) and outcome.code == "idempotency_key_reused":
+            raise Violation(f"call {call.number} does not match its own idempotency key")
 
     async def finish(self, client: Client) -> bool:
         """Run the probes."""
@@ -229,21 +264,54 @@ class ProgramWriter(RoundsClient[Programs]):
                 raise Violation(f"a writer starves the transaction of event {probe}")
             await self._change(client, WRITE_PAUSE_S)
         await self._probe_latency(client)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._probe_timer, client)
+            for call in {each.number: each for each in self.workload.settled}.values():
+                nursery.start_soon(self._repeat, client, call)
         if self.workload.is_stuck:
             await self._probe_stuck(client)
         return True
 
+    def _two_commits_s(self) -> float:
+        options = self.world.options
+        return 0.02 + 10 * sum(options.latency_s) + 4 * sum(options.fsync_s)
+
     async def _probe_latency(self, client: Client) -> None:
         """Check that one of several calls takes no longer than the I/O of two commits."""
-        options = self.world.options
-        limit_s = 0.02 + 10 * sum(options.latency_s) + 4 * sum(options.fsync_s)
+        limit_s = self._two_commits_s()
         while self.workload.runs[QUICK] < PROBE_RUNS_MAX:
             began = trio.current_time()
-            outcome = await self._call(client, [], QUICK, self.timeout_ms())
+            outcome = await self._call(client, self._new_call([], QUICK, self.timeout_ms()))
             if not isinstance(outcome, Exception) and trio.current_time() - began <= limit_s:
                 return
             await trio.sleep(WRITE_PAUSE_S)
         raise Violation(f"effects wait for a timer: no call has returned within {limit_s:.3f} s")
+
+    async def _probe_timer(self, client: Client) -> None:
+        """Check that one of several timers is punctual.
+
+        For the model, it replaces a timer, and cancels one that waits and one that runs.
+        """
+        limit_s = TIMER_POLL_S + self._two_commits_s()
+        for number in range(TIMER_PROBES_MAX):
+            name = f"probe {number}"
+            program: programs.Program = [
+                ["set timer", [QUICK, name, 0]],
+                ["set timer", [QUICK, name, TIMER_MS, ["cancel timer", [PROBE, "slow", 0]]]],
+                ["set timer", [PROBE, "slow", TIMER_MS]],
+                ["set timer", [QUICK, "cancelled", 0]],
+                ["cancel timer", [QUICK, "cancelled", 0]],
+            ]
+            while True:
+                call = self._new_call(program, QUICK, self.timeout_ms())
+                if not isinstance(await self._call(client, call), Exception):
+                    break
+                await trio.sleep(WRITE_PAUSE_S)
+            due_s = trio.current_time() + TIMER_MS / 1000
+            await self.workload.timer_starts[name].wait()
+            if trio.current_time() <= due_s + limit_s:
+                return
+        raise Violation(f"timers are late: none has started within {limit_s:.3f} s of its time")
 
     async def _probe_stuck(self, client: Client) -> None:
         """Check that a program that can never commit does not block another one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.core.machine import read_sets
+from cluster.core.node.timers import LeaderTimers
 from cluster.core.server.write_delays import WriteDelays
 from cluster.features.handlers import calls, timers
 from hooks.execution.transactions import conditional_writes
@@ -62,6 +63,14 @@ PROGRAM_MUTANTS = [
          "each.name == CHECK", "each is not refusal", "not committed exactly once"),
         ("a_replaced_timer_commits", timers.finish,
          "return OBSOLETE", "return None", "obsolete timer"),
+        ("a_timer_fires_at_half_its_delay", timers.set_timer,
+         "options, delay_ms)", "options, delay_ms // 2)", "ms early"),
+        ("the_leader_fires_timers_late", LeaderTimers._due,
+         "next_ms > now_ms", "next_ms + 600 > now_ms", "timers are late"),
+        ("a_cancelled_timer_fires", timers.cancel,
+         "_delete(apply, key, name)", "True", "obsolete timer"),
+        ("an_idempotent_call_runs_twice", calls._end,
+         "(calls.RETURNED, calls.DECLINED)", "(calls.DECLINED,)", "has run more than once"),
         ("a_range_may_get_new_keys", read_sets._RangeCheck.holds,
          "return False", "return True", "no serial order"),
         ("unknown_fields_are_dropped", StoredValues.to_put,
