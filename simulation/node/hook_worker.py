@@ -71,7 +71,7 @@ class _TaskExecutor:
     async def _run_series(self, call: SupervisedCall) -> Outcome | None:
         """Run the call's events until one fails, and return the last outcome."""
         state = SeriesState(Earlier(call.request.follows, call.request.values))
-        while not call.is_stopped and trio.current_time() < call.safe_until():
+        while _may_start(call):
             earlier = state.current
             request = call.request._replace(follows=earlier.follows, values=earlier.values)
             delivery = Delivery.from_wire(request.deliveries[-1])
@@ -88,6 +88,10 @@ class _TaskExecutor:
         while trio.current_time() < call.safe_until():  # noqa: ASYNC110
             await trio.sleep_until(call.safe_until())  # it may be renewed meanwhile
         self._scopes[call].cancel()
+
+
+def _may_start(call: SupervisedCall) -> bool:
+    return not call.is_stopped and trio.current_time() < call.safe_until()
 
 
 async def _cut_slow_series(call: SupervisedCall) -> None:

@@ -12,7 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import trio
 
@@ -40,7 +40,7 @@ TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its no
 class HookAttachment:
     """Opens one session after another, until it has drained."""
 
-    _session_type = HookSession
+    _session_type: ClassVar[type[HookSession]] = HookSession
 
     def __init__(
         self,
