@@ -43,7 +43,7 @@ async def scenario(cluster: Cluster) -> None:
 def fingerprint_of(name: str) -> str:
     if name == "scenario":
         simulated = SimulatedCluster(0)
-        simulated.run(scenario, hooks=[count, report], nodes=1)
+        simulated.run(scenario, hooks=[count, report])
         return re.findall(r"trace (\w{32})", "\n".join(simulated.story()))[0]
     seed, _, workloads = name.partition(":")
     drawn = World(int(seed), workloads=tuple(workloads.split(",")) if workloads else None).options

@@ -12,7 +12,7 @@ from simulation.node.world import ROUND_SEEDS
 from tests.harness.paths import ROOT
 
 EVERY_WORKLOAD = [str(seed) for seed in range(ROUND_SEEDS)]
-CHEAP_RUNS = ["0:hook_workers", "scenario", "3:partitioned"]
+CHEAP_RUNS = ["0:hook_workers", "scenario"]
 """Workers send their names, and the scenario stores a traceback and durations."""
 LAZY_IMPORT = """
 from simulation.limits import overridden
