@@ -9,16 +9,17 @@ from typing import Any, Final
 
 from hooks.replicated.attempt_log import ROW_ITEMS
 from pubsub.group_state.inheritance import Fold
-from tremula.limits.events import PARTITIONS_MAX
+from tremula.limits.events import INTEGER_MAX, PARTITIONS_MAX
 from tremula.values.arguments import is_count
 
 SINCE: Final = 13  # entry version
 _POSITION: Final = ROW_ITEMS + 2
+_LISTS: Final = (list, tuple)  # faster than a union
 
 
 def with_fold(row: Sequence[object], fold: Fold) -> list[object]:
     """Return a row with a fold, and with empty lists for the optional items that it lacks."""
-    wire = [fold.mark, [list(each) for each in fold.waiting.items()]]
+    wire = [fold.mark, list(map(list, fold.waiting.items()))]
     return [*row, *([] for _ in range(_POSITION - len(row))), wire]
 
 
@@ -32,13 +33,20 @@ def split_folds(version: int, partitions: Any) -> tuple[Any, list[Fold]]:
         if isinstance(row, list | tuple) and len(row) == _POSITION + 1:
             *row, attached = row
             match attached:
-                case [mark, [*waiting]] if is_count(mark) and all(map(_is_waiting, waiting)):
+                case [mark, [*waiting]] if is_count(mark) and _are_waiting(waiting):
                     folds.append(Fold(row[0], mark, dict(waiting)))
         rows.append(row)
     return rows, folds
 
 
-def _is_waiting(item: Any) -> bool:
-    if not isinstance(item, list | tuple) or len(item) != 2:
-        return False
-    return is_count(item[0]) and is_count(item[1]) and item[1] < PARTITIONS_MAX
+def _are_waiting(items: list[Any]) -> bool:
+    """Validate the exceptions of a fold. Hot path."""
+    for item in items:
+        if not isinstance(item, _LISTS) or len(item) != 2:
+            return False
+        revision, slot = item
+        if type(revision) is not int or type(slot) is not int:
+            return False
+        if not (0 <= revision <= INTEGER_MAX and 0 <= slot < PARTITIONS_MAX):
+            return False
+    return True

@@ -11,6 +11,7 @@ the new floors.
 """
 
 from collections.abc import Collection, Container, Iterable, Sequence
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 import apsw
@@ -33,6 +34,7 @@ from tremula.limits.events import (
     COMPLETIONS_MAX,
     DEAD_LETTERS_MAX,
     EXECUTED_MAX,
+    INTEGER_MAX,
     PARTITIONS_MAX,
     SKIPPED_MAX,
 )
@@ -115,10 +117,11 @@ class CommitRules(Protocol):
 
 
 class _StoredPartition(NamedTuple):
-    """A partition as it was before the checkpoint."""
+    """A partition as it was before the checkpoint. It knows only the events that this names."""
 
     row: Partition
-    completions: dict[int, None]
+    newest_completion: int  # or 0
+    completions: set[int]
     mark: int = 0  # all events up to here are completed, even above the floor (`inheritance`)
     waiting: Container[int] = ()  # the exceptions to `mark`
     retried: Container[int] = ()  # see `CommitRules`
@@ -184,7 +187,7 @@ def record(
     conflicts = Conflicts.parse(chains, {number: item.done for number, item in progress.items()})
     if isinstance(conflicts, Rejection):
         return conflicts
-    stored = _load(apply.connection, row, progress)
+    stored = _load(apply.connection, row, _named_events(progress, units))
     if retried := rules.retried if rules else {}:
         stored = {number: each._replace(retried=retried) for number, each in stored.items()}
     problem = _refusal(apply, row, member, progress, stored, units, conflicts)
@@ -276,8 +279,7 @@ def _refusal(
         if newest > apply.revision:
             return malformed(f"revision {newest} is not in the log yet")
         floor = max(conflicts.lowest_floor(item.partition, item.floor), before.row.floor)
-        above = dict.fromkeys(r for r in (*before.completions, *item.done) if r > floor)
-        if len(above) > COMPLETIONS_MAX:
+        if _count_completions(apply.connection, row, item, before, floor) > COMPLETIONS_MAX:
             return Rejection(
                 "limit_exceeded", f"at most {COMPLETIONS_MAX} completions above a floor are kept"
             )
@@ -297,6 +299,20 @@ def _refusal(
     verdicts = dict.fromkeys(reported, REPORT_STEPS) | dict.fromkeys(dead, DEAD_LETTER_STEPS)
     effects = {unit.revision: unit.operations for unit in units}
     return check_cost(apply, effects, verdicts, dead, reported)
+
+
+def _count_completions(
+    connection: apsw.Connection, group: Group, item: _Progress, before: _StoredPartition, floor: int
+) -> int:
+    """Count the stored and the new completions of a partition above `floor`."""
+    count = len([each for each in item.done.keys() - before.completions if each > floor])
+    if before.newest_completion > floor:
+        count += connection.execute(
+            "SELECT count(*) FROM group_completions"
+            " WHERE group_id = ? AND partition = ? AND revision > ?",
+            (group.id, item.partition, floor),
+        ).get
+    return count
 
 
 def _advances(item: _Progress, before: _StoredPartition) -> bool:
@@ -341,23 +357,42 @@ def _apply_effects(
     return refused
 
 
+def _named_events(progress: dict[int, _Progress], units: list[_EffectUnit]) -> dict[int, set[int]]:
+    """Return the events for which a checkpoint has an outcome, by partition."""
+    named = {number: set(item.done) for number, item in progress.items()}
+    for number, item in progress.items():
+        for revision, _, _, _ in (*item.dead_letters, *item.skipped, *item.executed):
+            named[number].add(revision)
+    for unit in units:
+        named[unit.partition].add(unit.revision)
+    return named
+
+
 def _load(
-    connection: apsw.Connection, group: Group, progress: dict[int, _Progress]
+    connection: apsw.Connection, group: Group, named: dict[int, set[int]]
 ) -> dict[int, _StoredPartition]:
-    """Load the named partitions, omitting those that do not exist."""
-    keys, where = [(group.id, n) for n in progress], "WHERE group_id = ? AND partition = ?"
-    rows = connection.executemany(
-        f"SELECT partition, owner, token, next_owner, floor FROM group_partitions {where}", keys
+    """Load the partitions that exist, with what they have completed of the `named` events.
+
+    Waiting keys leave thousands of completions and exceptions. Most events are newer than all of
+    those, and need no lookup.
+    """
+    where = "WHERE group_id = ?1 AND partition = ?2"
+    rows: Iterable[Any] = connection.executemany(
+        "SELECT partition, owner, token, next_owner, floor,"
+        f" (SELECT max(revision) FROM group_completions {where}) FROM group_partitions {where}",
+        [(group.id, number) for number in named],
     )
-    stored = {row.number: _StoredPartition(row, {}) for row in map(Partition._make, rows)}
-    completions: Iterable[Any] = connection.executemany(
-        f"SELECT partition, revision FROM group_completions {where} ORDER BY revision",
-        [(group.id, number) for number in stored],
-    )
-    for number, revision in completions:
-        stored[number].completions[revision] = None
-    lowest = min((each.row.floor for each in stored.values()), default=0)
-    inherited = inheritance.inherited(connection, group.name, lowest)
+    stored: dict[int, _StoredPartition] = {}
+    lookups: list[tuple[int, int, int]] = []
+    for number, *columns, newest in rows:
+        stored[number] = _StoredPartition(Partition(number, *columns), newest or 0, set())
+        if newest:
+            lookups += [(group.id, number, each) for each in named[number] if each <= newest]
+    query = f"SELECT partition, revision FROM group_completions {where} AND revision = ?3"
+    for number, revision in connection.executemany(query, lookups):
+        stored[number].completions.add(revision)
+    oldest = min(chain.from_iterable(named.values()), default=INTEGER_MAX)
+    inherited = inheritance.inherited(connection, group.name, oldest - 1)
     if inherited.last_revision:
         for number, each in stored.items():
             mark = inherited.floor_of(number, group.partitions)
@@ -378,7 +413,7 @@ def _store_progress(
     for item in progress.values():
         before = stored[item.partition]
         after = before.row._replace(floor=max(item.floor, before.row.floor))
-        if before.completions and after.floor > before.row.floor:
+        if before.newest_completion and after.floor > before.row.floor:
             connection.execute(
                 "DELETE FROM group_completions WHERE group_id = ? AND partition = ?"
                 " AND revision <= ?",

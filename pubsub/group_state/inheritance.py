@@ -18,9 +18,11 @@ floor, with the snoozed events as `waiting` exceptions (docs/adr/0084-snoozed-ke
 partitions so that they start from the result. Readers call `inherited(...).covers` to skip events.
 """
 
+import json
+from collections import deque
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 import apsw
 import msgpack
@@ -94,6 +96,8 @@ class Fold(NamedTuple):
 
 
 NOTHING: Final = GroupPosition(0, (0,), frozenset())
+_RECENT: Final = deque[tuple[tuple[int, bytes], GroupPosition]](maxlen=8)
+"""The rows that were last read or written, decoded. Each waiting event makes decoding slower."""
 
 
 def slot_of(key: str) -> int:
@@ -108,13 +112,24 @@ def inherited(connection: apsw.Connection, group: str, after: int = 0) -> GroupP
         " JOIN consumer_groups ON id = group_id WHERE name = ? AND last_revision > ?",
         (group, after),
     ).get
-    return NOTHING if row is None else _unpack(*row)
+    if row is None:
+        return NOTHING
+    for known, position in _RECENT.copy():  # other threads read too
+        if known == row:
+            return position
+    floors, completions, *waiting = msgpack.unpackb(row[1], use_list=False)
+    return _remember(row, floors, completions, waiting)
 
 
-@lru_cache(8)  # with many waiting events, this takes milliseconds
-def _unpack(last_revision: int, packed: bytes) -> GroupPosition:
-    floors, completions, *waiting = msgpack.unpackb(packed, use_list=False)
-    return GroupPosition(last_revision, floors, frozenset(completions), dict(waiting))
+def _remember(
+    row: tuple[int, bytes],
+    floors: Sequence[int],
+    completions: Sequence[int],
+    waiting: list[tuple[int, int]],
+) -> GroupPosition:
+    position = GroupPosition(row[0], tuple(floors), frozenset(completions), dict(waiting))
+    _RECENT.appendleft((row, position))
+    return position
 
 
 def _store(
@@ -124,11 +139,10 @@ def _store(
     completions: list[int],
     waiting: Mapping[int, int],
 ) -> None:
-    packed = msgpack.packb([floors, completions, *sorted(waiting.items())])
-    apply.connection.execute(
-        "REPLACE INTO group_inheritances VALUES(?, ?, ?)",
-        (group.id, max(floors + completions), packed),
-    )
+    pairs = sorted(waiting.items(), key=itemgetter(0))
+    row = max(floors + completions), msgpack.packb([floors, completions, *pairs])
+    apply.connection.execute("REPLACE INTO group_inheritances VALUES(?, ?, ?)", (group.id, *row))
+    _remember(row, floors, completions, pairs)
 
 
 def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
@@ -143,16 +157,10 @@ def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
     count = group.partitions
     floors = [before.floors[n % len(before.floors)] for n in range(max(count, len(before.floors)))]
     marks = {each.partition: min(each.mark, apply.revision) for each in folds}
-    # Keep the earlier exceptions above the new marks. The folds list those below. `r` is a
-    # revision.
-    waiting = {r: slot for r, slot in before.waiting.items() if r > marks.get(slot % count, 0)}
-    for each in folds:  # a checkpoint may be repeated, so its events may be completed by now
-        listed = each.waiting.items()
-        waiting |= {r: slot for r, slot in listed if not before.covers_slot(slot, r)}
-        for number in range(each.partition, len(floors), count):
-            floors[number] = max(floors[number], marks[each.partition])
-    # Drop the exceptions that the group has completed since.
-    waiting = {r: slot for r, slot in waiting.items() if not own.covers_slot(slot, r)}
+    for partition, mark in marks.items():
+        for number in range(partition, len(floors), count):
+            floors[number] = max(floors[number], mark)
+    waiting = _still_waiting(before, own, folds, marks)
     if len(waiting) > LEFT_WAITING_MAX:
         return
     _store(apply, group, floors, sorted(before.completions), waiting)
@@ -160,6 +168,38 @@ def fold(apply: Apply, name: str, folds: Sequence[Fold]) -> None:
         "DELETE FROM group_completions WHERE group_id = ? AND partition = ? AND revision <= ?",
         [(group.id, number, mark) for number, mark in marks.items()],
     )
+
+
+def _still_waiting(
+    before: GroupPosition, own: GroupPosition, folds: Sequence[Fold], marks: Mapping[int, int]
+) -> dict[int, int]:
+    """Return the exceptions after `folds`. There are too many to call `covers_slot` for each."""
+    former_floors = _by_slot(before.floors)
+    own_floors = _by_slot(own.floors)
+    # Keep the earlier exceptions above the new marks. The folds list those below.
+    bounds = _by_slot([max(floor, marks.get(n, 0)) for n, floor in enumerate(own.floors)])
+    earlier = before.waiting
+    waiting = dict(earlier)
+    for revision, slot in earlier.items():
+        if revision <= bounds[slot]:
+            del waiting[revision]
+    for each in folds:
+        for revision, slot in each.waiting.items():
+            # A checkpoint may be repeated, so its events may be completed by now.
+            is_folded = revision not in earlier and revision <= former_floors[slot]
+            if is_folded or revision in before.completions:
+                continue
+            if revision > own_floors[slot]:
+                waiting[revision] = slot
+            else:
+                waiting.pop(revision, None)
+    for revision in waiting.keys() & own.completions:
+        del waiting[revision]
+    return waiting
+
+
+def _by_slot(floors: Sequence[int]) -> list[int]:
+    return list(floors) * (PARTITIONS_MAX // len(floors))
 
 
 def sources(connection: apsw.Connection, group: Group, *, pending_only: bool) -> list[Group]:
@@ -275,8 +315,6 @@ def _end_pending(apply: Apply, group: Group) -> None:
 def stored_position(connection: apsw.Connection, group: Group) -> GroupPosition:
     """Return what a group has completed itself, without what it has inherited."""
     floors = [partition.floor for partition in tables.load_partitions(connection, group.id)]
-    rows: list[Any] = connection.execute(
-        "SELECT revision FROM group_completions WHERE group_id = ?", (group.id,)
-    ).fetchall()
-    completions = [revision for (revision,) in rows]
+    query = "SELECT json_group_array(revision) FROM group_completions WHERE group_id = ?"
+    completions = json.loads(connection.execute(query, (group.id,)).get)  # faster than many rows
     return GroupPosition(max(floors + completions), floors, frozenset(completions))

@@ -6,6 +6,7 @@ import pytest
 
 from pubsub import groups
 from pubsub.consumer_groups import checkpoint, membership
+from pubsub.group_state import inheritance
 from tests.pubsub.small_machine import SmallMachine
 from tests.rejections import code
 from tremula.limits import events as limits
@@ -248,6 +249,32 @@ def test_a_full_list_of_dead_letters_stops_the_group(machine: SmallMachine) -> N
     assert save(machine, item(most + 1)) == []
     machine.do(groups.delete_dead_letters, "g", [1])
     assert save(machine, item(most + 2, dead=[[most + 2, 5, "no"]])) == []
+
+
+@pytest.mark.parametrize("is_folded", [False, True])
+def test_a_floor_repeats_no_outcome_of_the_events_that_it_passes(
+    machine: SmallMachine, is_folded: bool
+) -> None:
+    """Completions and folds also count for the events that a checkpoint does not list as done."""
+    save(machine, item(0, [2, 3]))
+    if is_folded:
+        machine.do(inheritance.fold, "g", [inheritance.Fold(0, 3, {1: 7})])
+    effects = [[0, revision, [["put", [f"k{revision}"]]]] for revision in (1, 3, 4)]
+
+    assert save(machine, item(4, dead=[[2, 1, "no"]]), effects) == []
+    assert [machine.value(key) for key in ("k1", "k3", "k4")] == [1, None, 1]
+    assert counters(machine) == (0, 0, 0)
+    assert state(machine) == (4, [])
+
+
+def test_a_fold_makes_no_completed_event_wait_again(machine: SmallMachine) -> None:
+    """Event 1 is below the floor, 3 was folded, and 4 is a completion."""
+    machine.do(inheritance.fold, "g", [inheritance.Fold(0, 4, {1: 7, 2: 8, 4: 9})])
+    save(machine, item(1, [4]))
+
+    machine.do(inheritance.fold, "g", [inheritance.Fold(0, 5, {5: 6, 1: 7, 2: 8, 3: 8, 4: 9})])
+
+    assert inheritance.inherited(machine.connection, "g") == (5, (5,), set(), {2: 8, 5: 6})
 
 
 def test_completions_above_a_floor_are_bounded(machine: SmallMachine) -> None:
