@@ -9,13 +9,13 @@ from benchmarks.workers import ON_NODES, open_cluster
 from tests.harness.cleanup import scratch_folder
 from tremula import TrioClient, publish
 
-WORKLOADS: Final = {"host-hook": "empty", "host-total": "total"}  # with their handlers
+WORKLOADS: Final = {"host-hook": "empty", "host-total": "total", "host-call": "add"}  # handlers
 BATCH: Final = 50  # on one key, so that they run as one series
 ROUNDS: Final = 8
 CODE: Final = f"""
 import json, time
 from benchmarks.work.counter import WorkCounter
-from benchmarks.work.handlers import empty, total
+from benchmarks.work.handlers import add, empty, total
 from tremula import hook, on_startup, put
 counter = WorkCounter()
 @on_startup
@@ -30,6 +30,10 @@ def report(context):
 
 
 async def handle(client: TrioClient, handler: str, events: int) -> None:
+    if handler == "add":
+        for _ in range(events):  # concurrent calls would form series of varying lengths
+            await client.call(handler, key="k")
+        return
     first, _ = await client.publish_batch([publish(handler, bytes(100), key="k")] * events)
     await wait_handled(client, handler, first + events - 1)
 
