@@ -355,8 +355,9 @@ class HookService:
                     agenda.add_at(lane, due_ms)
             self._filters.begin_turn(nursery)
             readers, woken = self._reader.read_slice([lane.work for lane in turn])
-            for work in readers:
-                agenda.add(lanes.by_name[work.definition.name])
+            for work in (*readers, *woken):
+                if not self._reader.has_read_all(work):
+                    agenda.add(lanes.by_name[work.definition.name])
             agenda.extend(turn, [lanes.by_name[work.definition.name] for work in woken])
         if not turn:
             return
@@ -549,7 +550,8 @@ class HookService:
 
     def _on_checkpointed(self, name: str) -> None:
         self.visit(name)
-        self._poll_soon()
+        self._needs_poll = True  # for the handler's problems, which can wait
+        self._announce_change()
 
     def _note_stopping(self) -> None:
         """Signal how far the shutdown has come, and start the last checkpoints."""

@@ -74,17 +74,22 @@ class Agenda:
             lane = heappop(self._timers)[2]
             del self._due_ms[lane]
             self.add(lane)
-        for lane in pop_first(self._starved, free_slots):
-            self.add(lane)
-        for lane in pop_first(self._polled, len(self._polled) if polls else 0):
-            self.add(lane)
+        if self._starved:
+            for lane in pop_first(self._starved, free_slots):
+                self.add(lane)
+        if polls:
+            for lane in self._polled:
+                self.add(lane)
+            self._polled.clear()
         return pop_first(self._ready, TURN_LANES_MAX)
 
     def extend(self, turn: list[Lane], lanes: list[Lane]) -> None:
-        """Add lanes to the current turn as far as they fit, and visit all of them again."""
-        turn += lanes[: TURN_LANES_MAX - len(turn)]
+        """Add lanes to the current turn as far as they fit, and visit the others next."""
         for lane in lanes:
-            self.add(lane)
+            if len(turn) < TURN_LANES_MAX:
+                turn.append(lane)
+            else:
+                self.add(lane)
 
     def __contains__(self, lane: Lane) -> bool:
         return lane in self._ready

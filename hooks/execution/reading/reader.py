@@ -35,7 +35,7 @@ from pubsub.pattern_index import PatternIndex
 from pubsub.read_pace import ReadPace
 from pubsub.retention import compacted
 from tremula.events import ancestry
-from tremula.events.addressing import ADDRESSED, recipient
+from tremula.events.addressing import ADDRESSED
 from tremula.events.event import Event
 from tremula.events.key_changes import KEY_CHANGED
 from tremula.groups.assignment import partition_of
@@ -103,6 +103,11 @@ class EventReader:
     def follow(self, work: HandlerWork) -> None:
         """Read on behalf of a handler that has caught up, until an event matches it."""
         work.follow(self._shared, self._port.revision)
+
+    def has_read_all(self, work: HandlerWork) -> bool:
+        """Return whether another slice would have nothing for any partition of a handler."""
+        is_at_end = work.position >= self._port.revision
+        return is_at_end and all(partition.reading for partition in work.partitions.values())
 
     def skip_unrelated(self) -> bool:
         """Move the followers past a few new events if none is routed to a handler, which is
@@ -243,31 +248,36 @@ class EventReader:
 
         Other handlers receive `notice` itself as an ordinary event.
         """
-        group = str(recipient(notice))
-        if group not in self._addressed:
-            self._addressed[group] = self._addressees(group)
-        addressees = self._addressed[group]
-        others = [work for work in self._route_of(notice.topic, False) if work not in addressees]
-        self._wake(others, notice)
-        for work in others:
-            work.offer(Delivery(notice, notice.topic, False))
-        if notice.topic == KEY_CHANGED:
+        group, revision = str(notice.data[0]), notice.revision
+        addressees = self._addressed.get(group)
+        if addressees is None:
+            addressees = self._addressed[group] = self._addressees(group)
+        offers = 1
+        for work in self._route_of(notice.topic, False):
+            if work not in addressees:
+                self._wake([work], notice)
+                work.offer(Delivery(notice, notice.topic, False))
+                offers += 1
+        is_change = notice.topic == KEY_CHANGED
+        if is_change:
             self._offer_change(group, notice)
+        if self._shared.followers:
+            self._wake(addressees, notice)
+        key = notice.key
         for addressee in addressees:
-            self._wake([addressee], notice)
-            if addressee.definition.keys is not None or notice.topic == KEY_CHANGED:
-                addressee.matched_to = max(addressee.matched_to, notice.revision)
-                continue
-            key, count = notice.key, addressee.partition_count
-            if key is not None and partition_of(key, count) not in addressee.partitions:
-                addressee.matched_to = max(addressee.matched_to, notice.revision)
+            is_foreign = (
+                key is not None
+                and partition_of(key, addressee.partition_count) not in addressee.partitions
+            )
+            if is_foreign or is_change or addressee.definition.keys is not None:
+                addressee.matched_to = max(addressee.matched_to, revision)
                 continue
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
             elif self._takes(addressee, group, delivery.topic):
                 addressee.offer(delivery, Guard.of(self._port, notice))
-        return len(others) + 1
+        return offers
 
     def _takes(self, work: HandlerWork, group: str, topic: str) -> bool:
         """Return whether a handler gets an event that is addressed to `group`.
@@ -275,9 +285,10 @@ class EventReader:
         A `HookGroup` is one handler with several functions, and a deploy may split it into several
         handlers. Each of them then leaves out the topics that belong to the others.
         """
-        name, own, connection = handler_of(group) or "", work.definition, self._port.connection
+        own = work.definition
         if own.matches(topic):
             return True
+        name, connection = handler_of(group) or "", self._port.connection
         if own.name == name or (own.functions and name in former_names(own.renamed_from)):
             names = filter(None, map(handler_of, heirs_of(connection, group)))
             heirs = (callable_hooks.find(connection, each, topic) for each in names)
