@@ -18,6 +18,10 @@ from pubsub.group_state.heirs import heirs_of
 from tremula.events import sources
 
 _POLICIES_CACHED_MAX: Final = 1_024
+_CURRENT_POLICIES: Final = (  # one row for each of `current_names`
+    "SELECT (SELECT policy FROM hooks WHERE name = coalesce(new, ?1) AND NOT removed)"
+    " FROM (SELECT 1) LEFT JOIN hook_renames ON old = ?1 ORDER BY new"
+)
 
 
 def current_names(connection: apsw.Connection, handler: str) -> list[str]:
@@ -29,10 +33,8 @@ def current_names(connection: apsw.Connection, handler: str) -> list[str]:
 def find(connection: apsw.Connection, handler: str, topic: str | None) -> HandlerDefinition | None:
     """Return the active definition of a handler, or of its successor for a topic. Hot path."""
     found = None
-    query = "SELECT policy FROM hooks WHERE name = ? AND NOT removed"
-    for name in current_names(connection, handler):
+    for (policy,) in connection.execute(_CURRENT_POLICIES, (handler,)):
         if found is None or (topic is not None and not found.matches(topic)):
-            policy = connection.execute(query, (name,)).get
             found = None if policy is None else _definition_of(policy)
     return found
 
@@ -63,7 +65,7 @@ def _definition_of(policy: bytes) -> HandlerDefinition | None:
 
 def mode_problem(definition: HandlerDefinition) -> str | None:
     """Return why a handler cannot get any timer, or None."""
-    if definition.submits_jobs or not definition.gets_events:
+    if definition.queue is not None or definition.submits_jobs:
         return "it runs in jobs"
     if definition.scope is Scope.NODE:
         return 'it has scope="node"'

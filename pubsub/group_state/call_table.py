@@ -32,10 +32,14 @@ CREATE TABLE IF NOT EXISTS call_totals(
 """
 
 
-def check_capacity(connection: apsw.Connection) -> Rejection | None:
-    """Refuse a new call if too much is stored. An accepted call can always store its outcome."""
-    calls, size = connection.execute("SELECT calls, bytes FROM call_totals").get or (0, 0)
-    if calls < CALLS_MAX and size < CALLS_BYTES_MAX:
+def reserve(connection: apsw.Connection) -> Rejection | None:
+    """Count a call before `add`, unless too much is stored. It can then store any outcome."""
+    connection.execute(
+        "INSERT INTO call_totals VALUES(0, 1, 0)"
+        " ON CONFLICT DO UPDATE SET calls = calls + 1 WHERE calls < ? AND bytes < ?",
+        (CALLS_MAX, CALLS_BYTES_MAX),
+    )
+    if connection.changes():
         return None
     detail = f"at most {CALLS_MAX} calls, with {CALLS_BYTES_MAX} bytes of results, are kept"
     return Rejection("limit_exceeded", f"{detail}: try again later")
@@ -46,7 +50,6 @@ def add(
 ) -> None:
     statement = "INSERT INTO calls(id, handler, caller, due_ms) VALUES(?, ?, ?, ?)"
     connection.execute(statement, (call_id, handler, caller, due_ms))
-    _count(connection, 1, 0)
 
 
 def set_key(connection: apsw.Connection, call_id: int, digest: bytes) -> None:

@@ -18,7 +18,7 @@ from cluster.core.machine.publishing import publish_problem
 from hooks.configuration.definition import group_name
 from hooks.replicated import callable_hooks
 from pubsub.group_state import call_table
-from tremula.events import calls
+from tremula.events import calls, sources
 from tremula.events.event import GROUP_CALLED
 from tremula.limits.events import (
     NAME_BYTES_MAX,
@@ -71,7 +71,7 @@ def call(
         return malformed(f'call: handler "{handler}" has no single topic, so specify one')
     if reason := callable_hooks.call_problem(definition, topic):
         return Rejection("not_callable", reason)
-    if problem := call_table.check_capacity(connection):
+    if problem := call_table.reserve(connection):
         return problem
     data = (group_name(definition.name), topic, (payload, content_type, headers), timeout_ms)
     call_id = apply.emit(GROUP_CALLED, key, data, apply.meta)
@@ -91,7 +91,10 @@ def finish(
     if waiting is None:
         return calls.OBSOLETE
     handler, due_ms, key_digest = waiting
-    if due_ms <= apply.steady_ms or not callable_hooks.commits_for(apply, group_name(handler)):
+    if due_ms <= apply.steady_ms:
+        return calls.OBSOLETE
+    is_own = apply.source == sources.of_hook(handler)
+    if not is_own and not callable_hooks.commits_for(apply, group_name(handler)):
         return calls.OBSOLETE
     _end(apply, [call_id, status, payload, content_type], key_digest)
     return None
