@@ -159,7 +159,8 @@ class Apply:
         The event is packed only once, here. The hash that nodes compare, SQLite and the cache of
         recent events all use these bytes.
         """
-        self._track_terms((topic, key, meta))
+        if self._shared_terms or not self.packed_events:  # or else they differ already
+            self._track_terms((topic, key, meta))
         self.packed_events.append(self._pack((topic, key, data, meta)))
         self.revision = revision = self.revision + 1
         return revision

@@ -12,7 +12,7 @@ the new floors.
 
 from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
@@ -21,7 +21,13 @@ from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state import inheritance
-from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
+from pubsub.group_state.effect_unit import (
+    EFFECTS_REFUSED_PREFIX,
+    apply_unit,
+    check_cost,
+    is_traced,
+    parse_operations,
+)
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
 from tremula.events.calls import OBSOLETE
 from tremula.events.event import Meta
@@ -40,6 +46,8 @@ from tremula.limits.events import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+
+_LISTS: Final = (list, tuple)  # faster than a union
 
 
 class Execution(NamedTuple):
@@ -60,9 +68,9 @@ class _Progress(NamedTuple):
     done: dict[int, None]
     release: bool
     completed_count: int
-    dead_letters: list[DeadLetter]
-    skipped: list[DeadLetter]
-    executed: list[Execution]
+    dead_letters: Sequence[DeadLetter] = ()
+    skipped: Sequence[DeadLetter] = ()
+    executed: Sequence[Execution] = ()
 
     def completes(self, revision: int) -> bool:
         return revision <= self.floor or revision in self.done
@@ -86,13 +94,9 @@ class _EffectUnit(NamedTuple):
 
     partition: int
     revision: int
-    operations: Any
-    others: tuple[int, ...] = ()  # the other events of its batch
+    operations: Any  # from `parse_operations`
+    revisions: tuple[int, ...]  # `revision`, and then the other events of its batch
     traceparent: str | None = None  # of the attempt
-
-    @property
-    def revisions(self) -> tuple[int, ...]:
-        return (self.revision, *self.others)
 
 
 class CheckpointOutcome(NamedTuple):
@@ -131,8 +135,9 @@ class _StoredPartition(NamedTuple):
         return self.is_completed(revision) and revision not in self.retried
 
     def is_completed(self, revision: int) -> bool:
-        is_folded = revision <= self.mark and revision not in self.waiting
-        return revision <= self.row.floor or revision in self.completions or is_folded
+        if revision <= self.row.floor or revision in self.completions:
+            return True
+        return revision <= self.mark and revision not in self.waiting
 
 
 def checkpoint(
@@ -275,7 +280,7 @@ def _refusal(
             return Rejection(
                 "fenced", f'partition {item.partition} of group "{row.name}" has another owner now'
             )
-        newest = max([item.floor, *item.done, *(letter.revision for letter in item.dead_letters)])
+        newest = max([item.floor, *item.done])
         if newest > apply.revision:
             return malformed(f"revision {newest} is not in the log yet")
         floor = max(conflicts.lowest_floor(item.partition, item.floor), before.row.floor)
@@ -341,7 +346,7 @@ def _apply_effects(
             unit.revision,
             unit.operations,
             traceparent=unit.traceparent,
-            others=unit.others,
+            others=unit.revisions[1:],
             metas=metas,
             source=apply.source,
         )
@@ -435,54 +440,31 @@ def _store_progress(
 
 def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rejection:
     """Parse the partitions of a checkpoint, by number."""
-    if not isinstance(partitions, list | tuple) or len(partitions) > PARTITIONS_MAX:
+    if not isinstance(partitions, _LISTS) or len(partitions) > PARTITIONS_MAX:
         return malformed(f"partitions: expected a list of at most {PARTITIONS_MAX} items")
     progress: dict[int, _Progress] = {}
     for item in partitions:
-        if not isinstance(item, list | tuple) or not 7 <= len(item) <= 9:
+        if not isinstance(item, _LISTS) or not 7 <= len(item) <= 9:
             return malformed(
                 "a partition is [partition, token, floor, done, release, completed_count, dead]"
             )
-        number, token, floor, done, release, completed_count, dead = item[:7]
-        skipped = item[7] if len(item) > 7 else ()
+        number, token, floor, done, release, completed_count, dead, *reports = item
         if not all(map(is_count, (number, token, floor, completed_count))):
             return malformed(
                 "partition, token, floor and completed_count must be non-negative integers"
             )
         if number in progress:
             return malformed(f"partition {number} is listed twice")
-        if not isinstance(done, list | tuple) or not all(map(is_count, done)):
+        if not isinstance(done, _LISTS) or not all(map(is_count, done)):
             return malformed("done: expected a list of revisions")
         if type(release) is not bool:
             return malformed("release: expected true or false")
-        letters = _parse_dead_letters(apply, dead)
-        if letters is None:
-            return malformed("dead: expected a list of [revision, attempts, error]")
-        skipped_letters = _parse_dead_letters(apply, skipped)
-        if skipped_letters is None:
-            return malformed("skipped: expected a list of [revision, attempts, error]")
-        if len(skipped_letters) > SKIPPED_MAX:
-            return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
-        executed = _parse_executed(item[8] if len(item) > 8 else ())
-        if isinstance(executed, Rejection):
-            return executed
-        parsed = _Progress(
-            number, token, floor, dict.fromkeys(done), release, completed_count, letters,
-            skipped_letters, executed,
-        )  # fmt: skip
-        if not all(parsed.completes(letter.revision) for letter in letters):
-            return malformed("dead: each event must also be completed by the checkpoint")
-        if not all(parsed.completes(letter.revision) for letter in skipped_letters):
-            return malformed("skipped: each event must also be completed by the checkpoint")
-        skips = dict.fromkeys(letter.revision for letter in skipped_letters)
-        if len(skips) < len(skipped_letters) or any(each.revision in skips for each in letters):
-            return malformed("skipped: an event may be listed only once in dead and skipped")
-        failed_revisions = {**skips, **dict.fromkeys(letter.revision for letter in letters)}
-        if any(
-            each.revision in failed_revisions or not parsed.completes(each.revision)
-            for each in executed
-        ):
-            return malformed("executed: each event must be completed, and neither dead nor skipped")
+        parsed = _Progress(number, token, floor, dict.fromkeys(done), release, completed_count)
+        if dead != [] or reports:
+            extended = _with_outcomes(apply, parsed, dead, *reports)
+            if isinstance(extended, Rejection):
+                return extended
+            parsed = extended
         progress[number] = parsed
     if sum(len(item.skipped) for item in progress.values()) > SKIPPED_MAX:
         return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
@@ -494,18 +476,43 @@ def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rej
     return progress
 
 
+def _with_outcomes(
+    apply: Apply, item: _Progress, dead: Any, skipped: Any = (), executed: Any = ()
+) -> _Progress | Rejection:
+    """Add the failed and the reported events to the progress of a partition."""
+    letters = _parse_dead_letters(apply, dead)
+    if letters is None:
+        return malformed("dead: expected a list of [revision, attempts, error]")
+    skipped_letters = _parse_dead_letters(apply, skipped)
+    if skipped_letters is None:
+        return malformed("skipped: expected a list of [revision, attempts, error]")
+    if len(skipped_letters) > SKIPPED_MAX:
+        return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
+    executions = _parse_executed(executed)
+    if isinstance(executions, Rejection):
+        return executions
+    if not all(item.completes(letter.revision) for letter in letters):
+        return malformed("dead: each event must also be completed by the checkpoint")
+    if not all(item.completes(letter.revision) for letter in skipped_letters):
+        return malformed("skipped: each event must also be completed by the checkpoint")
+    skips = {letter.revision for letter in skipped_letters}
+    if len(skips) < len(skipped_letters) or any(each.revision in skips for each in letters):
+        return malformed("skipped: an event may be listed only once in dead and skipped")
+    failed = skips | {letter.revision for letter in letters}
+    if any(each.revision in failed or not item.completes(each.revision) for each in executions):
+        return malformed("executed: each event must be completed, and neither dead nor skipped")
+    return item._replace(dead_letters=letters, skipped=skipped_letters, executed=executions)
+
+
 def _parse_executed(value: Any) -> list[Execution] | Rejection:
     """Parse the successful attempts of one partition."""
-    if not isinstance(value, list | tuple):
+    if not isinstance(value, _LISTS):
         return malformed("executed: expected a list")
     if len(value) > EXECUTED_MAX:
         return Rejection("limit_exceeded", f"at most {EXECUTED_MAX} executed events")
     for each in value:
         if not (
-            isinstance(each, list | tuple)
-            and len(each) == 4
-            and all(map(is_count, each))
-            and each[3] > 0
+            isinstance(each, _LISTS) and len(each) == 4 and all(map(is_count, each)) and each[3] > 0
         ):
             return malformed("executed: expected [revision, attempts, duration_ms, events]")
     return [Execution(*each) for each in value]
@@ -515,30 +522,32 @@ def _parse_effects(
     apply: Apply, effects: Any, progress: dict[int, _Progress]
 ) -> list[_EffectUnit] | Rejection:
     """Parse the effects of a checkpoint. Each must belong to an event that it completes."""
-    if not isinstance(effects, list | tuple) or len(effects) > CHECKPOINT_EFFECTS_MAX:
+    if not isinstance(effects, _LISTS) or len(effects) > CHECKPOINT_EFFECTS_MAX:
         return malformed(f"effects: expected a list of at most {CHECKPOINT_EFFECTS_MAX} items")
     units: list[_EffectUnit] = []
     seen: dict[int, None] = {}
     for item in effects:
-        if not isinstance(item, list | tuple) or not (
-            len(item) in (3, 4) or is_traced(apply, item, 5)
-        ):
+        if not isinstance(item, _LISTS) or not (len(item) in (3, 4) or is_traced(apply, item, 5)):
             return malformed("effects: expected a list of [partition, revision, operations]")
-        number, revision, operations = item[:3]
-        others = item[3] if len(item) > 3 else ()
+        number, revision, operations, *optional = item
         if not is_count(number) or not is_count(revision):
             return malformed("effects: partition and revision must be non-negative integers")
-        if not isinstance(others, list | tuple) or not all(map(is_count, others)):
-            return malformed("effects: expected a list of revisions for the rest of a batch")
-        unit = _EffectUnit(number, revision, operations, tuple(others), *item[4:])
-        for each in unit.revisions:
+        revisions: tuple[int, ...] = (revision,)
+        if optional:
+            others = optional.pop(0)
+            if not isinstance(others, _LISTS) or not all(map(is_count, others)):
+                return malformed("effects: expected a list of revisions for the rest of a batch")
+            revisions = (revision, *others)
+        for each in revisions:
             # An effect without its completion would be applied again by the next owner.
             if number not in progress or not progress[number].completes(each):
                 return malformed(f"effects: the checkpoint does not complete event {each}")
             if each in seen:
                 return malformed(f"effects: event {each} is listed twice")
             seen[each] = None
-        units.append(unit)
+        units.append(
+            _EffectUnit(number, revision, parse_operations(operations), revisions, *optional)
+        )
     failed = [each for item in progress.values() for each in (*item.dead_letters, *item.skipped)]
     if any(letter.revision in seen for letter in failed):
         return malformed("effects: a dead or skipped event cannot have effects")
@@ -547,13 +556,13 @@ def _parse_effects(
 
 def _parse_dead_letters(apply: Apply, value: Any) -> list[DeadLetter] | None:
     """Parse a list of failed events. Returns None if it is malformed."""
-    if not isinstance(value, list | tuple):
+    if not isinstance(value, _LISTS):
         return None
     letters: list[DeadLetter] = []
     fields_max = 4 if apply.version >= REPORTED_SINCE else 3
     for each in value:
         if not (
-            isinstance(each, list | tuple)
+            isinstance(each, _LISTS)
             and 3 <= len(each) <= fields_max
             and is_count(each[0])
             and is_count(each[1])

@@ -21,7 +21,13 @@ from pubsub.consumer_groups.competing_leases import active_lease_rows
 from pubsub.group_state import competing_tables as tables
 from pubsub.group_state import contention, leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
-from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost, is_traced
+from pubsub.group_state.effect_unit import (
+    EFFECTS_REFUSED_PREFIX,
+    apply_unit,
+    check_cost,
+    is_traced,
+    parse_operations,
+)
 from pubsub.group_state.job_tables import result_bytes_max
 from pubsub.group_state.queue import Queue
 from pubsub.released_wording import for_entry
@@ -388,5 +394,5 @@ def _parse_effects(
             return malformed("effects: each must belong to an event that this request acks")
         if revision in units:
             return malformed(f"effects: event {revision} is listed twice")
-        units[revision] = operations
+        units[revision] = None if operations is None else parse_operations(operations)
     return units, traceparents

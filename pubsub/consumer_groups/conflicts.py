@@ -5,11 +5,13 @@ and the later ones must not overtake it.
 """
 
 from collections.abc import Container, Mapping
-from typing import Any
+from typing import Any, Final
 
 from tremula.values import read_sets
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
+
+_LISTS: Final = (list, tuple)  # faster than a union
 
 
 class Conflicts:
@@ -27,16 +29,17 @@ class Conflicts:
         conflicts = cls()
         if not isinstance(chains, list | tuple | None):
             return malformed("chains: expected a list of [partition, revision, ...]")
+        positions, oldest = conflicts._positions, conflicts._oldest
         for chain in chains or ():
-            if not isinstance(chain, list | tuple) or not chain or not all(map(is_count, chain)):
+            if not isinstance(chain, _LISTS) or not chain or not all(map(is_count, chain)):
                 return malformed("chains: expected a list of [partition, revision, ...]")
             partition, *revisions = chain
             for index, revision in enumerate(revisions):
-                if revision in conflicts._positions or revision not in done.get(partition, ()):
+                if revision in positions or revision not in done.get(partition, ()):
                     return malformed("chains: each event must be listed once, and as completed")
-                conflicts._positions[revision] = partition, revisions, index
-                oldest = conflicts._oldest.get(partition, revision)
-                conflicts._oldest[partition] = min(oldest, revision)
+                positions[revision] = partition, revisions, index
+                if partition not in oldest or revision < oldest[partition]:
+                    oldest[partition] = revision
         return conflicts
 
     def lowest_floor(self, partition: int, floor: int) -> int:

@@ -10,7 +10,7 @@ and in *steps*, an estimate of the time that it takes to apply.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import starmap
+from itertools import chain, starmap
 from typing import Any, Final
 
 from pubsub import chains, released_loops
@@ -56,14 +56,14 @@ def check_cost(
     """Reject the outcomes of several events that together take too many steps, or touch too much
     stored data. The sender splits a rejected request.
 
-    `units` are the effects by revision, and `verdicts` the steps of the other work for each event.
+    `units` are the parsed effects by revision, and `verdicts` the steps of each event's other work.
     `dead` are the new dead letters, and `reported` the events that are reported as skipped or
     executed. These and the events with effects are read from the log, and `dead` ones are copied.
     """
     if apply.version < STORED_BYTES_SINCE or len(units.keys() | verdicts.keys()) < 2:
         return None
-    valid = [unit for unit in units.values() if validate_operations(unit) is None]
-    operations = [each for unit in valid for each in unit]
+    valid = [unit for unit in units.values() if unit and not isinstance(unit, Rejection)]
+    operations = list(chain.from_iterable(valid))
     steps = sum(verdicts.values()) + sum(map(completion_steps, map(len, valid)))
     steps += sum(starmap(operation_steps, operations))
     if steps > OUTCOME_STEPS_MAX:
@@ -96,14 +96,14 @@ def apply_unit(
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
+    `operations` must be valid, or the result of `parse_operations`.
     `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
     `traceparent` replaces that of the cause. `others` are the other events of its batch.
     `metas` is the result of `Apply.metas_at`, if the caller has many units.
     `source` is the handler or group that returned them. A job's is looked up.
     """
-    problem = validate_operations(operations)
-    if problem is not None:
-        return problem
+    if isinstance(operations, Rejection):
+        return operations
     # Retention may have deleted the event: the log's size cap does not wait for groups.
     cause = apply.meta_at(revision) if metas is None else metas.get(revision)
     _, correlation_id, _, hops, cause_traceparent = expand_meta(cause)
@@ -114,7 +114,7 @@ def apply_unit(
         hops, source = _chain_of_job(apply, revision, cause)
     meta = apply.meta
     apply.meta = compress_meta(
-        expand_meta(meta)[0],
+        meta[0] if meta else None,  # the actor
         revision if correlation_id is None else correlation_id,
         revision,
         hops,
@@ -204,6 +204,11 @@ def replace_operations(unit: Any, operations: list[Any]) -> None:
 def _position_in(unit: Any) -> int:
     """Return the index of a unit's operations: 2 in a checkpoint, and 1 in an ack."""
     return 2 if isinstance(unit[1], int) else 1
+
+
+def parse_operations(operations: Any) -> Any:
+    """Return valid operations, or else the Rejection that applying them will have."""
+    return validate_operations(operations) or operations
 
 
 def validate_operations(operations: Any) -> Rejection | None:

@@ -26,6 +26,7 @@ _VERDICT_STEPS: Final = {"ack": SINGLE_ACK_STEPS, "nack": 6, "later": 6, "dead":
 _BYTES_PER_STEP: Final = 512  # of a result or an error, which is stored up to three times
 _JOB_ITEMS: Final = ("job.submit", "workflow.signal")
 _LISTS: Final = (list, tuple)
+_SCALARS: Final = frozenset((str, bytes, int, type(None)))
 
 
 def count_operations(arguments: Sequence[Any]) -> int:
@@ -50,6 +51,8 @@ def operation_steps(name: object, arguments: Sequence[Any]) -> int:
         return _SIGNAL_STEPS
     if name == "put" and len(arguments) > 4 and arguments[4] is not None:  # it has a lease
         return _leased_put_steps(arguments[0], arguments[4])
+    if _SCALARS.issuperset(map(type, arguments)):
+        return 1
     steps = count_operations(arguments)
     if name == "job.cancel":
         return 1 + (steps - 1) * _CANCEL_STEPS

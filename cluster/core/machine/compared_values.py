@@ -78,11 +78,10 @@ def _unit(unit: Any) -> Any:
 
 
 def _arguments(name: str, args: Any) -> Any:
-    match args:
-        case [[*reads], *rest] if name == CHECK:
-            return [[*map(_read, reads)], *rest]
-        case [[*compares], *rest] if name == "txn":
-            return [[*map(digested_compare, compares)], *rest]
+    if name in (CHECK, "txn"):
+        match args:
+            case [[*compared], *rest]:
+                return [[*map(_read if name == CHECK else digested_compare, compared)], *rest]
     return args
 
 

@@ -468,30 +468,32 @@ class Machine:
                 detail += " until all members of the cluster are upgraded"
             return Rejection("unknown_operation", detail)
         function, least, most, nestable, revocable, _, audited_as, changes_access = operation
-        meta = self._apply.meta
-        is_deep = meta and len(meta) > 3 and (meta[3] or 0) >= LOOP_DEPTH_MIN  # its hop count
-        if is_deep and nestable and name != CHECK and self._loops.is_needed():
-            return self._loops.run(partial(self._run, name, args))
+        apply = self._apply
+        if nestable and name != CHECK:
+            meta = apply.meta
+            is_deep = meta and len(meta) > 3 and (meta[3] or 0) >= LOOP_DEPTH_MIN  # its hop count
+            if is_deep and self._loops.is_needed():
+                return self._loops.run(partial(self._run, name, args))
+        written = apply.count_written_rows() if audited_as else 0
         if name not in _DATA_OPERATIONS:
             self.changed_metadata = True
-        written = self._apply.count_written_rows() if audited_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: expected {least} to {most} arguments")
-        elif self._apply.quotas and self._apply.is_metered:
-            result = run_metered(self._apply, name, operation, args)
+        elif apply.quotas and apply.is_metered:
+            result = run_metered(apply, name, operation, args)
         elif revocable:
-            result = self._apply.atomically(lambda: function(self._apply, *args))
+            result = apply.atomically(partial(function, apply, *args))
         else:
-            result = function(self._apply, *args)
+            result = function(apply, *args)
         if audited_as and self.connection.total_changes() != written:
-            self._apply.audit(audited_as, args[0] if args else None, result)
+            apply.audit(audited_as, args[0] if args else None, result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
         self.operations[name][result.__class__ is Rejection] += 1
         return result
 
     def _replaced_bytes(self, operations: Any) -> int:
-        return replaced_bytes(self.connection, operations, self._apply.version)
+        return replaced_bytes(self.connection, operations, self._apply.version, self._apply.rows)
 
     def _run_nested(self, name: str, args: Any) -> Any:
         """Apply a handler's effect inside the current checkpoint."""

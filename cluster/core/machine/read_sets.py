@@ -13,8 +13,7 @@ rejected with CONFLICT, and the code runs again. A read is `[key, expected]`, wh
 from __future__ import annotations
 
 from contextlib import closing
-from itertools import starmap
-from typing import Any
+from typing import Any, Final
 
 from cluster.core.machine import compared_values, kv
 from cluster.core.machine.apply_context import ApplyContext
@@ -31,16 +30,26 @@ from tremula.values.read_sets import (
 )
 from tremula.values.rejection import Rejection
 
+_BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 4  # a bound may have one more character than a key
+
 
 def check(
     apply: ApplyContext, reads: Any, reserve_ms: Any = None, read_only: Any = None
 ) -> Rejection | None:
     """Apply `kv.check`, which changes nothing. Hot path."""
-    if not are_reads(reads, apply.version) or not all(starmap(_has_valid_keys, reads)):
-        return malformed(
-            f"kv.check: expected at most {reads_max(apply.version)} of"
-            " [key, fingerprint or nil or revision]"
-        )
+    if not are_reads(reads, apply.version):
+        return _malformed_reads(apply)
+    distinct: dict[tuple[str, Any], None] = {}
+    ranges: list[tuple[str, Range]] = []
+    for key, expected in reads:
+        if type(expected) is list:
+            ranges.append((key, Range(*expected)))
+            is_valid = is_text(key, _BOUND_BYTES_MAX) and is_text(expected[0], _BOUND_BYTES_MAX)
+        else:
+            distinct[key, expected] = None
+            is_valid = is_text(key, KEY_BYTES_MAX)
+        if not is_valid:
+            return _malformed_reads(apply)
     if reserve_ms is not None and not is_count(reserve_ms):
         return malformed("kv.check: reserve_ms must be a non-negative integer")
     if read_only is not None and not (
@@ -49,24 +58,23 @@ def check(
         return malformed("kv.check: read_only must be a list of positions in the reads")
     expired_until_ms = kv.over_ms(apply.steady_ms, apply.version)
     apply.last_check = apply.meta, reads
-    ranges = [read for read in reads if type(read[1]) is list]
     if ranges:
-        reads = [read for read in reads if type(read[1]) is not list]
         range_check = _RangeCheck(apply, expired_until_ms)
         for start, expected in ranges:
-            if not range_check.holds(start, Range(*expected)):
+            if not range_check.holds(start, expected):
                 return Rejection(CONFLICT, f'another writer has changed the keys from "{start}"')
     # This ends at the first difference, so repeating a key cannot multiply the bytes to compare.
-    for key, expected in dict.fromkeys(map(tuple, reads)):
+    for key, expected in distinct:
         if not _holds(apply, key, expected, expired_until_ms):
             return Rejection(CONFLICT, f'another writer has changed the key "{key}"')
     return None
 
 
-def _has_valid_keys(key: str, expected: Any) -> bool:
-    if type(expected) is list:  # a bound may have one more character than a key
-        return is_text(key, KEY_BYTES_MAX + 4) and is_text(expected[0], KEY_BYTES_MAX + 4)
-    return is_text(key, KEY_BYTES_MAX)
+def _malformed_reads(apply: ApplyContext) -> Rejection:
+    return malformed(
+        f"kv.check: expected at most {reads_max(apply.version)} of"
+        " [key, fingerprint or nil or revision]"
+    )
 
 
 def _holds(apply: ApplyContext, key: str, expected: Any, expired_until_ms: int) -> bool:

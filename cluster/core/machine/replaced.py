@@ -7,11 +7,13 @@ first argument of a put, a delete or an increment is its key, and a compare is `
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import apsw
 
 from cluster.core.machine import kv
+from cluster.core.machine.apply_context import StoredRow
 from cluster.core.machine.nesting import contents
 from cluster.core.machine.operations import VERSION
 from cluster.core.machine.plugins import plugins
@@ -31,12 +33,18 @@ def may_replace_many(name: str) -> bool:
     return name in _NESTING or name == CHECK
 
 
-def replaced_bytes(connection: apsw.Connection, operations: Any, version: int = VERSION) -> int:
+def replaced_bytes(
+    connection: apsw.Connection,
+    operations: Any,
+    version: int = VERSION,
+    cached: Mapping[str, StoredRow] = {},
+) -> int:
     """Return the size of the values that `[name, arguments]` pairs overwrite, delete or compare.
 
     Both branches of a transaction count, and each key counts once. A range that `kv.check`
     validates counts with the size that it declares. Arguments of a wrong shape count as nothing.
-    Older entry versions count neither increments nor `kv.check`. Hot path.
+    Older entry versions count neither increments nor `kv.check`. The `cached` keys need no query.
+    Hot path.
     """
     keys: list[Any] = []
     size = 0
@@ -59,7 +67,10 @@ def replaced_bytes(connection: apsw.Connection, operations: Any, version: int = 
         elif name == "delayed.cancel" and args and is_count(args[0]):
             size += delayed.size_of(connection, args[0]) or 0
     distinct = {key for key in keys if type(key) is str}
-    return size + overhead_bytes(connection, distinct) + kv.stored_bytes(connection, distinct)
+    known = cached.keys() & distinct
+    size += sum([len(cached[key][-1]) for key in known])
+    size += kv.stored_bytes(connection, distinct - known)
+    return size + overhead_bytes(connection, distinct)
 
 
 def overhead_bytes(connection: apsw.Connection, keys: set[str] | None = None) -> int:

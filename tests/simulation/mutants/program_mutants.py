@@ -26,7 +26,7 @@ PROGRAM_MUTANTS = [
     Mutant(edit(name, function, old, new), by, pinned=PROGRAMS)
     for name, function, old, new, by in (
         ("only_the_first_read_is_validated", read_sets.check,
-         "map(tuple, reads)", "map(tuple, reads[:1])", "no serial order"),
+         "in distinct:", "in [*distinct][:1]:", "no serial order"),
         ("a_supplied_value_is_not_validated", store.reads_of,
          "store._reads.items()", "store._reads.items() if key not in store._known",
          "no serial order"),
