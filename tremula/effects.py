@@ -62,7 +62,7 @@ class Effect(_Source):
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the name and the argument list, like a hand-written effect."""
-        return iter(self.to_wire())
+        return iter((self.name, list(self.arguments)))
 
     def to_wire(self) -> Operation:
         return [self.name, list(self.arguments)]
@@ -396,8 +396,9 @@ def as_list(effects: Iterable[Any]) -> Iterable[Any]:
 
 def are_effects(returned: object) -> bool:
     """Return whether a handler's result is None, an effect, or a list of effects."""
-    some = returned if isinstance(returned, list | tuple) else [returned]
-    return returned is None or all(isinstance(each, Effect) for each in some)
+    if isinstance(returned, _LISTS):
+        return all(isinstance(each, Effect) for each in returned)
+    return returned is None or isinstance(returned, Effect)
 
 
 def _event(
@@ -439,6 +440,8 @@ def _headers(headers: dict[str, str] | None) -> dict[str, str] | None:
 def _options(
     message_id: object, expected_last_revision: object, schema_version: object
 ) -> dict[str, object] | None:
+    if message_id is None and expected_last_revision is None and schema_version is None:
+        return None
     options = {
         "message_id": None if message_id is None else _text("message_id", message_id),
         "expected_last_revision": _number("expected_last_revision", expected_last_revision, 0),
@@ -446,7 +449,7 @@ def _options(
         if schema_version is None
         else _text("schema_version", schema_version),
     }
-    return {name: value for name, value in options.items() if value is not None} or None
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _text(name: str, value: object) -> str:
@@ -478,16 +481,20 @@ def _value(value: object) -> bytes:
     return encode_value(value)
 
 
-def _size(value: object) -> int:
-    """Return an upper bound for a value's size in msgpack: 5 for a header, and 9 for a number."""
-    if value is None:
-        return 9
-    if isinstance(value, bytes):
-        return len(value) + 5
-    if isinstance(value, str):
-        return 4 * len(value) + 5
-    if isinstance(value, _LISTS):
-        return 5 + sum(map(_size, value))
-    if isinstance(value, dict):
-        return 5 + sum(_size(name) + _size(item) for name, item in value.items())
-    return 9
+def _size(values: Iterable[object]) -> int:
+    """Return an upper bound for a list's size in msgpack: 5 for a header, and 9 for a number."""
+    size = 5
+    for value in values:
+        if value is None or type(value) is int:
+            size += 9
+        elif isinstance(value, str):
+            size += 4 * len(value) + 5
+        elif isinstance(value, bytes):
+            size += len(value) + 5
+        elif isinstance(value, _LISTS):
+            size += _size(value)
+        elif isinstance(value, dict):
+            size += _size((*value, *value.values()))
+        else:
+            size += 9
+    return size

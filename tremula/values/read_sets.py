@@ -164,16 +164,27 @@ def apply_writes(values: Values, operations: Iterable[Any]) -> bool:
     """
     is_known = True
     for name, arguments in operations:
-        match name, arguments:
-            case "put", [str(key), bytes(value), *_]:
-                values[key] = value
-            case "delete", [str(key), *_]:
-                values[key] = None
-            case "increment", [str(key), amount, *_] if key in values and is_amount(amount):
-                try:
-                    values[key] = incremented(values[key], amount)
-                except ValueError:  # the cluster rejects it too
-                    is_known = False
-            case (("increment" | "txn" | "batch"), _):
-                is_known = False
+        if name in ("txn", "batch"):
+            is_known = False
+        elif name in KEY_WRITES:
+            is_known &= _apply_write(values, name, *arguments)
     return is_known
+
+
+def _apply_write(
+    values: Values, name: str, key: object = None, operand: Any = None, *options: object
+) -> bool:
+    if not isinstance(key, str):
+        return name != "increment"
+    if name == "put" and isinstance(operand, bytes):
+        values[key] = operand
+    elif name == "delete":
+        values[key] = None
+    elif name == "increment":
+        if key not in values or not is_amount(operand):
+            return False
+        try:
+            values[key] = incremented(values[key], operand)
+        except ValueError:  # the cluster rejects it too
+            return False
+    return True

@@ -208,4 +208,4 @@ def to_redelivery(notice: Event, read: Callable[[int], Event | None]) -> Deliver
     again = to_delivery(found.event)
     if notice.topic == TIMER_FIRED:  # for its function, it is an ordinary event
         return again
-    return again._replace(fact=notice.revision, redrives=found.redrives)
+    return Delivery(again.event, again.topic, again.triggered, notice.revision, found.redrives)

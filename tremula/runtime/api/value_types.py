@@ -1,5 +1,6 @@
 """Decode data that has no content type, such as the value of a key, by an annotation."""
 
+import re
 from contextlib import suppress
 from functools import lru_cache
 from types import NoneType
@@ -9,6 +10,7 @@ from tremula.events.publisher import decode_content
 from tremula.values.typed_json import hints
 from tremula.values.typed_json.decoding import decode_complete
 
+_COUNTER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _BINARY: Final = (bytes, bytearray, memoryview)
 
 
@@ -28,6 +30,8 @@ class ValueType:
 
         Raises TypeError or ValueError, or whatever the validator of a model does.
         """
+        if self.hint is int and _COUNTER.fullmatch(body):  # as JSON, but several times as fast
+            return int(body)
         if self._binary is None:
             return self._parse(body)
         if not self._is_binary:

@@ -51,7 +51,7 @@ from tremula.runtime.calls.results import (
 )
 from tremula.runtime.calls.tracebacks import error_text, user_traceback
 from tremula.runtime.tasks import causes
-from tremula.runtime.tasks.callables import call_blocking, errors_in, resolve
+from tremula.runtime.tasks.callables import SCALARS, call_blocking, errors_in, resolve
 from tremula.values.read_sets import CHECK
 
 _OUTCOME_ERRORS: Final = (Retry, Snooze, GiveUp)
@@ -76,7 +76,7 @@ def call_sync(
     with _attempt(function, context, is_overdue) as attempt:
         attempt.enter_middleware(is_inline)
         returned = call_blocking(attempt.call, function)
-        if returned is not None and inspect.isawaitable(returned):
+        if type(returned) not in SCALARS and inspect.isawaitable(returned):
             return call_async(function, context, is_overdue, begun=returned, is_inline=is_inline)
         attempt.accept(returned)
         attempt.check_hazards()
@@ -254,7 +254,14 @@ def _with_usage(outcome: Outcome, usage: Usage) -> Outcome:
         if usage.store is not None:
             effects = store.close(usage.store, effects)
         if effects:
-            return replace(outcome, effects=effects, used_client=usage.has_client)
+            # `replace` takes three times as long. The other fields are set later.
+            return Succeeded(
+                effects,
+                outcome.output,
+                outcome.result,
+                outcome.exchange,
+                used_client=usage.has_client,
+            )
     elif usage.store is not None:
         store.close(usage.store)
         if isinstance(outcome, Failed):

@@ -24,7 +24,7 @@ from tremula.runtime.api.exceptions import Decline, Refused
 from tremula.runtime.api.marks import address_of
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.calls.results import hook_outcome, known_result_type, limited_json
-from tremula.runtime.tasks.callables import errors_in, leaves
+from tremula.runtime.tasks.callables import SCALARS, errors_in, leaves
 from tremula.values import typed_json, zoned_json
 from tremula.values.typed_json import hints
 from tremula.values.typed_json.decoding import decode_complete
@@ -42,7 +42,7 @@ def outcome_of(function: Callable[..., Any], delivery: Delivery, returned: objec
             raise TypeError("the handler returned WithEffects with something other than effects")
     elif isinstance(returned, Effect) or not _is_result(function, delivery, returned):
         return hook_outcome(returned)
-    if any(isinstance(value, Effect) for value in leaves(returned)):
+    if type(returned) not in SCALARS and any(isinstance(each, Effect) for each in leaves(returned)):
         raise TypeError("effects inside a result are not applied: use WithEffects(result, effects)")
     if not delivery.is_call:
         return Succeeded(effects)

@@ -49,18 +49,21 @@ class OrderWatch:
         key = delivery.event.key
         if key is None:
             return
-        used = [(read[0], False) for read in _reads(context, effects)]
-        used += [
-            (each.arguments[0], True) for each in effects if each.name in _WRITES and each.arguments
-        ]
+        reads = _reads(context, effects)
+        revision = delivery.revision
         with self._lock:
-            for stored_key, is_write in used:
-                if isinstance(stored_key, str):
-                    self._record(context, (key, stored_key), delivery.revision, is_write)
+            for read in reads:
+                self._record(context, key, read[0], revision, is_write=False)
+            for effect in effects:
+                if effect.name in _WRITES and effect.arguments:
+                    self._record(context, key, effect.arguments[0], revision, is_write=True)
 
     def _record(
-        self, context: HookContext, keys: tuple[str, str], revision: int, is_write: bool
+        self, context: HookContext, key: str, stored_key: object, revision: int, *, is_write: bool
     ) -> None:
+        if not isinstance(stored_key, str):
+            return
+        keys = key, stored_key
         uses = self._uses.get(keys)
         if uses is None:
             uses = self._uses[keys] = {}

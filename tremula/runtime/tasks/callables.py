@@ -22,7 +22,7 @@ from tremula.lazy_imports import trio
 
 T = TypeVar("T")
 
-_SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
 _DEFERRED: Final = (
     Future, GeneratorType, AsyncGeneratorType, map, filter, starmap, FunctionType, MethodType,
     partial, ContextDecorator, AsyncContextDecorator,
@@ -87,8 +87,8 @@ def call_blocking(function: Callable[[T], object], argument: T) -> object:
         raise
     if os.getpid() != pid:
         _exit_forked_child(SystemExit())
-    if result is None:
-        return None
+    if type(result) in SCALARS:
+        return result
     while isinstance(result, Future):
         result = result.result()
     return result if inspect.isawaitable(result) else _reject_deferred(result)
@@ -154,7 +154,7 @@ def leaves(result: object) -> Iterator[object]:
     pending, seen = [result], set()
     while pending:
         value = pending.pop()
-        if type(value) in _SCALARS:
+        if type(value) in SCALARS:
             continue
         if not isinstance(value, list | tuple | dict | set | frozenset):
             yield value
@@ -187,7 +187,7 @@ def _call_target(function: object) -> object:
     """
     while isinstance(function, partial):
         function = function.func
-    is_direct = isinstance(function, type) or inspect.isroutine(function)
+    is_direct = isinstance(function, FunctionType | type) or inspect.isroutine(function)
     if is_direct or inspect.iscoroutinefunction(function):
         return function
     return getattr(function, "__call__", None)  # noqa: B004
