@@ -5,6 +5,7 @@ seconds later. A call that expires gets an outcome too. So a missing row does no
 handler has run.
 """
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 import apsw
@@ -32,12 +33,12 @@ CREATE TABLE IF NOT EXISTS call_totals(
 """
 
 
-def reserve(connection: apsw.Connection) -> Rejection | None:
-    """Count a call before `add`, unless too much is stored. It can then store any outcome."""
+def reserve(connection: apsw.Connection, count: int) -> Rejection | None:
+    """Count calls before `add`, unless too much is stored. They can then store any outcome."""
     connection.execute(
-        "INSERT INTO call_totals VALUES(0, 1, 0)"
-        " ON CONFLICT DO UPDATE SET calls = calls + 1 WHERE calls < ? AND bytes < ?",
-        (CALLS_MAX, CALLS_BYTES_MAX),
+        "INSERT INTO call_totals SELECT 0, ?1, 0 WHERE ?1 <= ?2"
+        " ON CONFLICT DO UPDATE SET calls = calls + ?1 WHERE calls + ?1 <= ?2 AND bytes < ?3",
+        (count, CALLS_MAX, CALLS_BYTES_MAX),
     )
     if connection.changes():
         return None
@@ -46,10 +47,14 @@ def reserve(connection: apsw.Connection) -> Rejection | None:
 
 
 def add(
-    connection: apsw.Connection, call_id: int, handler: str, caller: str | None, due_ms: int
+    connection: apsw.Connection,
+    call_ids: Iterable[int],
+    handler: str,
+    caller: str | None,
+    due_ms: int,
 ) -> None:
     statement = "INSERT INTO calls(id, handler, caller, due_ms) VALUES(?, ?, ?, ?)"
-    connection.execute(statement, (call_id, handler, caller, due_ms))
+    connection.executemany(statement, [(each, handler, caller, due_ms) for each in call_ids])
 
 
 def set_key(connection: apsw.Connection, call_id: int, digest: bytes) -> None:

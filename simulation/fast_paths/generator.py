@@ -33,10 +33,14 @@ ODD_VALUES: Final[tuple[Any, ...]] = (None, "", "text", b"", 0, -1, True, [], "x
 
 
 def setup_calls() -> Iterator[Call]:
-    """Yield the operations that create the groups, a quota, a collection and a hook on keys."""
+    """Yield the operations that create the groups, a quota, a collection and two hooks."""
     handler, _ = parse_handler({"name": "h", "type": "shell", "command": "true", "keys": "hooked/"})
+    called, _ = parse_handler(
+        {"name": "c", "type": "shell", "command": "true", "pattern": "news.*"}
+    )
     assert handler is not None, "its definition is valid"
-    yield "hook.register", ["node", [[handler.policy(), True, None]]]
+    assert called is not None, "its definition is valid"
+    yield "hook.register", ["node", [[each.policy(), True, None] for each in (handler, called)]]
     yield "group.define", ["hook.h", KEY_CHANGED, handler.partitions, "latest", 0]
     yield "hook.feed", [0]
     yield "access.create", ["metered", "id", bytes(32), ["observe"], [], 0, 1 << 20]
@@ -73,7 +77,7 @@ class Generator:
     # --- keys and events ---
 
     def _series(self) -> Call:
-        name = self._random.choice(["put", "put", "put", "put", "publish", "delete"])
+        name = self._random.choice(["put", "put", "put", "put", "publish", "delete", "hook.call"])
         return EACH, [name, [self._args(name, 0.1) for _ in range(self._random.randint(1, 5))]]
 
     def _single(self) -> Call:
@@ -119,6 +123,15 @@ class Generator:
             event = [random.choice(TOPICS), key, value, random.choice([None, "text/plain"])]
             checks = [{"message_id": key}, {"expected_last_revision": random.randrange(300)}]
             return [[*event, None], [*event, {"h": "v"}], *([*event, None, c] for c in checks)]
+        if name == "hook.call":
+            content = [key, value, None, None]
+            return [
+                [TOPICS[0], *content, "c", HOUR_MS],
+                [TOPICS[0], *content, "c", SHORT_MS],
+                [TOPICS[0], *content, "c", float(HOUR_MS)],
+                [TOPICS[0], *content, "h", HOUR_MS],
+                ["other", *content, "c", HOUR_MS],
+            ]
         if name == "job.submit":
             job = ["q", "work", value, None, None]
             return [job, [*job, {"key": key}], [*job, {"unique_key": key}]]

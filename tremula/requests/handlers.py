@@ -427,7 +427,14 @@ _SERVER: Final = "cluster.features.handlers.call_requests"
 
 
 @Request(
-    "hook.call", MUTATION, f"{_CALLS}:call", "topics.call topic", GROWS, since=14, vetoed="publish"
+    "hook.call",
+    MUTATION,
+    f"{_CALLS}:call",
+    "topics.call topic",
+    GROWS,
+    since=14,
+    vetoed="publish",
+    in_series=True,
 )
 def hook_call(
     topic: str | None,

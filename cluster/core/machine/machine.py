@@ -77,7 +77,7 @@ WRAPPED_SERIES_SINCE: Final = 12
 _DATA_OPERATIONS: Final = frozenset(
     (EACH, "put", "delete", "increment", "publish", "publish_batch", *plugins().data_operations)
 )
-_BULK_OPERATIONS: Final = {"put": kv.put_each, "publish": publish_each}
+_BULK_OPERATIONS: Final = {"put": kv.put_each, "publish": publish_each, **plugins().bulk_operations}
 """Each applies as many of the first calls of a series as it can, and returns their results."""
 
 
@@ -432,7 +432,7 @@ class Machine:
 
         They are numbered, so they have a session. Hot path.
         """
-        problem = each_problem(self._registry, client_id, first_seq, args)
+        problem = each_problem(self._registry, self._apply.version, client_id, first_seq, args)
         if problem is not None:
             return malformed(f"{EACH}: {problem}")
         name, calls = args

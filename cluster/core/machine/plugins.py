@@ -105,6 +105,8 @@ class MachinePlugin:
     """Operations that a node may put in the place of a handler's effects."""
     data_operations: tuple[str, ...] = ()
     """Frequent operations that, like a put, need not set `Machine.changed_metadata`."""
+    bulk_operations: Mapping[str, Callable[..., list[Any]]] = field(default_factory=dict)
+    """For data operations: apply the first requests of a series at once, as far as they succeed."""
     weights: Mapping[str, Callable[[bytes], int | None]] = field(default_factory=dict)
     """The extra cost of a packed operation that contains this name (weights.py), or None if the
     name is only a part of its data."""

@@ -13,7 +13,10 @@ from typing import Any, Final, NamedTuple
 from cluster.core.machine import first_entries
 from cluster.core.machine.operations import VERSION, VERSION_MIN
 from tremula.limits.keys import INTEGER_MAX, SERIES_CALLS_MAX
+from tremula.protocol import CALL
 from tremula.requests import REQUESTS, Request
+
+_CALL_SERIES_SINCE: Final = 15  # entry version
 
 
 class RegisteredOperation(NamedTuple):
@@ -43,15 +46,24 @@ OPERATIONS: Final = {
 _EXTENDED: Final = [row for row in REQUESTS.values() if row.arguments_since]
 
 
+def allows_each(name: str, version: int) -> bool:
+    """Return whether several requests for this operation may be logged as one `each`."""
+    return OPERATIONS[name].nestable or (name == CALL and version >= _CALL_SERIES_SINCE)
+
+
 def each_problem(
-    registry: Mapping[str, RegisteredOperation], client_id: int, first_seq: int, args: list[Any]
+    registry: Mapping[str, RegisteredOperation],
+    version: int,
+    client_id: int,
+    first_seq: int,
+    args: list[Any],
 ) -> str | None:
     """Return what is wrong with an `each` operation, if anything."""
     if not client_id or len(args) != 2 or args[1].__class__ is not list:
         return "expected a session, an operation name and a list of arguments"
     name, calls = args
     operation = registry.get(name) if name.__class__ is str else None
-    if operation is None or not operation.nestable:
+    if operation is None or not allows_each(name, version):
         return "expected an operation that can be an effect"
     if not 0 < len(calls) <= min(SERIES_CALLS_MAX, INTEGER_MAX - first_seq):
         return f"expected 1 to {SERIES_CALLS_MAX} requests"

@@ -29,6 +29,7 @@ from cluster.core.machine.idempotency import (
     recall,
     waiting_call,
 )
+from cluster.core.machine.registry import allows_each
 from cluster.core.machine.sessions import NEW
 from cluster.core.net.socket_callbacks import receive_while
 from cluster.core.server.arguments import SCALARS, check_structure, is_linearizable
@@ -312,6 +313,7 @@ class Connection:
             or self._dispatcher.is_stopping
             or caller.is_leaving
             or self._is_behind()
+            or not allows_each(series.name, self._node.machine.entry_version)
             or not self._may_start_all(series)
         ):
             self._start(series.requests(), now)  # each request gets its own response
@@ -324,6 +326,9 @@ class Connection:
         authorizer = self._caller.authorizer
         try:
             check_structure(series.calls)
+            resolve = partial(self._resolve_name, series.name)
+            if series.name in self._resolvers and not all(map(resolve, series.calls)):
+                return False
             return authorizer.admitted.grants is None or all(
                 authorizer.may_start(series.name, call) for call in series.calls
             )

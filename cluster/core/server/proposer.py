@@ -242,7 +242,10 @@ class Proposer:
     ) -> None:
         """Handle the outcome of a series: one result per request, or one error for all."""
         caller.pending_bytes -= size
-        if isinstance(results, list):
+        if isinstance(results, list) and (responder := self._responders.get(series.name)):
+            for request_id, result in zip(series.ids, results, strict=True):
+                responder(caller, partial(caller.respond, request_id, name=series.name), result)
+        elif isinstance(results, list):
             caller.respond_to_series(series, results)
         elif isinstance(results, Rejection):
             # Nothing was applied, so propose each request separately. Either the write gate refuses

@@ -56,7 +56,56 @@ def call(
     timeout_ms: Any,
 ) -> list[int] | Rejection:
     """Apply `hook.call`, and return `[id]`. Hot path."""
-    connection = apply.connection
+    name = _validate(apply, topic, key, payload, content_type, headers, handler, timeout_ms)
+    if isinstance(name, Rejection):
+        return name
+    if problem := call_table.reserve(apply.connection, 1):
+        return problem
+    data = (group_name(name), topic, (payload, content_type, headers), timeout_ms)
+    call_id = apply.emit(GROUP_CALLED, key, data, apply.meta)
+    call_table.add(apply.connection, [call_id], name, apply.actor, apply.steady_ms + timeout_ms)
+    return [call_id]
+
+
+def call_each(apply: ApplyContext, series: list[list[Any]]) -> list[list[int]]:
+    """Apply the first calls of a series, while they are valid and go to the same function."""
+    if set(map(len, series)) != {7}:
+        return []
+    name = _validate(apply, *series[0])
+    if isinstance(name, Rejection):
+        return []
+    first_topic, *_, first_handler, first_timeout_ms = series[0]
+    group = group_name(name)
+    events = []
+    for topic, key, payload, content_type, headers, handler, timeout_ms in series:
+        if topic != first_topic or handler != first_handler:
+            break
+        if type(timeout_ms) is not int or timeout_ms != first_timeout_ms:
+            break
+        if publish_problem(topic, key, payload, content_type, headers):
+            break
+        data = (group, topic, (payload, content_type, headers), timeout_ms)
+        events.append((GROUP_CALLED, key, data, apply.meta))
+    if call_table.reserve(apply.connection, len(events)):
+        return []
+    call_ids = range(apply.revision + 1, apply.revision + 1 + len(events))
+    apply.emit_all(events)
+    due_ms = apply.steady_ms + first_timeout_ms
+    call_table.add(apply.connection, call_ids, name, apply.actor, due_ms)
+    return [[call_id] for call_id in call_ids]
+
+
+def _validate(
+    apply: ApplyContext,
+    topic: Any,
+    key: Any,
+    payload: Any,
+    content_type: Any,
+    headers: Any,
+    handler: Any,
+    timeout_ms: Any,
+) -> str | Rejection:
+    """Validate a call, and return the current name of its handler."""
     if not is_text(handler, NAME_BYTES_MAX):
         return malformed("call: expected the name of a handler")
     if not is_count(timeout_ms, 1) or timeout_ms > REPLY_MS_MAX:
@@ -64,19 +113,14 @@ def call(
     checked = _ANY_TOPIC if topic is None else topic
     if problem := publish_problem(checked, key, payload, content_type, headers, "call"):
         return problem
-    definition = callable_hooks.find(connection, handler, topic)
+    definition = callable_hooks.find(apply.connection, handler, topic)
     if definition is None:
         return Rejection("unknown_handler", f'there is no handler "{handler}"')
     if topic is None:
         return malformed(f'call: handler "{handler}" has no single topic, so specify one')
     if reason := callable_hooks.call_problem(definition, topic):
         return Rejection("not_callable", reason)
-    if problem := call_table.reserve(connection):
-        return problem
-    data = (group_name(definition.name), topic, (payload, content_type, headers), timeout_ms)
-    call_id = apply.emit(GROUP_CALLED, key, data, apply.meta)
-    call_table.add(connection, call_id, definition.name, apply.actor, apply.steady_ms + timeout_ms)
-    return [call_id]
+    return definition.name
 
 
 def finish(

@@ -17,6 +17,7 @@ import msgpack
 from cluster.core.machine import idempotency
 from cluster.core.machine.access.preconditions import Values, dead_letters
 from cluster.core.machine.plugins import MachinePlugin
+from cluster.features.handlers.calls import call_each
 from hooks.configuration.definition import group_name
 from hooks.replicated import (
     deploys,
@@ -66,6 +67,7 @@ PLUGIN: Final = MachinePlugin(
     owner_columns=(("worker_hooks", "owner"), ("calls", "caller")),
     internal_effects=("hook.refuse", *HOOK_EFFECTS),
     data_operations=(CALL,),
+    bulk_operations={CALL: call_each},
     on_upgrade=(registering.migrate, key_passes.migrate, idempotency.migrate),
     on_node_removed=(registering.remove_node,),
     on_members_replaced=(_inherit_groups,),

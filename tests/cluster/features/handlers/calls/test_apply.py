@@ -8,6 +8,7 @@ from pubsub.group_state import call_table, timer_table
 from tests.cluster.features.handlers.calls.scenarios import commit, deploy
 from tests.harness.entries import Driver
 from tremula import Effect, cancel_timer, publish_later, put
+from tremula.limits.events import CALLS_MAX
 
 CALL = ("hook.call", "t", "k", b"", None, None, "h", 1_000)
 
@@ -55,6 +56,31 @@ def test_an_older_cluster_refuses_calls_and_timers() -> None:
     assert "upgraded" in Driver(version=13).do(*CALL).detail
     for effect in (timer("a"), cancel_timer("n", key="a")):
         assert "upgraded" in str(newer_writes.refusal(*effect))
+
+
+@pytest.mark.parametrize("version", [14, 15])
+def test_a_series_of_calls_needs_version_15_and_applies_once(version: int) -> None:
+    """Each call has its own result, which a retry gets alone or in a series."""
+    driver = Driver(version=version)
+    deploy(driver, "h")
+    client = driver.do("session.open")
+    series = ("each", "hook.call", [CALL[1:], (*CALL[1:-2], "unknown", 1_000), CALL[1:]])
+    results = driver.do(*series, client=client, seq=1)
+    if version == 14:
+        assert results.code == "malformed"
+        return
+    assert results[1].code == "unknown_handler"
+    assert driver.do(*series, client=client, seq=1) == results
+    assert driver.do(*CALL, client=client, seq=3) == results[2]
+    assert driver.connection.execute("SELECT calls FROM call_totals").get == 2
+
+
+def test_a_call_beyond_the_limit_is_not_counted(driver: Driver) -> None:
+    """The last one within it is."""
+    driver.connection.execute("INSERT INTO call_totals VALUES(0, ?, 0)", (CALLS_MAX - 1,))
+    assert driver.do(*CALL) == [driver.machine.revision]
+    assert driver.do(*CALL).code == "limit_exceeded"
+    assert driver.connection.execute("SELECT calls FROM call_totals").get == CALLS_MAX
 
 
 def test_timers_follow_a_rename_and_its_rollback(driver: Driver) -> None:

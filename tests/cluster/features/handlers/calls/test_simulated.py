@@ -15,6 +15,7 @@ from tremula import (
     CallExpired,
     CallFailed,
     Decline,
+    DefiniteError,
     Effect,
     OutcomeUnknown,
     Rejected,
@@ -70,6 +71,29 @@ async def test_failures_reach_the_caller_at_once(cluster: Cluster, client: TrioC
         await total(client, add=1, then="raise")
     assert await total(client) == 0
     assert await dead_letters(client) == await dead_letters(client, "picky") == []
+
+
+@pytest.mark.slow
+@simulated
+async def test_calls_in_a_series_are_checked_separately(
+    cluster: Cluster, client: TrioClient
+) -> None:
+    """A veto or an unknown handler refuses only its own call."""
+    outcomes: dict[int, object] = {}
+
+    async def call(handler: str, add: int) -> None:
+        try:
+            outcomes[add] = (await client.call(handler, {"add": add}, key=f"k{add}"))["value"]
+        except DefiniteError:
+            outcomes[add] = None
+
+    rule = {"name": "lucky", "topics": "desk.*", "require": "json.add != 13"}
+    await client.request("veto.set", [rule])
+    for first in (0, 10, 20):
+        async with trio.open_nursery() as nursery:
+            for add in range(first, first + 10):
+                nursery.start_soon(call, "missing" if add == 25 else "desk", add)
+    assert outcomes == {add: None if add in (13, 25) else add for add in range(30)}
 
 
 @pytest.mark.slow
