@@ -213,7 +213,7 @@ def parse_operations(operations: Any) -> Any:
 
 def validate_operations(operations: Any) -> Rejection | None:
     """Validate the shape and the number of operations."""
-    if not isinstance(operations, _LISTS) or not all(map(_is_operation, operations)):
+    if not isinstance(operations, _LISTS) or not _are_operations(operations):
         return malformed("an effect is a list of [operation, arguments]")
     if len(operations) > EFFECT_OPERATIONS_MAX:
         return Rejection("limit_exceeded", f"at most {EFFECT_OPERATIONS_MAX} operations per event")
@@ -254,10 +254,10 @@ def _run_all(apply: Apply, operations: Sequence[Sequence[Any]]) -> Rejection | N
     return None
 
 
-def _is_operation(value: Any) -> bool:
-    return (
-        isinstance(value, _LISTS)
-        and len(value) == 2
-        and isinstance(value[0], str)
-        and isinstance(value[1], _LISTS)
-    )
+def _are_operations(values: Iterable[Any]) -> bool:
+    for value in values:
+        if not isinstance(value, _LISTS) or len(value) != 2:
+            return False
+        if not isinstance(value[0], str) or not isinstance(value[1], _LISTS):
+            return False
+    return True
