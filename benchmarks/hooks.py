@@ -1,14 +1,15 @@
-"""Compare the rates of Python hooks with release 0.6, and those of a worker with the nodes'.
+"""Compare the rates of Python hooks with 0.6 and 0.7, and those of a worker with the nodes'.
 
     ./dev bench hooks
 
-Each rate is timed from the first publish until the cluster has recorded all completions. The three
-clusters take turns, and those that are not measured are idle. See README.md.
+Each rate is timed from the first publish until the cluster has recorded all completions. The four
+clusters take turns, and those that are not measured are idle. Further scenarios measure what is
+served beside failing keys and under overload. See README.md.
 """
 
 import time
-from collections.abc import Iterable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -22,7 +23,7 @@ from tests.harness.cleanup import scratch_folder
 from tests.harness.previous_release import previous_release
 from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED
-from tremula import TrioClient, publish
+from tremula import CallExpired, Rejected, TrioClient, publish
 
 HOOKS = """
 from tremula import hook, put
@@ -56,9 +57,10 @@ class Workload(NamedTuple):
 
     topic: str
     events: int
-    target: float = 0.9  # the least ratio to the release
+    target: float = 1.0  # the least ratio to each release
     keys: int = 1_000
     is_batched: bool = True
+    prefix: str = "k"  # of the keys
 
 
 WORKLOADS = {
@@ -69,19 +71,45 @@ WORKLOADS = {
     "one key": Workload("empty", 5_000, keys=1),
     "exact total": Workload("total", 16_000),
     "exact total, one key": Workload("total", 5_000, keys=1),
-    "contended totals": Workload("shared", 1_000, target=0.8),
+    "contended totals": Workload("shared", 1_000),
 }
 SINGLES = Workload("asyncio", 8_000, target=1.3, is_batched=False)  # compared with 0.5
 TRACED = Workload("total", 5_000, target=0.8, keys=1, is_batched=False)  # and with itself
 UNSAMPLED = f"00-{'1' * 32}-{'2' * 16}-00"
 WORKER_TARGET = 0.7
 BACKLOG = Workload("batch", 20_000)
+RELEASES = {"0.6": 13, "0.7": 14}  # with their entry versions
+
+TROUBLED_HOOKS = """
+import time
+from tremula import hook, put
+@hook("mixed", retry_for="1h")
+def mixed(context):
+    if context.key.startswith("failing"):
+        raise RuntimeError("this key always fails")
+    return put(f"seen/{context.key}", b"1")
+@hook("busy_key")
+def busy_key(context): time.sleep(0.1)
+@hook("busy_handler", concurrency=1, partitions=1)
+def busy_handler(context): time.sleep(0.1)
+"""
+TROUBLED_NAMES = ("mixed", "busy_key", "busy_handler")
+HEALTHY = Workload("mixed", 10_000, target=0.8)
+FAILING = Workload("mixed", 5_000, keys=5_000, prefix="failing")
+HEALTHY_S_MAX = 6  # a round ends then, even if the handler has stalled
+ARRIVALS_PER_S = (15, 100)
+CALL_TIMEOUT_S = 2
+OVERLOAD_S = 7  # first to fill the queue until calls expire, and then to count
+SERVED_TARGET = 8
 
 
 async def publish_events(client: TrioClient, workload: Workload) -> int:
     """Publish the events, and return the newest revision."""
     starts = iter(range(0, workload.events, BATCH))
-    events = [publish(workload.topic, bytes(100), key=f"k{n}") for n in range(workload.keys)]
+    events = [
+        publish(workload.topic, bytes(100), key=f"{workload.prefix}{n}")
+        for n in range(workload.keys)
+    ]
     revisions: list[int] = []
 
     async def send() -> None:
@@ -103,7 +131,7 @@ async def publish_singly(client: TrioClient, workload: Workload) -> int:
 
     async def send() -> None:
         for number in numbers:
-            key = f"k{number % workload.keys}"
+            key = f"{workload.prefix}{number % workload.keys}"
             revisions.append(await client.publish(workload.topic, bytes(100), key=key))
 
     async with trio.open_nursery() as nursery:
@@ -179,23 +207,89 @@ async def compare_traced(label: str, client: TrioClient, rounds: int) -> None:
     )
 
 
-async def measure(folder: Path, rounds: int, only: str) -> None:
-    release = previous_release(folder / "release", 13)
+async def healthy_rate(client: TrioClient) -> float:
+    async def count_completed() -> int:
+        return int((await client.group("hook.mixed").describe())["completed"])
+
+    before = await count_completed()
+    began = time.monotonic()
+    await publish_events(client, HEALTHY)
+    while True:
+        completed = await count_completed() - before
+        took_s = time.monotonic() - began
+        if completed >= HEALTHY.events or took_s > HEALTHY_S_MAX:
+            return completed / took_s
+        await trio.sleep(0.05)
+
+
+async def compare_failing(rounds: int, client: TrioClient) -> None:
+    """The first round of each side warms it up."""
+    alone = [await healthy_rate(client) for _ in range(1 + rounds)]
+    await publish_events(client, FAILING)
+    beside = [await healthy_rate(client) for _ in range(1 + rounds)]
+    title = f"healthy keys: beside {FAILING.keys:,} failing keys, alone (target {HEALTHY.target})"
+    report(title, beside[1:], alone[1:])
+
+
+async def served_rate(client: TrioClient, handler: str, keys: int, arrivals_per_s: int) -> float:
+    """Make calls at a fixed rate, whether or not the earlier ones have returned."""
+    served_s: list[float] = []
+    began = trio.current_time()
+
+    async def call(key: str) -> None:
+        with suppress(CallExpired):
+            await client.call(handler, key=key, timeout_ms=1_000 * CALL_TIMEOUT_S)
+            served_s.append(trio.current_time() - began)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(2 * OVERLOAD_S * arrivals_per_s):
+            await trio.sleep_until(began + number / arrivals_per_s)
+            nursery.start_soon(call, f"k{number % keys}")
+    return sum(OVERLOAD_S <= each < 2 * OVERLOAD_S for each in served_s) / OVERLOAD_S
+
+
+async def overload(handler: str, keys: int, client: TrioClient) -> None:
+    for arrivals_per_s in ARRIVALS_PER_S:
+        served = await served_rate(client, handler, keys, arrivals_per_s)
+        title = f"{handler} can serve 10/s, and {arrivals_per_s}/s arrive (target {SERVED_TARGET})"
+        print(f"{title}: {served:.1f}/s", flush=True)
+
+
+async def run_troubled(folder: Path, scenario: Callable[[TrioClient], Awaitable[None]]) -> None:
+    async def has_joined() -> bool:
+        with suppress(Rejected):  # a group does not exist yet
+            groups = [await client.group(f"hook.{name}").describe() for name in TROUBLED_NAMES]
+            return all(len(each["members"]) == 3 for each in groups)
+        return False
+
+    async with open_cluster(folder, TROUBLED_HOOKS, settings=ON_NODES) as client:
+        await until(has_joined)
+        await scenario(client)
+
+
+async def compare_rates(folder: Path, rounds: int, only: str) -> None:
     workloads = {name: each for name, each in WORKLOADS.items() if only in name}
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         new = await enter(open_cluster(folder, HOOKS, settings=ON_NODES))
         if only in "single publishes":
             await compare_singles(folder, new, rounds)
-        old = await enter(open_cluster(folder, HOOKS, settings=ON_NODES, release=release))
+        sides = {"nodes": new}
+        for label, version in RELEASES.items():
+            release = previous_release(folder / label, version)
+            sides[label] = await enter(
+                open_cluster(folder, HOOKS, settings=ON_NODES, release=release)
+            )
         worker = await enter(open_cluster(folder, HOOKS, [*SUPERVISED, "bench_code"]))
-        sides = {"nodes": new, "0.6": old, "worker": worker}
+        sides["worker"] = worker
         for client in sides.values():
             await warm_up(client, workloads.values())
         for name, workload in workloads.items():
             rates = {label: partial(handling_rate, each, workload) for label, each in sides.items()}
             found = await take_turns(rates, rounds)
-            report(f"{name}: nodes, 0.6 (target {workload.target})", found["nodes"], found["0.6"])
+            for label in RELEASES:
+                title = f"{name}: nodes, {label} (target {workload.target})"
+                report(title, found["nodes"], found[label])
             title = f"{name}: worker, nodes (target {WORKER_TARGET})"
             report(title, found["worker"], found["nodes"])
         if only in "traceparent":
@@ -203,8 +297,24 @@ async def measure(folder: Path, rounds: int, only: str) -> None:
             await compare_traced("worker", worker, rounds)
         for client in (new, worker):
             await check_totals(client)
-        for label, client in sides.items():
-            print(f"median batch of 128: {label} {await median_batch(client):.0f}", flush=True)
+        if only in "median batch":
+            for label, client in sides.items():
+                print(f"median batch of 128: {label} {await median_batch(client):.0f}", flush=True)
+
+
+async def measure(folder: Path, rounds: int, only: str) -> None:
+    if any(
+        only in name for name in (*WORKLOADS, "single publishes", "traceparent", "median batch")
+    ):
+        await compare_rates(folder, rounds, only)
+    scenarios = {
+        "failing keys": partial(compare_failing, rounds),
+        "busy_key": partial(overload, "busy_key", 1),
+        "busy_handler": partial(overload, "busy_handler", 1_000),
+    }
+    for name, scenario in scenarios.items():
+        if only in name:
+            await run_troubled(folder, scenario)
 
 
 def main(rounds: int = 4, only: str = "") -> None:
