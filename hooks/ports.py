@@ -100,6 +100,14 @@ class ClusterPort(Keys, Protocol):
         """Whether every node accepts handled key changes in checkpoints."""
 
     @property
+    def entry_version(self) -> int:
+        """The version of the last applied entry, which every node supports."""
+
+    @property
+    def steady_ms(self) -> int:
+        """The time of the last applied entry, on the cluster's steady clock."""
+
+    @property
     def advances_floors(self) -> bool:
         """Whether every node accepts `group.advance`."""
 

@@ -5,24 +5,25 @@
 read and not yet committed. This module does no I/O.
 """
 
-from collections.abc import Iterable
-
 from hooks.control.stage import InFlight, Stage
-from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
+from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.events.states import HandlerHold, ItemState, KeyState
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.stalls import STALLED, is_stalled
+from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 
 _HOLD_REASONS = {
-    HoldReason.DEBOUNCE: "debounce: waiting for newer events of its key",
-    HoldReason.THROTTLE: "throttle: an event of its key started recently",
-    HoldReason.KEY_RATE: "rate_per_key is used up for its key",
-    HoldReason.BATCH: "batch_wait: its batch waits for more",
-    HoldReason.AFTER: "after: another handler is not done with it",
-    HoldReason.COMMIT: "the effects of an earlier event of its key are being committed",
-    HoldReason.STUCK: "it takes turns with other events that keep conflicting",
-    HoldReason.RATE: "rate is used up",
-    HoldReason.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
+    KeyState.DEBOUNCE: "debounce: waiting for newer events of its key",
+    KeyState.THROTTLE: "throttle: an event of its key started recently",
+    KeyState.KEY_RATE: "rate_per_key is used up for its key",
+    KeyState.BATCH: "batch_wait: its batch waits for more",
+    KeyState.AFTER: "after: another handler is not done with it",
+    KeyState.COMMIT: "the effects of an earlier event of its key are being committed",
+    KeyState.CONFLICT: "it takes turns with other events that keep conflicting",
+    KeyState.OUTAGE: "all attempts fail, so only a few further keys are tried until one succeeds",
+    HandlerHold.RATE: "rate is used up",
+    HandlerHold.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }
 
 
@@ -43,8 +44,8 @@ def in_flight_state(
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
-    if item.conflict is not None:
-        because = f"{because}; conflicts: {item.conflicts + item.waits}, last: {item.conflict}"
+    if item.conflict is not None and item.conflict.count:
+        because = f"{because}; conflicts: {item.conflict.count}, last: {item.conflict.reason}"
     return InFlight(
         stage=stage,
         because=because,
@@ -63,7 +64,7 @@ def _stage(
 ) -> tuple[Stage, str | None, int | None]:
     """Return the stage, the reason for it, and when the next step is due."""
     match item.state:
-        case ItemState.RUNNING:
+        case ItemState.RUNNING | ItemState.STALE:
             return Stage.RUNNING, _describe_running(work, partition, item), None
         case ItemState.FINISHED if item.replaced_by is not None:
             replaced = f"event {item.replaced_by} of its key supersedes it"
@@ -71,37 +72,38 @@ def _stage(
         case ItemState.FINISHED:
             ended = "it ran out of attempts" if item.error or item.skipped else "it was handled"
             return Stage.ENDED, f"{ended}, which is not committed yet", None
-        case ItemState.WAITING if item.attempt == 1 and item.conflict is not None:
-            return Stage.RETRYING, "it runs again", item.due_ms
-        case ItemState.WAITING if item.attempt == 1:
-            return (
-                Stage.RETRYING,
-                "its batch failed" if item.alone else "it is snoozed",
-                item.due_ms,
+    key = item.queue
+    if key.events[0] is not item:
+        return Stage.QUEUED, f"event {key.events[0].revision} of the same key comes first", None
+    due_ms = None if key.due_ms == INTEGER_MAX else key.due_ms
+    match key.state:
+        case KeyState.CONFLICT | KeyState.ACTIVE if item.conflict is not None:
+            return Stage.RETRYING, "it runs again", due_ms or now_ms
+        case KeyState.SNOOZE:
+            return Stage.RETRYING, "it is snoozed", due_ms
+        case KeyState.RETRY if item.attempt > 1:
+            return Stage.RETRYING, f"attempt {item.attempt - 1} failed", due_ms
+        case KeyState.RETRY:
+            failed = (
+                "it failed as the breaker's probe" if item.failed_probes else "its batch failed"
             )
-        case ItemState.WAITING:
-            return Stage.RETRYING, f"attempt {item.attempt - 1} failed", item.due_ms
-        case ItemState.QUEUED:
-            return Stage.QUEUED, _describe_queued(partition.queues.get(item.key, ()), item), None
-        case _:
-            return Stage.HELD, *_hold_reason(work, item, now_ms, predecessor)
+            return Stage.RETRYING, failed, due_ms
+        case KeyState.AFTER if predecessor:
+            return Stage.HELD, f'after: handler "{predecessor}" is not done with it', None
+        case KeyState.READY | KeyState.ACTIVE:
+            return Stage.HELD, _describe_ready(work, now_ms), None
+    return Stage.HELD, _HOLD_REASONS[key.state], due_ms
 
 
-def _hold_reason(
-    work: HandlerWork, item: Item, now_ms: int, predecessor: str | None
-) -> tuple[str, int | None]:
-    """Return why the first event of a key is not starting, and until when."""
-    if item.state is ItemState.HELD and item.held is HoldReason.AFTER:
-        if predecessor:
-            return f'after: handler "{predecessor}" is not done with it', None
-        return _HOLD_REASONS[item.held], None
-    if item.state is ItemState.HELD and item.held is not None:
-        return _HOLD_REASONS[item.held], item.due_ms or None
+def _describe_ready(work: HandlerWork, now_ms: int) -> str:
+    """Return why a ready key is not starting."""
     if (closed := work.handler_hold(now_ms)) is not None:
-        return _HOLD_REASONS[closed], None
+        return _HOLD_REASONS[closed]
     if work.running >= work.definition.concurrency:
-        return f"{work.running} attempts are running, which is the limit (concurrency)", None
-    return "it waits for its turn", None
+        return f"{work.running} attempts are running, which is the limit (concurrency)"
+    if work.awaits_checkpoint:
+        return "the outcomes of other events must be committed first"
+    return "it waits for its turn"
 
 
 def _describe_running(work: HandlerWork, partition: PartitionWork, item: Item) -> str:
@@ -111,8 +113,3 @@ def _describe_running(work: HandlerWork, partition: PartitionWork, item: Item) -
     if item.stop is None or len(batch) == 1 or work.definition.batch_max == 1:
         return description
     return f"{description}, on a batch of {len(batch)} events, of which {max(batch)} is the newest"
-
-
-def _describe_queued(queue: Iterable[Item], item: Item) -> str:
-    first = next(iter(queue), item)
-    return f"event {first.revision} of the same key comes first"

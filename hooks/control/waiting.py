@@ -37,7 +37,8 @@ from hooks.control.stage import (
     settled_stage,
 )
 from hooks.control.waiters import LOG, Waiters
-from hooks.execution.events.partition import Item, ItemState
+from hooks.execution.events.partition import Item
+from hooks.execution.events.states import ItemState
 from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
 from tremula.runtime.api.delivery import Delivery
@@ -102,7 +103,7 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
 
 def _may_succeed(item: Item) -> bool:
     """Return whether an event's attempt is still running, and its outcome will count."""
-    return item.state is ItemState.RUNNING and item.stop is not None and not item.is_stale
+    return item.state is ItemState.RUNNING and item.stop is not None
 
 
 async def _wait_completed(service: HookService, waiters: Waiters, name: str, revision: int) -> None:

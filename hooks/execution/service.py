@@ -42,7 +42,7 @@ from hooks.execution.reading.idle_floors import advance_idle_floors
 from hooks.execution.reading.reader import EventReader
 from hooks.execution.running.attempts import Attempts
 from hooks.execution.running.predecessors import Predecessors
-from hooks.execution.scheduling.start_queue import Blocked
+from hooks.execution.scheduling.scheduler import Blocked
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.stalls import STALLED, has_stall
 from hooks.jobs.workers import Workers
@@ -345,6 +345,8 @@ class HookService:
         free_slots = self.limits.attempts_in_flight_max - self._attempts.in_flight
         turn = agenda.take(now_ms, free_slots, polls=polls)
         for lane in turn:
+            if not lane.work.buffer.has_folds:
+                lane.work.buffer.has_folds = self.port.entry_version >= lane.folds_since
             if lane.is_stale:
                 if lane.is_on_demand:
                     self._on_demand.refresh(lane)

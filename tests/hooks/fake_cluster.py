@@ -283,6 +283,10 @@ class FakePort:
         return 1_700_000_000_000 + self.monotonic_ms()
 
     @property
+    def entry_version(self) -> int:
+        return self.cluster.version
+
+    @property
     def has_deploys(self) -> bool:
         return self.cluster.version >= deploys.SINCE
 

@@ -54,8 +54,14 @@ class Guard:
         port = self.port
         if not self.is_call:
             return timer_table.group_of_fired(port.connection, self.revision) is not None
-        is_waiting = call_table.find_waiting(port.connection, self.revision) is not None
-        return is_waiting and port.monotonic_ms() < self.deadline_ms
+        found = call_table.find_waiting(port.connection, self.revision)
+        if found is None:
+            return False
+        _, due_ms, _ = found
+        now_ms = port.monotonic_ms()
+        # The call may have waited in the log before it was read.
+        self.deadline_ms = min(self.deadline_ms, now_ms + due_ms - port.steady_ms)
+        return now_ms < self.deadline_ms
 
     def check_policy(self, definition: HandlerDefinition, topic: str) -> Failed | None:
         """Fail a call or timer that the handler cannot take, because a deploy has changed it."""

@@ -12,7 +12,8 @@ older dead letters of those keys (`pubsub/group_state/failed_changes.py`). When 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from hooks.execution.events.partition import Item, ItemState, PartitionWork
+from hooks.execution.events.partition import Item, KeyQueue
+from hooks.execution.events.states import ItemState
 from pubsub.group_state.failed_changes import SUPERSEDED_ERROR, FailedChange
 from tremula.events.addressing import KEY_CHANGES
 from tremula.runtime.api.delivery import Delivery
@@ -46,18 +47,15 @@ class KeyChanges:
             item: change for item, change in handled if item.state is ItemState.FINISHED
         }
 
-    def check_redrive(self, delivery: Delivery, partition: PartitionWork) -> Failed | None:
+    def check_redrive(self, delivery: Delivery, queue: KeyQueue | None) -> Failed | None:
         """Return a failure that makes a superseded change a dead letter again, or None."""
         failed = self.find_redrive(delivery.revision)
         if failed is None or failed.is_forced:
             return None
         if failed.is_superseded:
             return _SUPERSEDED
-        for item in partition.open.values():
-            change = self._handled.get(item) or _change_of(item)
-            if change is None:
-                continue
-            _, key, changed_at = change
+        queued = map(_change_of, queue.events if queue else ())
+        for _, key, changed_at in (*self._handled.values(), *filter(None, queued)):
             if key == failed.key and changed_at > failed.original_revision:
                 return _SUPERSEDED
         return None

@@ -1,30 +1,18 @@
-"""A partition that this node owns, and its in-flight events. `HandlerWork` drives both.
+"""A partition that this member owns, its keys, and their in-flight events.
 
-A handler's events are divided into partitions by their keys. An event is *in flight* from when it
-is read until a *checkpoint* commits its outcome to the cluster. A partition's *floor* is the
-revision up to which all of its events are committed. An in-flight event has one of these states:
-
-    QUEUED    an earlier event of its key is unfinished      -> READY
-    READY     first of its key, waiting for a free slot      -> RUNNING, HELD
-    HELD      may not start yet (see `HoldReason`)           -> READY
-    RUNNING   an attempt is running, or sent in a series     -> FINISHED, WAITING, READY, QUEUED
-    WAITING   failed, to be retried after a backoff          -> READY
-    FINISHED  completed or finally failed, no checkpoint     -> GONE, QUEUED (a conflict)
-    GONE      checkpointed, lost with its partition, or left to the partition's next owner
-
-A coalesced event goes from QUEUED, READY or HELD to FINISHED. The newer event of its key takes over
-its position in the queue and all of its state (see `supersede`).
-
-A key is *snoozed* while its first event is postponed or makes no progress. Its events then count
-toward a separate limit (`work/buffer.py`). `work/folding.py` explains *folds*.
+An event is *in flight* from when it is read until a *checkpoint* commits its outcome. A partition's
+*floor* is the revision up to which all of its events are committed. Only this module changes the
+state of an event. `scheduling/README.md` describes the states, and `work/folding.py` the *folds*.
 """
 
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
-from enum import Enum, StrEnum
+from itertools import islice
 from typing import NamedTuple
 
+from hooks.execution.events.conflict import Conflict
 from hooks.execution.events.guards import Guard
+from hooks.execution.events.states import TRANSITIONS, ItemState, KeyState
 from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
@@ -33,30 +21,6 @@ from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
-
-
-class ItemState(Enum):
-    QUEUED = "queued"
-    READY = "ready"
-    HELD = "held"
-    RUNNING = "running"
-    WAITING = "waiting"
-    FINISHED = "finished"
-    GONE = "gone"
-
-
-class HoldReason(StrEnum):
-    """The reason why the first event of a key cannot start."""
-
-    DEBOUNCE = "debounce"
-    THROTTLE = "throttle"
-    KEY_RATE = "rate_limit_per_key"
-    BATCH = "batch"  # waiting for more events
-    AFTER = "after"  # another handler has not finished it
-    COMMIT = "commit"  # the effects of an earlier event of its key are not committed yet
-    STUCK = "stuck"  # other events that keep conflicting have their turn
-    RATE = "rate_limit"  # this and BREAKER hold the whole handler
-    BREAKER = "breaker"
 
 
 class Item:
@@ -73,6 +37,7 @@ class Item:
         "included",
         "key",
         "partition",
+        "queue",
         "revision",
         "size_bytes",
         "state",
@@ -86,17 +51,12 @@ class Item:
     skipped = False  # failed permanently, without a dead letter
     replaced_by: int | None = None  # the revision that replaced this event
     failure: Failed | None = None  # set if its filter could not be evaluated
-    held: HoldReason | None = None  # why it is held, or was last held
-    due_ms = 0  # when WAITING or HELD ends
-    timer_id = 0  # identifies its entry in the timer heap; 0 if it has none
     started = False  # with shaping: an attempt has started
     first_ms: int | None = None  # with shaping: when it, or the first event it replaced, arrived
     arrived_ms: int | None = None  # with shaping: when it arrived; None if not recorded yet
     coalesced = 0  # how many earlier events of its key it replaced
     alone = False  # must not be batched again
     is_suspect = False  # it may have killed its workers, so nothing runs beside it
-    was_snoozed = False
-    was_returned = False  # a slow or failed attempt ended its series
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
     failed_probes = 0  # how often it failed as the probe of a breaker, which uses no attempt
     epoch = 0  # the breaker's epoch when its attempt started
@@ -110,25 +70,16 @@ class Item:
     is_filtered = False  # it is completed without an attempt
     # For a transaction (see `transactions/conflicts.py`):
     kept: Delivery | None = None  # the delivery of a finished event that may have to run again
-    is_stale = False  # it is running, but an earlier event of its key must run again
-    conflict: str | None = None  # why it last had to run again
-    conflicts = 0  # how often its reads were changed
-    run_ms = 0  # the duration of its last run as a transaction
-    is_yielding = False  # its next run queues behind the ready events; see `should_yield`
-    stuck_runs = 0  # see `Reruns`
-    is_isolated = False  # it reads only committed values, and only the cluster validates them
-    waits = 0  # how often a key that it writes was reserved
-    conditions: dict[str, int] | None = None  # the expected revisions that failed last
-    repeated_after = 0  # the newest revision at that time
+    run_ms = 0  # the duration of its last run
+    conflict: Conflict | None = None
 
-    def __init__(
-        self, delivery: Delivery, partition: "PartitionWork", key: str, guard: Guard | None = None
-    ) -> None:
+    def __init__(self, delivery: Delivery, queue: "KeyQueue", guard: Guard | None = None) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
         self.revision = delivery.revision
-        self.key = key  # the ordering key
+        self.queue = queue  # while it is unfinished
+        self.key = queue.name  # the ordering key
         self.size_bytes = delivery.event.size_bytes
-        self.partition = partition
+        self.partition = queue.partition
         self.state = ItemState.QUEUED
         self.attempt = 1 if delivery.fact is None else 1 + delivery.failures  # running or next
         self.stop: Callable[[], None] | None = None  # stops the running attempt
@@ -140,15 +91,24 @@ class Item:
             self.alone = True
 
     @property
-    def is_first(self) -> bool:
-        """Whether all earlier events of its key are finished."""
-        return self.partition.queues[self.key][0] is self
+    def is_running(self) -> bool:
+        return self.state in (ItemState.RUNNING, ItemState.STALE)
+
+    @property
+    def rank(self) -> int:
+        """Its place in a conflict queue."""
+        return self.revision if self.conflict is None else self.conflict.rank
+
+    @property
+    def defers(self) -> bool:
+        """See `Conflict.defers`."""
+        return self.conflict is not None and self.conflict.defers
 
     @property
     def is_unstarted(self) -> bool:
         """Whether a newer event of its key may still replace it."""
         return (
-            self.state in _UNSTARTED
+            self.state is ItemState.QUEUED
             and not self.started
             and self.attempt == 1
             and self.failure is None
@@ -169,8 +129,12 @@ class Item:
         """Whether it is a call that has ended, or a timer that was replaced or cancelled."""
         return self.guard is not None and not self.guard.is_current()
 
+    def move_to(self, state: ItemState) -> None:
+        assert state in TRANSITIONS[self.state], f"an event cannot go from {self.state} to {state}"
+        self.state = state
+
     def finish(self) -> None:
-        self.state = ItemState.FINISHED
+        self.move_to(ItemState.FINISHED)
         self.delivery = None
 
     def execution_row(self) -> list[object]:
@@ -189,7 +153,43 @@ class Item:
         return dead_letter
 
 
-_UNSTARTED = frozenset((ItemState.QUEUED, ItemState.READY, ItemState.HELD))
+class KeyQueue:
+    """The unfinished events of one key, in order. Its state is its one reason to wait."""
+
+    due_ms = INTEGER_MAX  # when its wait ends
+    since_ms = 0  # when its wait or attempt began; if it is repeating, its first attempt
+    is_repeating = False  # its first event has failed, was snoozed, or keeps conflicting
+    was_passed_over = False  # by a series or a batch, so it must lead its next turn
+    is_overloaded = False  # a call has expired in this queue
+
+    def __init__(self, partition: "PartitionWork", name: str) -> None:
+        self.partition = partition
+        self.name = name
+        self.events: deque[Item] = deque()
+        self.state = KeyState.IDLE
+        self.version = 0  # counts its transitions (see `KeyHeap`)
+        self.running = 0  # how many of its events are running or stale
+
+    def move_to(self, state: KeyState) -> None:
+        """Only the `Scheduler` calls this."""
+        assert state in TRANSITIONS[self.state], f"a key cannot go from {self.state} to {state}"
+        self.state = state
+        self.version += 1
+
+    def start(self, item: Item) -> None:
+        item.move_to(ItemState.RUNNING)
+        self.running += 1
+
+    def put_back(self, item: Item) -> None:
+        """End an event's attempt without an outcome."""
+        item.move_to(ItemState.QUEUED)
+        self.running -= 1
+
+    def invalidate_running(self) -> None:
+        """Let the running events not count, because an earlier one must run again."""
+        for item in islice((each for each in self.events if each.is_running), self.running):
+            if item.state is ItemState.RUNNING:
+                item.move_to(ItemState.STALE)
 
 
 class PendingRecord(NamedTuple):
@@ -205,7 +205,6 @@ class PartitionWork(OwnedPartition):
 
     __slots__ = (
         "attempt_records",
-        "batch_head",
         "bytes",
         "failed_keys",
         "folded_to",
@@ -216,8 +215,6 @@ class PartitionWork(OwnedPartition):
         "queues",
         "reading",
         "scanned",
-        "snoozed",
-        "snoozed_keys",
         "unfinished",
         "unreached",
     )
@@ -228,14 +225,11 @@ class PartitionWork(OwnedPartition):
         self.reading = False
         self.paused = False  # an operator paused the whole group
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order
-        self.batch_head: Item | None = None  # held until its batch is full or times out
         self.open: dict[int, Item] = {}  # all in-flight events, by revision
-        self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
+        self.queues: dict[str, KeyQueue] = {}  # of the keys with unfinished events
         # For a hook on keys: the failed event of each key, until it is checkpointed.
         self.failed_keys: dict[str, Item] = {}
         self.unfinished = 0  # how many of `open` are unfinished
-        self.snoozed_keys: set[str] = set()  # until their first event is finished
-        self.snoozed = 0  # how many of the unfinished events have those keys
         self.is_folded = False  # no event was completed since its last fold
         self.folded_to = 0  # the mark of that fold
         # How many completions a former owner has left above that mark. They count toward no limit,
@@ -254,30 +248,19 @@ class PartitionWork(OwnedPartition):
         """The number of finished events above the floor, checkpointed or not. Hot path."""
         return len(self.completed_above) - self.unreached + len(self.open) - self.unfinished
 
-    def add(self, item: Item) -> bool:
-        """Add an in-flight event. Return True if it is the first of its key."""
+    def add(self, delivery: Delivery, name: str, guard: Guard | None = None) -> Item:
+        """Add an event to the queue of the key `name`. Hot path."""
+        key = self.queues.get(name) or self._add_key(name)
+        item = Item(delivery, key, guard)
+        key.events.append(item)
         self.open[item.revision] = item
         self.unfinished += 1
         self.bytes += item.size_bytes
-        queue = self.queues.get(item.key)
-        if queue is None:
-            queue = self.queues[item.key] = deque()
-        queue.append(item)
-        if item.key in self.snoozed_keys:
-            self.snoozed += 1
-        return len(queue) == 1
+        return item
 
-    def snooze(self, key: str) -> None:
-        """Count a key's events as snoozed, also those that are added later."""
-        if key not in self.snoozed_keys:
-            self.snoozed_keys.add(key)
-            self.snoozed += len(self.queues[key])
-
-    def _end_snooze(self, key: str) -> None:
-        """Call this before the key's queue changes in any other way than by `add`."""
-        if key in self.snoozed_keys:
-            self.snoozed_keys.remove(key)
-            self.snoozed -= len(self.queues[key])
+    def _add_key(self, name: str) -> KeyQueue:
+        key = self.queues[name] = KeyQueue(self, name)
+        return key
 
     def supersede(self, item: Item, delivery: Delivery) -> Item:
         """Replace an unstarted event with a newer one of its key. Return the older one, finished.
@@ -285,7 +268,7 @@ class PartitionWork(OwnedPartition):
         Both stay in flight, so the floor cannot pass the newer one.
         """
         assert item.delivery is not None
-        older = Item(item.delivery, self, item.key)
+        older = Item(item.delivery, item.queue)
         older.finish()
         older.replaced_by = delivery.revision
         self.open[older.revision] = older
@@ -302,24 +285,20 @@ class PartitionWork(OwnedPartition):
         The cluster must see it completed. Otherwise retention would treat it as unhandled when it
         removes the event, and the key would be retried from this change.
         """
-        item = self.open[delivery.revision] = Item(delivery, self, delivery.order_key)
+        item = self.open[delivery.revision] = Item(delivery, KeyQueue(self, delivery.order_key))
         item.is_filtered = True
         item.finish()
         return item
 
-    def finish(self, item: Item) -> Item | None:
-        """Finish the first event of a key, and return the next one."""
-        if self.snoozed:
-            self._end_snooze(item.key)
-        queue = self.queues[item.key]
-        queue.popleft()
+    def finish(self, item: Item) -> None:
+        """Finish the first event of a key. Hot path."""
+        key = item.queue
+        first = key.events.popleft()
+        assert first is item, "events finish out of order"
+        key.running -= item.state is ItemState.RUNNING
         self.unfinished -= 1
         self.bytes -= item.size_bytes
         item.finish()
-        if queue:
-            return queue[0]
-        del self.queues[item.key]
-        return None
 
     def reopen(self, item: Item) -> None:
         """Make a finished event the first of its key again, and forget its outcome."""
@@ -329,12 +308,12 @@ class PartitionWork(OwnedPartition):
             del self.failed_keys[item.delivery.order_key]
             self.scanned = item.revision if self.reading else min(self.scanned, item.revision)
             self.reading = False
-        item.state = ItemState.QUEUED
+        item.move_to(ItemState.QUEUED)
         item.effects, item.effects_bytes = (), 0
         item.error = item.took_ms = item.traceparent = None
         item.skipped, item.others = False, ()
-        self._end_snooze(item.key)
-        self.queues.setdefault(item.key, deque()).appendleft(item)
+        item.queue = self.queues.get(item.key) or self._add_key(item.key)
+        item.queue.events.appendleft(item)
         self.unfinished += 1
         self.bytes += item.size_bytes
 
@@ -342,40 +321,30 @@ class PartitionWork(OwnedPartition):
         """Return a checkpoint row that completes nothing. `work/progress.py` lists the fields."""
         return [self.number, self.token, self.floor, [], False, 0, []]
 
-    def drop_unstarted(self) -> None:
-        """Drop the events that are neither running nor finished. They will be read again."""
-        for key, queue in list(self.queues.items()):
-            # This key has a running event that must be repeated after the earlier ones. Keep those.
-            if any(item.is_stale for item in queue):
-                continue
-            self._end_snooze(key)
-            for item in list(queue):
-                if item.state is not ItemState.RUNNING:
-                    self._drop(item)
-                    queue.remove(item)
-            if not queue:
-                del self.queues[key]
+    def drop_after(self, key: KeyQueue, revision: int) -> None:
+        """Drop a key's last queued events, down to a revision. They will be read again."""
+        events = key.events
+        while events and events[-1].revision > revision and not events[-1].is_running:
+            item = events.pop()
+            self._drop(item)
+            if not item.retry:
+                self.scanned = min(self.scanned, item.revision - 1)
 
     def drop_all(self) -> list[Item]:
         """Drop all events. Return the running ones, which the caller must stop."""
-        running = [item for item in self.open.values() if item.state is ItemState.RUNNING]
+        running = [item for item in self.open.values() if item.is_running]
         for item in self.open.values():
-            item.state = ItemState.GONE
+            item.move_to(ItemState.GONE)
+        for key in self.queues.values():
+            key.events.clear()
+            key.running = 0
+        self.open.clear()
         return running
-
-    def forget_running(self, item: Item) -> None:
-        """Drop an event whose attempt has ended and will not be retried on this node."""
-        self._end_snooze(item.key)
-        queue = self.queues[item.key]
-        queue.remove(item)
-        if not queue:
-            del self.queues[item.key]
-        self._drop(item)
 
     def settle(self, floor: int, included: Sequence[int]) -> None:
         """Forget the events of a confirmed checkpoint, which the cluster now tracks."""
         for revision in included:
-            del self.open[revision]
+            self.open.pop(revision).move_to(ItemState.GONE)
         if floor > self.floor:
             self.unreached = 0
             self.is_folded = False
@@ -398,16 +367,12 @@ class PartitionWork(OwnedPartition):
 
     def discard(self, item: Item) -> None:
         """Drop an event that waits behind another and is obsolete. It is not read again."""
-        scanned = self.scanned
-        self._end_snooze(item.key)
-        self.queues[item.key].remove(item)
+        item.queue.events.remove(item)
+        item.queue.running -= item.is_running
         self._drop(item)
-        self.scanned = scanned
 
     def _drop(self, item: Item) -> None:
-        item.state = ItemState.GONE
+        item.move_to(ItemState.GONE)
         del self.open[item.revision]
         self.unfinished -= 1
         self.bytes -= item.size_bytes
-        if not item.retry:
-            self.scanned = min(self.scanned, item.revision - 1)

@@ -55,7 +55,7 @@ class Checkpoints:
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
-        if failing := lane.work.retry_times.unrecorded:
+        if failing := lane.work.outcomes.retry_times.unrecorded:
             revisions = [*failing][: first_failures.REPORTED_MAX]
             nursery.start_soon(self._report_failing, lane.placement.group, revisions)
             failing.clear()
@@ -78,7 +78,7 @@ class Checkpoints:
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work
         rows = self._with_key_changes(lane, checkpoint)
-        if checkpoint.folds and self._port.tracks_failed_changes:  # both need entry version 13
+        if checkpoint.folds:
             folds = {each.partition: each for each in checkpoint.folds.values()}
             rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
         arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
@@ -128,7 +128,7 @@ class Checkpoints:
         if not self._port.tracks_failed_changes:
             return checkpoint.rows
         tracked = partial(failed_changes.tracked_keys, self._port.connection, lane.placement.group)
-        changes = lane.work.key_changes.to_report(checkpoint.items, tracked)
+        changes = lane.work.outcomes.key_changes.to_report(checkpoint.items, tracked)
         rows: list[Any] = checkpoint.rows
         return [with_changes(row, changes[row[0]]) if row[0] in changes else row for row in rows]
 

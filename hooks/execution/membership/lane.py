@@ -15,10 +15,12 @@ from enum import Enum
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.events.partition import Item, ItemState
+from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
+from hooks.execution.events.partition import Item
 from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
+from hooks.replicated import folds
 from pubsub.groups import Assignment
 
 SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
@@ -67,6 +69,12 @@ class Lane:
     @property
     def name(self) -> str:
         return self.placement.definition.name
+
+    @property
+    def folds_since(self) -> int:
+        """The entry version from which every next owner of its partitions reads its folds."""
+        is_webhook = isinstance(self.definition.settings, StoredWebhookSettings)
+        return folds.WEBHOOKS_SINCE if is_webhook else folds.SINCE
 
     @property
     def is_eligible(self) -> bool:
@@ -124,7 +132,7 @@ class Lane:
             item
             for partition in self.work.partitions.values()
             for item in partition.open.values()
-            if item.state is ItemState.RUNNING
+            if item.is_running
         ]
 
     def owned(self, assignments: Iterable[Assignment]) -> list[Assignment]:

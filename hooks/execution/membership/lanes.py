@@ -160,9 +160,10 @@ class Lanes:
             self.problems.pop(lane.name, None)
             self.problems |= {lane.name: lane.problem} if lane.problem else {}
             self._on_change()
-        if owned and not lane.is_on_demand:
-            floor = min(each.floor for each in owned)
+        floor = min((each.floor for each in owned), default=0)
+        if owned:
             lane.work.inherited = inheritance.inherited(connection, group, floor)
+        if owned and not lane.is_on_demand:
             lane.work.suspects = worker_losses.suspects(connection, group, floor)
             former = former_patterns.load(connection, group, floor)
             if former != lane.work.selection.former:
@@ -260,10 +261,12 @@ class Lanes:
             placement.definition, self._limits, share, self._decide_filter, self._port
         )
         work.transactions.on_conflict = partial(self._history.record_conflict, work.definition.name)
-        work.key_changes.find_redrive = lambda revision: of_redrive(
+        work.outcomes.key_changes.find_redrive = lambda revision: of_redrive(
             self._port.connection, placement.group, revision
         )
-        work.retry_times.recorded_age_ms = partial(self._port.failing_for_ms, placement.group)
+        work.outcomes.retry_times.recorded_age_ms = partial(
+            self._port.failing_for_ms, placement.group
+        )
         work.metrics = self._history.metrics_of(placement.definition.name)
         lane = Lane(placement, work, HandlerProgress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane

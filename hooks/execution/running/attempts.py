@@ -26,10 +26,11 @@ from hooks.attempts.job_submission import submission
 from hooks.attempts.runner import Runner, Tasks
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
-from hooks.execution.events.partition import Item, ItemState, PendingRecord
+from hooks.execution.events.partition import Item, PendingRecord
+from hooks.execution.events.states import ItemState, KeyState
 from hooks.execution.running.running_series import RunningSeries
 from hooks.execution.running.slots import Slot, Slots
-from hooks.execution.scheduling.start_queue import Blocked
+from hooks.execution.scheduling.scheduler import Blocked
 from hooks.execution.work import key_hooks
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
@@ -109,7 +110,7 @@ class Attempts:
     def _take_following(self, work: HandlerWork, head: Item) -> Sequence[Item]:
         """Return the events that run after `head` in the same series, if any."""
         if work.definition.keys is not None and (erased_to := self._history.erased_to):
-            in_flight = (revision for each in work.partitions.values() for revision in each.open)
+            in_flight = (min(each.open) for each in work.partitions.values() if each.open)
             # A change with an erased value must not run, and only `_begin` checks for that.
             if min(in_flight) <= erased_to:
                 return ()
@@ -141,9 +142,6 @@ class Attempts:
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if is_erased and attempt.delivery.is_change:
             outcome = key_hooks.HANDED_BACK
-        # A call that has ended, or a cancelled timer, is completed without running.
-        if outcome is None and newest.is_obsolete:
-            outcome = Succeeded()
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
             outcome = _outside_pattern(attempt)
         if outcome is None and attempt.handler.submits_jobs:
@@ -263,8 +261,8 @@ class Attempts:
                 self._record_failure(items, attempt, outcome, started_ms, now_ms)
             work.end(items, outcome, now_ms, port.random(), took_ms)
             if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
-                is_retried = items[0].state is ItemState.WAITING
-                retry_ms = wall_ms + items[0].due_ms - started_ms if is_retried else None
+                is_retried = items[0].queue.state in (KeyState.RETRY, KeyState.SNOOZE)
+                retry_ms = wall_ms + items[0].queue.due_ms - started_ms if is_retried else None
                 self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed) and attempt.delivery.logs_failure(attempt.number):
             port.log.warning(
@@ -311,6 +309,8 @@ class Attempts:
         left_bytes = bytes_max - len(error.encode()) - 1
         if outcome.traceback and left_bytes > len("..."):
             error += "\n" + keep_tail(outcome.traceback, left_bytes)
+        if items[0].failures and items[0].failures[-1].error == error:
+            error = items[0].failures[-1].error  # one copy: thousands of keys may be failing
         failure = Failure(
             attempt.number, started_ms, now_ms,
             error, keep_tail(outcome.output, bytes_max),

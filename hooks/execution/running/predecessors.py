@@ -19,8 +19,9 @@ import apsw
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
-from hooks.execution.events.partition import Item, ItemState
+from hooks.execution.events.partition import Item
 from hooks.execution.events.selection import DecideFilter
+from hooks.execution.events.states import ItemState
 from hooks.execution.membership.roster import ActiveConfig
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.routing import RoutingVerdict, decide_topic
@@ -138,4 +139,5 @@ def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
         return item.state is ItemState.FINISHED and not may_have_effects
     if revision <= partition.floor or revision in partition.completed_above:
         return True
-    return revision <= work.position_of(partition)
+    is_read = revision <= work.position_of(partition)
+    return is_read or work.inherited.covers(delivery.order_key, revision)

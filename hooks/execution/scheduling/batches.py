@@ -9,36 +9,82 @@ The log is read in slices, each with only a few events of a partition. While the
 incomplete batch is therefore *filling*: it waits for the next slices.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from heapq import merge
+from itertools import islice, takewhile
+from operator import attrgetter
 from typing import Final
 
-from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
+from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
+from hooks.execution.events.states import KeyState
 
 FILL_MS: Final = 1_000
 """The longest that a batch is filling, because a backlog may have no more of its partition."""
 
 
-def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[Item]:
-    """Return the candidates for the next batch in log order.
+class Batches:
+    """The incomplete batches of one handler, at most one for each partition."""
 
-    Every prefix of the result preserves the order of each key. `may_start` returns False for an
-    event that something else is delaying.
+    def __init__(self) -> None:
+        self.can_grow = True  # False while the buffer is full
+        self.backlog_to = 0  # reading continues at once, up to this revision; 0 if it does not
+        self._waiting: dict[PartitionWork, list[Item]] = {}
+        self._filling: dict[PartitionWork, int] = {}  # until when
+
+    def hold(self, batch: list[Item], wait_ms: int, now_ms: int) -> int | None:
+        """Return until when an incomplete batch waits for more events, or None if it starts."""
+        partition = batch[0].partition
+        if not partition.reading or not self.can_grow:
+            return None
+        is_filling = partition.scanned < self.backlog_to
+        until_ms = due_ms(batch, max(wait_ms, FILL_MS) if is_filling else wait_ms)
+        if until_ms is None or until_ms <= now_ms:
+            return None
+        self._waiting[partition] = batch
+        if is_filling:
+            self._filling[partition] = until_ms
+        return until_ms
+
+    def fill(self, key: KeyQueue, now_ms: int) -> int | None:
+        """Add a key to a batch that is filling, and return until when that waits, or None."""
+        until_ms = self._filling.get(key.partition, now_ms)
+        if until_ms <= now_ms:
+            return None
+        self._waiting[key.partition].append(key.events[0])
+        return until_ms
+
+    def end_filling(self) -> list[PartitionWork]:
+        """Return the partitions whose batches wait for a backlog that has ended."""
+        return [each for each in self._filling if each.scanned >= self.backlog_to]
+
+    def release(self, partition: PartitionWork) -> Iterable[KeyQueue]:
+        """Forget a partition's incomplete batch, and return its keys that still wait."""
+        if partition not in self._waiting:
+            return ()
+        self._filling.pop(partition, None)
+        keys = dict.fromkeys(item.queue for item in self._waiting.pop(partition))
+        return [key for key in keys if key.state is KeyState.BATCH]
+
+
+def gather(
+    head: KeyQueue, keys: Iterable[KeyQueue], may_start: Callable[[Item], bool], count_max: int
+) -> list[Item]:
+    """Return the oldest events of `keys` that can form a batch, in log order.
+
+    `may_start` returns False for an event that something else is delaying. It is the turn of
+    `head`, which older events may keep out of a batch only once.
     """
-    found: list[Item] = []
-    for queue in partition.queues.values():
-        if queue[0].state is not ItemState.READY and not is_waiting_for_batch(queue[0]):
-            continue
-        for item in queue:
-            if not is_batchable(item) or not may_start(item):
-                break
-            found.append(item)
-    found.sort(key=lambda item: item.revision)
-    return found
 
+    def fits(item: Item) -> bool:
+        return is_batchable(item) and may_start(item)
 
-def is_waiting_for_batch(item: Item) -> bool:
-    """Return whether an event is held until its batch is full."""
-    return item.state is ItemState.HELD and item.held is HoldReason.BATCH
+    candidates = merge(*(takewhile(fits, key.events) for key in keys), key=attrgetter("revision"))
+    batch = list(islice(candidates, count_max))
+    if head.events[0] not in batch:
+        if head.was_passed_over:
+            batch[-1] = head.events[0]
+        head.was_passed_over = True
+    return batch
 
 
 def due_ms(batch: list[Item], wait_ms: int) -> int | None:

@@ -64,14 +64,17 @@ def gives_up(
     outcome: Failed,
     definition: HandlerDefinition,
     retries: Retries,
-    times: RetryTimes,
+    times: RetryTimes | None,
     now_ms: int,
 ) -> bool:
-    """Return whether the attempt that has just failed was the event's last."""
+    """Return whether the attempt that has just failed was the event's last.
+
+    Without `times`, this failure does not start the time of `retry_for`.
+    """
     # The cluster knows only its own backoff, so a retry with a requested delay stays on this node.
     if _is_hook_on_keys(definition):
         return outcome.retry_in_ms is None
-    failing_ms = 0 if retries.retry_for_ms is None else times.on_failure(item, now_ms)
+    failing_ms = times.on_failure(item, now_ms) if times and retries.retry_for_ms else 0
     return retries.is_last(item.attempt, failing_ms)
 
 
@@ -100,7 +103,7 @@ def drop_later_changes(item: Item) -> None:
     """
     assert item.delivery is not None
     key, partition = item.delivery.order_key, item.partition
-    for later in list(partition.queues[item.key])[1:]:
+    for later in list(item.queue.events)[1:]:
         assert later.delivery is not None
         if later.delivery.order_key != key:
             continue

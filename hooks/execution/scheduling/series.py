@@ -9,13 +9,12 @@ then return to their queues. This module does no I/O.
 many events from the queues of the keys that are ready to run.
 """
 
-from collections import deque
-from functools import partial
-from itertools import islice, takewhile, zip_longest
+from itertools import islice, zip_longest
 from typing import Final
 
 from hooks.attempts import spans
-from hooks.execution.events.partition import Item, ItemState
+from hooks.execution.events.partition import Item, KeyQueue
+from hooks.execution.scheduling.scheduler import Scheduler
 from tremula.runtime.calls.series import SERIES_BYTES_MAX, SERIES_MS_MAX
 
 SERIES_EVENTS_MAX: Final = 64
@@ -41,40 +40,33 @@ class Pace:
         return min(SERIES_EVENTS_MAX, int(_PLANNED_US / max(self._mean_us, 1)))
 
 
-def gather(head: Item, ready: deque[Item], count_max: int, *, with_traces: bool) -> list[Item]:
+def gather(head: Item, scheduler: Scheduler, count_max: int, *, with_traces: bool) -> list[Item]:
     """Return the events that follow `head` in its series, marked as running. Hot path.
 
-    `ready` has the first event of each key that may start. All suitable events of one key are taken
-    before the next key, because other keys could also run in parallel. `with_traces` says whether
-    the runner can take the trace context from the events.
+    All suitable events of one key are taken before the next key, because other keys could also run
+    in parallel. `with_traces` says whether the runner can take the trace context from the events.
     """
-    fits_series = partial(_fits_series, with_traces)
     by_key: list[list[Item]] = []
     events_left, bytes_left = count_max + 1, SERIES_BYTES_MAX
-    first: Item | None = head
-    while first is not None:
+    key: KeyQueue | None = head.queue
+    while key is not None:
         taken = []
-        queue = first.partition.queues[first.key]
-        for item in takewhile(fits_series, islice(queue, events_left)):
+        for item in islice(key.events, events_left):
             bytes_left -= item.size_bytes
-            if bytes_left < 0:
+            if bytes_left < 0 or not _fits_series(with_traces, item):
                 break
-            item.state = ItemState.RUNNING
+            if item is not head:
+                if item.guard is not None and scheduler.is_useless(item):
+                    break
+                scheduler.run(item)
             taken.append(item)
         if not taken:
             break
         by_key.append(taken)
         events_left -= len(taken)
-        first = _next_ready(ready)
+        key = scheduler.next_in_series(head.queue)
     # The keys take turns, because a runner must report its progress before a key repeats.
     return [item for turn in zip_longest(*by_key) for item in turn if item is not None][1:]
-
-
-def _next_ready(ready: deque[Item]) -> Item | None:
-    """Return the next ready event, unless a slow or failed series has already put it back."""
-    while ready and ready[0].state is not ItemState.READY:
-        ready.popleft()
-    return ready[0] if ready and not ready[0].was_returned else None
 
 
 def _fits_series(with_traces: bool, item: Item) -> bool:
@@ -83,7 +75,5 @@ def _fits_series(with_traces: bool, item: Item) -> bool:
     traceparent = item.delivery.event.traceparent
     if traceparent is not None and not (with_traces and spans.is_passed_on(traceparent)):
         return False
-    if item.guard is not None and item.is_obsolete:
-        return False
-    is_special = item.coalesced or item.retry or item.is_suspect or item.is_isolated
+    is_special = item.coalesced or item.retry or item.is_suspect or (item.conflict and item.defers)
     return item.attempt == 1 and item.failure is None and not is_special

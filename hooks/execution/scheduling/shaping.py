@@ -8,13 +8,14 @@ of its key and a slot is free:
     event     debounce, throttle, rate_limit_per_key   it is held, and other keys pass it
     batch     batch_max, batch_wait_ms                 it waits for more events
 
-This module does no I/O. `HandlerWork` keeps the events and acts on these decisions.
+This module does no I/O. The `Scheduler` acts on these decisions.
 """
 
 from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.execution.events.partition import HoldReason, Item
+from hooks.execution.events.partition import Item
+from hooks.execution.events.states import HandlerHold, KeyState
 from hooks.execution.scheduling.breaker import Breaker, BreakerState
 from hooks.execution.scheduling.coalescing import Throttle, debounced_until_ms
 from hooks.execution.scheduling.rates import KeyRate, SharedRate
@@ -69,30 +70,30 @@ class Shaping:
         """Return whether the attempt for `item` probes a tripped breaker. Call it before `end`."""
         return self.breaker is not None and self.is_tripped and item.epoch == self.breaker.epoch
 
-    def handler_hold(self, now_ms: int) -> tuple[HoldReason, int | None] | None:
+    def handler_hold(self, now_ms: int) -> tuple[HandlerHold, int | None] | None:
         """Return why the whole handler is held and until when (if known), or None if it is not."""
         if self.breaker is not None and not self.breaker.admits(now_ms):
             is_open = self.breaker.state is BreakerState.OPEN
-            return HoldReason.BREAKER, self.breaker.until_ms if is_open else None
+            return HandlerHold.BREAKER, self.breaker.until_ms if is_open else None
         if self.rate is not None and (due_ms := self.rate.due_ms(now_ms)) is not None:
-            return HoldReason.RATE, due_ms
+            return HandlerHold.RATE, due_ms
         return None
 
-    def event_hold(self, item: Item, now_ms: int) -> tuple[HoldReason, int] | None:
+    def event_hold(self, item: Item, now_ms: int) -> tuple[KeyState, int] | None:
         """Return why an event is held and until when, or None if it may start."""
         definition, until_ms = self.definition, None
         if not item.started and item.attempt == 1:
             if definition.debounce_ms:
-                held, until_ms = HoldReason.DEBOUNCE, debounced_until_ms(item, definition)
+                held, until_ms = KeyState.DEBOUNCE, debounced_until_ms(item, definition)
             elif self.throttle is not None:
-                held = HoldReason.THROTTLE
+                held = KeyState.THROTTLE
                 until_ms = self.throttle.until_ms(item.key, definition.throttle_ms)
             if until_ms is not None and until_ms > now_ms:
                 return held, until_ms
         if self.key_rate is not None:
             until_ms = self.key_rate.due_ms(item.key, now_ms)
             if until_ms is not None:
-                return HoldReason.KEY_RATE, until_ms
+                return KeyState.KEY_RATE, until_ms
         return None
 
     def start(self, items: list[Item], now_ms: int) -> None:

@@ -116,7 +116,7 @@ class Uncommitted:
             if read_sets.is_range(expected):
                 if self._range_differs(key, Range(*expected), {}):
                     return str(key)
-            elif self._keys.may_read_key(key):
+            elif type(expected) is not int and self._keys.may_read_key(key):
                 stored = self._keys.read_key(key)
                 if read_sets.fingerprint(None if stored is None else stored.value) != expected:
                     return str(key)
@@ -159,7 +159,7 @@ class Uncommitted:
     def earlier(self, items: Sequence[Item]) -> Earlier:
         """Return the uncommitted and predicted values to send with these events. Hot path."""
         follows = self.follows(items[0])
-        if not self.has_values or items[0].is_isolated:
+        if not self.has_values or items[0].defers:
             return Earlier(follows) if follows else NOTHING_EARLIER
         last_reads = set(next(reversed(self._last_reads.values()), ()))  # all keys may share these
         written: set[str] = set()

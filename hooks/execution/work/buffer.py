@@ -1,19 +1,26 @@
-"""The limits on the events that one handler holds on one node. This module does no I/O.
+"""The limits on the events that one handler holds on one member. This module does no I/O.
 
-- When the handler reaches its limit of events or bytes, all of its partitions stop reading.
+- When the handler has enough events to start, or too many bytes, all partitions stop reading.
 - When one partition reaches a limit, only that partition stops reading: it is *parked*. One such
   limit counts the finished events above its *floor*, the revision up to which all are completed.
-- A key is *snoozed* while its first event is postponed. The events of such keys have a separate
-  limit, so that they do not keep other keys from being read.
 
-Reading resumes at half of a limit.
+`scheduling/README.md` says which events count. Reading resumes at half of a limit.
 """
 
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import Final
 
+from hooks.configuration.terms import OrderBy
 from hooks.execution.events.partition import PartitionWork
+from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.transactions.conflicts import Transactions
 from hooks.limits import SNOOZED_EVENT_BYTES, SNOOZED_EVENTS_MAX, HookLimits
+from tremula.limits.events import INTEGER_MAX
+
+_unfinished_of: Final = attrgetter("unfinished")
+_bytes_of: Final = attrgetter("bytes")
+_completions_of: Final = attrgetter("completed_above")
 
 
 class Buffer:
@@ -22,6 +29,7 @@ class Buffer:
     def __init__(
         self,
         partitions: Mapping[int, PartitionWork],
+        scheduler: Scheduler,
         transactions: Transactions,
         limits: HookLimits,
         bytes_max: int,
@@ -29,30 +37,41 @@ class Buffer:
         self.limits = limits
         self.events_left = 0  # how many more events the current read of the log may add
         self.bytes_left = 0
+        self.has_folds = False  # whether all members of the group understand folds
+        self.waiting_max = min(SNOOZED_EVENTS_MAX, bytes_max // SNOOZED_EVENT_BYTES)
         self._partitions = partitions
+        self._scheduler = scheduler
         self._transactions = transactions
         self._bytes_max = bytes_max
         self._partition_bytes_max = max(1, bytes_max // 4)
-        self._snoozed_max = min(SNOOZED_EVENTS_MAX, bytes_max // SNOOZED_EVENT_BYTES)
+        self._partition_events_max = 0  # during the current read
 
-    def measure(self, reading: Sequence[PartitionWork], batch_max: int) -> bool:
-        """Compute `events_left` and `bytes_left`. Return whether there is enough space to read."""
-        events_max = self.limits.handler_events_max
+    @property
+    def can_fold(self) -> bool:
+        """Whether it may read past waiting keys. With one order, there is only one key."""
+        return self.has_folds and self._scheduler.definition.order_by is not OrderBy.HANDLER
+
+    def measure(self, reading: Sequence[PartitionWork], turn_events: int) -> bool:
+        """Compute `events_left` and `bytes_left`. Return whether there is enough space to read.
+
+        `turn_events` is the number of events that one turn of a key can run.
+        """
+        events_max, batch_max = self.limits.handler_events_max, self._scheduler.definition.batch_max
         if batch_max > 1:  # the batches of all partitions fill at the same time
             events_max = max(events_max, 2 * len(self._partitions) * batch_max)
-        self.events_left = events_max - sum(partition.unfinished for partition in reading)
-        snoozed = sum(partition.snoozed for partition in reading)
-        if snoozed and self._can_hold_snoozed():
-            self.events_left += snoozed
-        self.bytes_left = self._bytes_max - sum(partition.bytes for partition in reading)
+        count = sum(map(_unfinished_of, reading))
+        if 2 * count > events_max and self._reads_ahead():
+            count = min(count, self._scheduler.turns.count_events(turn_events))
+        self.events_left = events_max - count
+        self.bytes_left = self._bytes_max - sum(map(_bytes_of, reading))
+        self._partition_events_max = self._partition_limit(0)
         # Wait until half of the buffer is free: an event that does not fit must be reread.
         return 2 * self.events_left >= events_max and 2 * self.bytes_left >= self._bytes_max
 
     def must_park(self, partition: PartitionWork) -> bool:
         """Return whether a partition has reached one of its limits. Hot path."""
-        events_max = self.limits.partition_events_max
         return (
-            (partition.unfinished >= events_max and self._load_of(partition) >= events_max)
+            partition.unfinished >= self._partition_events_max
             or (partition.unsettled >= self.limits.completed_ahead_max and self.waits(partition))
             or partition.bytes >= self._partition_bytes_max
         )
@@ -61,8 +80,9 @@ class Buffer:
         """Return whether a parked partition is below half of its limits."""
         if not self.waits(partition):
             return True  # the next event may be the one that keeps the floor from advancing
+        events_max = self._partition_limit(self.limits.handler_events_max)
         return (
-            self._load_of(partition) < max(1, self.limits.partition_events_max // 2)
+            partition.unfinished < max(1, events_max // 2)
             and partition.unsettled < max(1, self.limits.completed_ahead_max // 2)
             and partition.bytes < max(1, self._partition_bytes_max // 2)
         )
@@ -72,15 +92,31 @@ class Buffer:
         return partition.unfinished > 0 or self._transactions.may_reopen(partition)
 
     def has_room_for_retry(self) -> bool:
-        """Return whether the retry of a failed key fits, even if it gets snoozed (`key_hooks`)."""
-        used = sum(each.bytes for each in self._partitions.values() if each.snoozed)
-        return not used or (used < self._bytes_max and self._can_hold_snoozed())
+        """Return whether the retry of a failed key fits, even if it has to wait (`key_hooks`)."""
+        if not any(self._scheduler.waiting.values()):
+            return True
+        used = sum(map(_bytes_of, self._partitions.values()))
+        return used < self._bytes_max and self._count_unfinished() < self.waiting_max
 
-    def _can_hold_snoozed(self) -> bool:
-        """Return whether snoozed keys are within their own limit, and so count toward no other."""
-        return sum(each.snoozed for each in self._partitions.values()) < self._snoozed_max
+    def is_out_of_bytes(self) -> bool:
+        """Return whether the size of the events keeps all partitions from being read."""
+        return 2 * sum(p.bytes for p in self._partitions.values() if p.reading) > self._bytes_max
 
-    def _load_of(self, partition: PartitionWork) -> int:
-        """Return the number of events that count toward a partition's limit."""
-        is_exempt = partition.snoozed and self._can_hold_snoozed()
-        return partition.unfinished - (partition.snoozed if is_exempt else 0)
+    def count_completions(self) -> int:
+        """Return the most completions that any partition has above its floor. Hot path."""
+        return max(map(len, map(_completions_of, self._partitions.values())), default=0)
+
+    def _reads_ahead(self) -> bool:
+        shaping = self._scheduler.shaping
+        return self.can_fold and not (shaping and shaping.is_tripped)
+
+    def _count_unfinished(self) -> int:
+        return int(sum(map(_unfinished_of, self._partitions.values())))
+
+    def _partition_limit(self, added: int) -> int:
+        """Return how many events a partition may have, if the handler gets so many more."""
+        if not self._reads_ahead() or not self._partitions:
+            return self.limits.partition_events_max
+        if self._count_unfinished() + added < self.waiting_max:
+            return INTEGER_MAX
+        return max(self.limits.partition_events_max, self.waiting_max // len(self._partitions))

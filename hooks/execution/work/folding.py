@@ -1,43 +1,51 @@
-"""Keep the completions above a snoozed event from piling up (docs/adr/0084-snoozed-keys.md).
+"""Keep the completions above a waiting event from piling up (docs/adr/0084-snoozed-keys.md).
 
 The cluster stores a partition's *floor*, the revision up to which all events are completed, and
-each completion above it. A *snoozed* (postponed) event holds the floor, so those would pile up.
+each completion above it. An event that waits holds the floor, so those would pile up.
 
 A *fold* replaces them with one statement: all events up to a *mark* are completed, except the
-listed ones. If event 10 is snoozed and 11 to 900 are completed, the fold is "up to 900, except 10".
+listed ones. If event 10 waits and 11 to 900 are completed, the fold is "up to 900, except 10".
 The cluster stores it in the group's *inherited position*. This module does no I/O.
 """
 
 from collections.abc import Mapping
 
-from hooks.configuration.terms import OrderBy
 from hooks.execution.events.partition import PartitionWork
 from hooks.execution.work.handler_work import HandlerWork
 from pubsub.group_state.inheritance import Fold, GroupPosition, slot_of
+from tremula.limits.events import COMPLETIONS_MAX
 
 
-def must_fold(work: HandlerWork, partition: PartitionWork) -> bool:
-    """Return whether the next checkpoint folds a partition's completions. Hot path."""
-    if not partition.snoozed or partition.is_quiet:
+def to_fold(work: HandlerWork) -> list[PartitionWork]:
+    """Return the partitions whose completions the next checkpoint folds. Hot path."""
+    count_max = max(1, min(work.buffer.limits.completed_ahead_max, COMPLETIONS_MAX // 2) // 2)
+    if not work.overdue and work.buffer.count_completions() < count_max:
+        return []
+    able = [each for each in work.partitions.values() if _can_fold(work, each)]
+    if not any(_is_due(work, each, count_max) for each in able):
+        return []
+    # A fold rewrites the exceptions of the whole group, so those that are nearly due join it.
+    return [each for each in able if _is_due(work, each, max(1, count_max // 4))]
+
+
+def _can_fold(work: HandlerWork, partition: PartitionWork) -> bool:
+    if not work.buffer.can_fold or partition.is_quiet or not work.buffer.waits(partition):
         return False
-    # The later events of a failed key were dropped, and may have to be read again.
-    if partition.failed_keys:
-        return False
-    # A fold needs the key of each event, but with this order `Item.key` is always empty.
-    if work.definition.order_by is OrderBy.HANDLER:
-        return False
-    is_idle = partition.unfinished == partition.snoozed
-    if is_idle and partition.folded_to < work.round_end <= work.position_of(partition):
-        # A hook on keys gets the existing keys in rounds. The mark shows the leader that only
-        # snoozed keys are left of this round, so that the next one may begin.
+    # The later events of a failed key were dropped, and are needed unless its failure commits.
+    return all(item.included and not item.kept for item in partition.failed_keys.values())
+
+
+def _is_due(work: HandlerWork, partition: PartitionWork, count: int) -> bool:
+    if partition.folded_to < work.overdue.get(partition, 0) <= work.position_of(partition):
         return True
-    completions_max = max(1, work.buffer.limits.completed_ahead_max // 2)
-    return not partition.is_folded and len(partition.completed_above) >= completions_max
+    return not partition.is_folded and len(partition.completed_above) >= count
 
 
 def fold_of(work: HandlerWork, partition: PartitionWork) -> Fold:
-    """Return a fold up to the partition's read position, except for its in-flight events."""
-    mark = work.position_of(partition)
+    """Return a fold of what a partition has read and completed, except its in-flight events."""
+    finished = (item.revision for item in work.finished if item.partition is partition)
+    newest = max([work.overdue.get(partition, 0), *partition.completed_above, *finished])
+    mark = min(newest, work.position_of(partition))
     unconfirmed = (i for i in partition.open.values() if i.revision <= mark and not i.retry)
     return Fold(partition.number, mark, {item.revision: slot_of(item.key) for item in unconfirmed})
 

@@ -20,6 +20,7 @@ or only the newer one. The newest event is never lost, and an older one is never
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import dropwhile
 from typing import Final
 
 from hooks import routing
@@ -27,25 +28,24 @@ from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OrderBy
 from hooks.execution.events import guards
-from hooks.execution.events.key_changes import KeyChanges
-from hooks.execution.events.partition import HoldReason, Item, ItemState, PartitionWork
+from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
-from hooks.execution.scheduling import retry, series, suspects
-from hooks.execution.scheduling.start_queue import Blocked, StartQueue
+from hooks.execution.events.states import HandlerHold, KeyState
+from hooks.execution.scheduling import series, suspects
+from hooks.execution.scheduling.scheduler import Blocked, Scheduler
 from hooks.execution.transactions.conflicts import Transactions
 from hooks.execution.work.buffer import Buffer
+from hooks.execution.work.outcomes import Outcomes
 from hooks.limits import HookLimits
 from hooks.ports import Keys
 from pubsub.group_state import inheritance
 from pubsub.groups import Assignment
-from tremula.effects import Effect
 from tremula.groups.assignment import partition_of
+from tremula.limits.events import COMPLETIONS_MAX
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
-from tremula.values.read_sets import CHECK
+from tremula.runtime.calls.outcomes import Failed, Outcome
 
 FILTER_POLL_MS: Final = 20  # how often a blocked event polls for its filter's decision
-_EMPTY_COMMIT: Final = (Effect(CHECK, ([], 0)),)
 
 
 class SharedPosition:
@@ -78,23 +78,22 @@ class HandlerWork:
         self.suspects: dict[int, int] = {}  # by revision: the workers lost (see `suspects`)
         self.position = 0
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
-        self.round_end = 0  # the last event of the latest round of keys (see `key_hooks`)
+        self.overdue: dict[PartitionWork, int] = {}  # they must fold up to there (`key_hooks`)
         self.running = 0
         self.pace = series.Pace()
-        self.key_changes = KeyChanges()
-        self.retry_times = retry.RetryTimes()
         self.finished: deque[Item] = deque()  # in order of completion
-        self.finished_since_ms: int | None = None
-        self.effects_bytes = 0  # the size of the finished events' effects
         self.is_awaited = False  # other handlers run `after` it
         self._limits = limits
-        self._starts = StartQueue(definition, limits)
-        self.transactions = Transactions(self._starts, self.finished, keys)
-        self.buffer = Buffer(self.partitions, self.transactions, limits, bytes_max)
+        self.scheduler = Scheduler(definition, limits)
+        self.transactions = Transactions(self.scheduler, self.finished, keys)
+        self.outcomes = Outcomes(
+            self.scheduler, self.transactions, self.finished, self.pace, limits
+        )
+        self.buffer = Buffer(self.partitions, self.scheduler, self.transactions, limits, bytes_max)
         self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
-        self._following = 0  # events that wait for their turn in a series
+        self._must_check_after = False
         self._in_pass = False
         self._last_revision = 0  # of the log, when the pass began
         self._stopped_at: int | None = None  # the first event that this pass could not accept
@@ -102,16 +101,22 @@ class HandlerWork:
     @property
     def metrics(self) -> HandlerMetrics:
         """The handler's counters, which may be inherited from an earlier `HandlerWork`."""
-        return self._starts.metrics
+        return self.scheduler.metrics
 
     @metrics.setter
     def metrics(self, metrics: HandlerMetrics) -> None:
-        self._starts.metrics = metrics
+        self.scheduler.metrics = metrics
 
     def update(self, definition: HandlerDefinition) -> None:
-        """Switch to a new policy. In-flight events that the old policy selected are kept."""
+        """Switch to a new policy. A few events that the old policy selected are kept."""
         self.unfollow()
         self.matched_to = max(self.matched_to, self.position)
+        if (definition.pattern, definition.filter) != (
+            self.definition.pattern,
+            self.definition.filter,
+        ):
+            for partition in self.partitions.values():
+                self._trim(partition)
         self.definition = definition
         by_handler = definition.order_by is OrderBy.HANDLER
         if by_handler is not self._by_handler:
@@ -119,8 +124,8 @@ class HandlerWork:
             for partition in self.partitions.values():
                 was_quiet, partition.is_reordering = partition.is_quiet, True
                 if not was_quiet:
-                    self._quiesce(partition)
-        self._starts.update(definition, len(self.partitions))
+                    self._drop_after(partition, 0)
+        self.scheduler.set_policy(definition, len(self.partitions))
         self.transactions.update()
 
     # Ownership
@@ -147,10 +152,10 @@ class HandlerWork:
             was_quiet = held.is_quiet
             held.releasing, held.paused = assignment.releasing, assignment.paused
             if held.is_quiet and not was_quiet:
-                self._quiesce(held)
+                self._drop_after(held, 0)
             elif was_quiet and not held.is_quiet:  # resumed, or its next owner has left
                 self._resume_reading(held)
-        self._starts.set_owned(len(self.partitions))
+        self.scheduler.set_owned(len(self.partitions))
         return stopped
 
     def lose_all(self) -> list[Item]:
@@ -158,7 +163,7 @@ class HandlerWork:
         stopped: list[Item] = []
         for partition in list(self.partitions.values()):
             stopped += self._lose(partition)
-        self._starts.set_owned(0)
+        self.scheduler.set_owned(0)
         return stopped
 
     # Reading
@@ -186,18 +191,18 @@ class HandlerWork:
         """
         self._in_pass = False
         self._last_revision = last_revision
-        self._starts.backlog_to = 0
+        self.scheduler.batches.backlog_to = 0
         if self.position >= last_revision or is_waiting:
             return False
         reading = [partition for partition in self.partitions.values() if partition.reading]
         has_capacity = (
-            self.buffer.measure(reading, self.definition.batch_max)
+            self.buffer.measure(reading, max(self.definition.batch_max, self._series_length()))
             and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never run
         )
-        if not has_capacity and not self._starts.is_full:
+        if not has_capacity and self.scheduler.batches.can_grow:
             for partition in reading:
-                self._starts.recheck_batch(partition)
-        self._starts.is_full = not has_capacity
+                self.scheduler.recheck_batch(partition)
+        self.scheduler.batches.can_grow = has_capacity
         self._in_pass = bool(reading) and has_capacity
         return self._in_pass
 
@@ -224,7 +229,7 @@ class HandlerWork:
             partition.scanned = revision - 1
             partition.reading = False
             self.metrics.partitions_parked += 1
-            self._starts.recheck_batch(partition)
+            self.scheduler.recheck_batch(partition)
         elif (
             self.buffer.events_left <= 0
             or self.buffer.bytes_left <= 0
@@ -250,26 +255,26 @@ class HandlerWork:
                 if delivery.is_change:
                     self.finished.append(partition.add_filtered(delivery))
                 return True
-        shaped, key = self._starts.shaping, "" if self._by_handler else delivery.order_key
+        shaped, key = self.scheduler.shaping, "" if self._by_handler else delivery.order_key
         if delivery.redrives and failure is None:
-            failure = self.key_changes.check_redrive(delivery, partition)
+            failure = self.outcomes.key_changes.check_redrive(delivery, partition.queues.get(key))
         losses = self.suspects.get(delivery.revision) if self.suspects else None
         if shaped is not None and shaped.coalesces and failure is None and losses is None:
             queue = partition.queues.get(key)
-            if queue and queue[-1].is_unstarted and guard is None:
-                self._coalesce(queue[-1], delivery)
+            if queue and queue.events[-1].is_unstarted and guard is None:
+                self._coalesce(queue.events[-1], delivery)
                 return True
-        item = Item(delivery, partition, key, guard)
+        item = partition.add(delivery, key, guard)
         self.buffer.events_left -= 1
         self.buffer.bytes_left -= item.size_bytes
         if losses is not None:
             suspects.isolate(item, losses)
         if failure is not None:
             item.failure = failure
-        if partition.add(item):
-            self._starts.make_ready(item)
+        if item.queue.state is KeyState.IDLE:
+            self.scheduler.update(item.queue)
         if shaped is not None:
-            self._starts.note_arrival(item)
+            self.scheduler.note_arrival(item)
         return True
 
     def advance(self, revision: int) -> None:
@@ -280,7 +285,8 @@ class HandlerWork:
             self._stopped_at = None
         self.position = max(self.position, revision)
         if self.position < self._last_revision:
-            self._starts.backlog_to = self._last_revision
+            self._skip_completed()
+            self.scheduler.batches.backlog_to = self._last_revision
 
     def position_of(self, partition: PartitionWork) -> int:
         """Return the revision up to which a partition's events have been read."""
@@ -291,21 +297,20 @@ class HandlerWork:
 
     # Attempts
 
-    def wake(self, now_ms: int) -> int | None:
-        """Make ready the events that waited for a timer or another handler. Return `due_ms`."""
-        for item in reversed(self._starts.wake(now_ms)):
-            self._refilter(item, now_ms)
-        if self.finished and self.finished_since_ms is None:
-            self.finished_since_ms = now_ms
-        return self.due_ms(now_ms)
+    def wake(self, now_ms: int) -> None:
+        """End the waits that are over."""
+        self.scheduler.wake(now_ms)
+        self._must_check_after = True
+        if self.finished and self.outcomes.finished_since_ms is None:
+            self.outcomes.finished_since_ms = now_ms
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next timer expires that may let an event start, or None."""
-        return self._starts.due_ms(now_ms)
+        return self.scheduler.due_ms(now_ms)
 
-    def handler_hold(self, now_ms: int) -> HoldReason | None:
+    def handler_hold(self, now_ms: int) -> HandlerHold | None:
         """Return whether the breaker or the rate limit holds the whole handler, or None."""
-        return self._starts.handler_hold(now_ms)
+        return self.scheduler.handler_hold(now_ms)
 
     def take(self, now_ms: int, blocked: Blocked | None = None) -> Sequence[Item]:
         """Return the events for the next attempt, if one may start now. Hot path.
@@ -313,48 +318,54 @@ class HandlerWork:
         Several events form a batch from one partition, in log order. `blocked` returns whether an
         event must wait for another handler.
         """
-        if (
-            self.running >= self.definition.concurrency
-            or len(self.finished) + self._following >= self._limits.unsettled_events_max
-            or self.effects_bytes >= 2 * self._limits.checkpoint_bytes_max
-            or (self.transactions.losers and not self.transactions.may_start(self.running, now_ms))
-        ):
-            return ()
-        ready = self._starts.ready
-        while ready and (ready[0].state is not ItemState.READY or ready[0].is_obsolete):
-            if (item := ready.popleft()).state is ItemState.READY:
-                self._finish([item], now_ms)
-        items = self._starts.take(now_ms, blocked)
-        if items:
-            self.running += 1
-        return items
+        scheduler = self.scheduler
+        scheduler.now_ms = now_ms
+        if blocked is not None and self._must_check_after:
+            self._must_check_after = False
+            scheduler.release_unblocked(blocked)
+        while self.running < self.definition.concurrency:
+            key = scheduler.turns.next_key(now_ms)
+            if key is None or self.awaits_checkpoint:
+                break
+            item = key.events[0]
+            if item.guard is not None and scheduler.is_useless(item):
+                self.outcomes.finish([item], now_ms)
+                continue
+            is_blocking = item.failure is not None and key.is_repeating and not item.defers
+            if is_blocking and not self._refilter(item, now_ms):
+                continue
+            items = scheduler.start(key, blocked)
+            if items is None:
+                break
+            if items:
+                self.running += 1
+                return items
+        return ()
 
     def take_following(self, head: Item, *, with_traces: bool = True) -> Sequence[Item]:
         """Return the events that may follow an attempt from `take` in a series. Hot path."""
-        count_max = self.pace.series_length - 1
-        if count_max <= 0 or self.definition.submits_jobs or self._starts.awaits_commit:
+        turns = self.scheduler.turns
+        free = self._limits.unsettled_events_max - len(self.finished) - turns.following
+        count_max = min(self._series_length() - 1, free)
+        if count_max <= 0 or self.definition.submits_jobs or head.queue.is_repeating:
             return ()
-        if self._starts.shaping is not None or self.definition.after:  # each start is a decision
-            return ()
-        free = self._limits.unsettled_events_max - len(self.finished) - self._following
-        count_max = min(count_max, free)
-        following = series.gather(head, self._starts.ready, count_max, with_traces=with_traces)
-        self._following += len(following)
+        following = series.gather(head, self.scheduler, count_max, with_traces=with_traces)
+        turns.following += len(following)
         return following
 
     def begin_following(self, count: int) -> None:
         """Record that attempts of a series have started. Each needs its `end` or `cancel`."""
-        self._following -= count
+        self.scheduler.turns.following -= count
         self.running += count
         self.metrics.attempts += count
 
     def return_following(self, items: Sequence[Item], *, were_held: bool) -> None:
         """Put back the events that a series has not started, perhaps for a slow or failed one."""
-        self._following -= len(items)
+        self.scheduler.turns.following -= len(items)
         for item in items:
             item.stop = None
-            item.was_returned |= were_held
-        self._put_back(items)
+            item.queue.was_passed_over |= were_held
+        self.outcomes.put_back(items)
 
     def end(
         self,
@@ -366,112 +377,22 @@ class HandlerWork:
     ) -> None:
         """Apply an attempt's outcome. `random`, in [0, 1), is the jitter for the retry delay."""
         self.running -= 1
-        newest = items[-1]
-        if newest.is_suspect:
-            newest.is_suspect = suspects.is_crash(outcome)
-        if self.transactions.losers and any(item.is_stale for item in items):
-            self._discard(items)
-            return
-        if isinstance(outcome, Postponed):
-            self._snooze(items, now_ms + (outcome.delay_ms or self._limits.backoff_first_ms))
-            return
-        shaped, is_probe = self._starts.shaping, False
-        if shaped is not None and newest.failure is None:
-            is_probe = shaped.is_probe(newest)
-            hold_handler_ms = outcome.hold_handler_ms if isinstance(outcome, Failed) else None
-            failed = isinstance(outcome, Failed)
-            self.metrics.breaker_opened += shaped.end(newest, failed, now_ms, hold_handler_ms)
-        if newest.state is ItemState.GONE:
-            return
-        if not isinstance(outcome, Failed):
-            if outcome.key_flags != newest.key_flags:
-                newest.key_flags = outcome.key_flags
-            if outcome.took_us is not None:
-                self.pace.record(outcome.took_us)
-            effects = outcome.effects and (
-                guards.check_timers(self.definition, outcome.effects)
-                or self.transactions.prepare(outcome, took_ms)
-            )
-            if not isinstance(effects, Failed):
-                self._succeed(items, effects, now_ms, took_ms)
-                return
-            outcome = effects
-        # The attempt has failed. A probe of the circuit breaker does not use up an attempt.
-        is_probe = is_probe and not retry.blames_event(outcome)
-        retries = retry.policy_of(self.definition, self._limits)
-        is_exhausted = not is_probe and retry.gives_up(
-            newest, outcome, self.definition, retries, self.retry_times, now_ms
-        )
-        blocks = retry.blocks(self.definition) and not (outcome.never_blocks or newest.is_call)
-        if len(items) > 1 or blocks or not (outcome.final or is_exhausted):
-            planned_ms = retries.backoff.random_delay_ms(newest.attempt, random)
-            if outcome.retry_in_ms is not None:
-                planned_ms = outcome.retry_in_ms
-            due_ms = now_ms + max(planned_ms, outcome.retry_after_ms or 0)
-            if due_ms < newest.deadline_ms:
-                self._starts.retry(items, due_ms, is_probe)
-                return
-        if outcome.reads and self.transactions.repeats_failure(items, outcome, now_ms, took_ms):
-            return
-        retry.record_failure(newest, self.definition, outcome.error)
-        self._finish(items, now_ms)
-
-    def _succeed(
-        self, items: Sequence[Item], effects: tuple[Effect, ...], now_ms: int, took_ms: int
-    ) -> None:
-        newest = items[-1]
-        if newest.guard is not None:
-            effects = newest.guard.protect(effects)
-        if not effects and newest.key_flags and len(items) > 1:
-            effects = _EMPTY_COMMIT  # an obsolete change may have cancelled those of other keys
-        if effects:
-            if self.transactions.repeats_success(items, effects, now_ms, took_ms):
-                return
-            newest.effects = effects
-            newest.effects_bytes = sum([effect.size_bytes for effect in effects])
-        if self.definition.report_executions:
-            newest.took_ms = took_ms
-        self.key_changes.record(items)
-        self._finish(items, now_ms)
+        self.outcomes.apply(items, outcome, now_ms, random, took_ms)
 
     def cancel(self, items: Sequence[Item]) -> None:
         """Put back the events of a stopped attempt, which does not count as a failure."""
         self.running -= 1
         self.metrics.cancelled += 1
-        self._discard(items)
-
-    def _discard(self, items: Sequence[Item]) -> None:
-        if self._starts.shaping is not None:
-            self._starts.shaping.cancel(items[-1])
-        self._put_back(items)
-
-    def _put_back(self, items: Sequence[Item]) -> None:
-        for item in reversed(items):
-            if item.state is ItemState.GONE:
-                continue
-            if item.is_stale:
-                self.transactions.put_back_stale(item)
-            elif item.partition.is_quiet:
-                item.partition.forget_running(item)
-            elif item.is_first:
-                self._starts.make_ready(item, first=True)
-            else:
-                item.state = ItemState.QUEUED
-
-    def snooze_key(self, item: Item) -> None:
-        """Count the events of a waiting key toward a separate limit, so that reading goes on."""
-        self._starts.snooze(item)
+        self.outcomes.discard(items)
 
     def forget_settled(self) -> None:
         """Drop the finished events that are checkpointed or were lost with their partition."""
-        unsettled = [item for item in self.finished if item.state is ItemState.FINISHED]
-        self.finished.clear()
-        self.finished.extend(unsettled)
-        self.transactions.on_settled()
-        self.key_changes.forget_settled()
-        self.effects_bytes = sum(item.effects_bytes for item in self.finished)
-        if not self.finished:
-            self.finished_since_ms = None
+        self.outcomes.forget_settled()
+        # If folds fail, the queued events must not add more completions than the cluster stores.
+        if self.buffer.count_completions() >= COMPLETIONS_MAX // 2:
+            for partition in self.partitions.values():
+                if len(partition.completed_above) >= COMPLETIONS_MAX // 2:
+                    self._trim(partition)
 
     def unpark(self) -> None:
         """Resume reading for parked partitions that are below half of their limits."""
@@ -490,19 +411,17 @@ class HandlerWork:
         return self._in_pass or self._stopped_at is not None
 
     @property
-    def is_full(self) -> bool:
-        """Whether all reading has stopped until an event finishes."""
-        return self._starts.is_full
-
-    @property
-    def has_snoozed(self) -> bool:
-        """Whether a key was snoozed or stuck at any time."""
-        return self._starts.has_snoozed
+    def awaits_checkpoint(self) -> bool:
+        """Whether nothing starts, because too many outcomes are uncommitted. Hot path."""
+        return (
+            len(self.finished) + self.scheduler.turns.following >= self._limits.unsettled_events_max
+            or self.outcomes.effects_bytes >= 2 * self._limits.checkpoint_bytes_max
+        )
 
     @property
     def has_ready(self) -> bool:
         """Whether an event is waiting for a free slot."""
-        return bool(self._starts.ready)
+        return bool(self.scheduler.turns)
 
     @property
     def has_events(self) -> bool:
@@ -511,21 +430,30 @@ class HandlerWork:
 
     # Private
 
-    def _refilter(self, item: Item, now_ms: int) -> None:
+    def _refilter(self, item: Item, now_ms: int) -> bool:
         """Evaluate the current filter again for an event that blocks its key.
 
-        The event is blocked because this filter or an earlier one failed on it.
+        The event is blocked because this filter or an earlier one failed on it. Return whether it
+        gets an attempt now.
         """
         assert item.delivery is not None
         verdict = self.selection.apply_filter(self.definition, item.delivery, self.metrics)
         if verdict is None:
-            self._starts.delay(item, ItemState.WAITING, now_ms + FILTER_POLL_MS)
-            return
+            self.scheduler.delay(item.queue, KeyState.RETRY, now_ms + FILTER_POLL_MS)
+            return False
         is_wanted, item.failure = verdict
-        if is_wanted:
-            self._starts.make_ready(item, first=True)
-        else:
-            self._finish([item], now_ms)
+        if not is_wanted:
+            self.outcomes.finish([item], now_ms)
+        return is_wanted
+
+    def _series_length(self) -> int:
+        """Return how many events one turn may run without a decision about each start."""
+        scheduler = self.scheduler
+        if scheduler.shaping or scheduler.awaits_commit or self.definition.after:
+            return 1
+        if scheduler.outage.is_on:
+            return 1
+        return series.SERIES_EVENTS_MAX if self.definition.submits_jobs else self.pace.series_length
 
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
         size_bytes = item.size_bytes
@@ -534,7 +462,7 @@ class HandlerWork:
         self.metrics.coalesced += 1
         if item.arrived_ms is not None:
             item.arrived_ms = None
-            self._starts.note_arrival(item)
+            self.scheduler.note_arrival(item)
 
     def _take_over(self, assignment: Assignment, completed: Sequence[int]) -> None:
         number, token, floor = assignment.partition, assignment.token, assignment.floor
@@ -555,44 +483,40 @@ class HandlerWork:
             self.position = partition.scanned
         partition.reading = True
 
-    def _quiesce(self, partition: PartitionWork) -> None:
+    def _skip_completed(self) -> None:
+        """Move past the events that each reading partition has read before, or has inherited."""
+        inherited, count = self.inherited, self.partition_count
+        scanned = {p.number: p.scanned for p in self.partitions.values() if p.reading}
+        marks = (max(read, inherited.floor_of(number, count)) for number, read in scanned.items())
+        target = min(marks, default=0)
+        if target <= self.position:
+            return
+        for revision in dropwhile(self.position.__ge__, inherited.waiting):  # they are in order
+            if revision > min(target, scanned.get(inherited.waiting[revision] % count, target)):
+                target = min(target, revision - 1)
+                break
+        self.position = target
+        self.matched_to = max(self.matched_to, target)
+
+    def _drop_after(self, partition: PartitionWork, revision: int) -> None:
+        """Stop reading a partition, and leave its queued events after a revision in the log."""
         partition.scanned = self.position_of(partition)
         partition.reading = False
-        partition.drop_unstarted()
-        self._starts.sweep()
+        for key in list(partition.queues.values()):
+            partition.drop_after(key, revision)
+            if not key.events:
+                self.scheduler.update(key)
+        self.scheduler.recheck_batch(partition)
+
+    def _trim(self, partition: PartitionWork) -> None:
+        """Keep only the oldest `partition_events_max` of a partition's unfinished events."""
+        if partition.unfinished > self._limits.partition_events_max:
+            events = sorted(i.revision for key in partition.queues.values() for i in key.events)
+            self._drop_after(partition, events[self._limits.partition_events_max - 1])
 
     def _lose(self, partition: PartitionWork) -> list[Item]:
         del self.partitions[partition.number]
         stopped = partition.drop_all()
+        self._drop_after(partition, 0)
         self.forget_settled()
-        self._starts.sweep()
         return stopped
-
-    def _snooze(self, items: Sequence[Item], due_ms: int) -> None:
-        """Repeat the same attempt later. For the breaker it is neither a success nor a failure."""
-        items[0].was_snoozed = True
-        if self._starts.shaping is not None:
-            self._starts.shaping.cancel(items[-1])
-        if items[-1].state is not ItemState.GONE:
-            for item in items:
-                item.alone |= self.definition.keys is not None  # or one key would hold its batch
-                self._starts.snooze(item)
-            self._starts.wait(items, min(due_ms, items[0].deadline_ms))
-
-    def _finish(self, items: Sequence[Item], now_ms: int) -> None:
-        newest = items[-1]
-        # The newest event of a batch carries all of its effects and goes first, so a checkpoint
-        # without space for them omits the whole batch.
-        ordered = (newest, *items[:-1]) if len(items) > 1 else items
-        if newest.effects or self.transactions.uncommitted.chains:
-            self.transactions.add_finished(ordered)
-        self.finished.extend(ordered)
-        if len(items) > 1:
-            newest.others = tuple(item.revision for item in items[:-1])
-        self.effects_bytes += newest.effects_bytes
-        if self.finished_since_ms is None:
-            self.finished_since_ms = now_ms
-        for item in items:
-            next_item = item.partition.finish(item)
-            if next_item is not None and next_item.state is ItemState.QUEUED:
-                self._starts.make_ready(next_item)

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 import msgpack
 
-from hooks.configuration.terms import OrderBy
-from hooks.execution.events.partition import Item, ItemState, PartitionWork
+from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
+from hooks.execution.events.states import ItemState, KeyState
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import KEY_OUTAGE_FAILURES, KEY_OUTAGE_RETRY_RATE
 from hooks.ports import ClusterPort
@@ -42,7 +42,7 @@ HANDED_BACK: Final = Failed(failing_keys.NOT_RUN, kind=FailureKind.FILTER, final
 """The outcome of a change whose value is gone. The cluster sends the current one instead."""
 _OFFERS_LISTED_MAX: Final = 256
 _OFFERS_POLL_MS: Final = 250  # while there are offers, but none can start
-_SLOW_MS: Final = 500  # a key that makes no progress for so long counts as snoozed
+_ROUND_WAIT_MS: Final = 500  # the next round waits so long for a key that makes no progress
 
 
 class KeyFeed:
@@ -60,9 +60,8 @@ class KeyFeed:
         self._retries: list[Item] = []  # those that occupy a slot, or wait for one
         self._failures = 0  # how many retries have failed in a row
         self._paused_until_ms = 0
-        # The first event of each key, as of the last call of `_snooze_slow_keys`.
-        self._first_events: set[Item] = set()
-        self._slow_check_ms = 0
+        self._round_end = 0  # the last event of the latest round, if another one follows
+        self._round_check_ms: int | None = None
 
     def reload(self) -> None:
         """Read the feed again. This must precede each slice of the log that has events for it."""
@@ -73,7 +72,7 @@ class KeyFeed:
         # An outside system may have seen revisions that a restore has lost, and refuse older ones.
         restored_at = history.restored_at(connection) if feed.pass_number > 1 else 0
         self._revision_min = restored_at if restored_at <= feed.clean_revision else 0
-        self.work.round_end = 0 if feed.next_key is None else feed.round_end
+        self._round_end = 0 if feed.next_key is None else feed.round_end
 
     def refresh(self) -> None:
         """Follow a change of the group, which may be a new offer."""
@@ -130,10 +129,8 @@ class KeyFeed:
     # Retries
 
     def poll(self, now_ms: int) -> None:
-        """Take the offered retries that may start, and set slow keys aside."""
-        if now_ms >= self._slow_check_ms:
-            self._slow_check_ms = now_ms + _SLOW_MS
-            self._snooze_slow_keys()
+        """Take the offered retries that may start, and check the current round."""
+        self._find_overdue(now_ms)
         self._count_finished(now_ms)
         while self._has_slot and self._list_ms is not None and now_ms >= self._list_ms:
             if not self._offers:
@@ -144,11 +141,7 @@ class KeyFeed:
 
     def due_ms(self) -> int | None:
         """Return when `poll` has work next. The end of an attempt causes a poll too."""
-        is_busy = any(each.unfinished > each.snoozed for each in self.work.partitions.values())
-        times = (
-            self._list_ms if self._has_slot else None,
-            self._slow_check_ms if is_busy else None,
-        )
+        times = (self._list_ms if self._has_slot else None, self._round_check_ms)
         return min((each for each in times if each is not None), default=None)
 
     @property
@@ -161,9 +154,7 @@ class KeyFeed:
         for item in self._retries:
             if item.state in (ItemState.FINISHED, ItemState.GONE):
                 self._failures = self._failures + 1 if item.error else 0
-        self._retries = [
-            i for i in self._retries if i.state in (ItemState.READY, ItemState.RUNNING)
-        ]
+        self._retries = list(filter(_needs_slot, self._retries))
         if self._failures >= KEY_OUTAGE_FAILURES:
             self._paused_until_ms = now_ms + 1000 * self._failures // KEY_OUTAGE_RETRY_RATE
             self._failures = 0
@@ -226,21 +217,28 @@ class KeyFeed:
         delivery, failure = self._to_delivery(event, change)
         return delivery, failure if offer.next_event is None else HANDED_BACK
 
-    def _snooze_slow_keys(self) -> None:
-        """Mark the keys that have not advanced since the last check as snoozed.
+    def _find_overdue(self, now_ms: int) -> None:
+        """Let the partitions fold in which only keys in trouble are left of the current round.
 
-        A snoozed key delays neither the other keys of its partition nor the next round of a pass.
+        The mark of the fold shows the leader that the next round may begin.
         """
-        if self.work.definition.order_by is OrderBy.HANDLER:
-            return
-        before, self._first_events = self._first_events, set()
-        for partition in self.work.partitions.values():
-            for key in partition.queues.keys() - partition.snoozed_keys:
-                item = partition.queues[key][0]
-                if item in before:
-                    self.work.snooze_key(item)
-                elif item.state is not ItemState.READY:
-                    self._first_events.add(item)
+
+        def is_in_trouble(key: KeyQueue) -> bool:
+            is_late = key.state is not KeyState.READY and now_ms >= key.since_ms + _ROUND_WAIT_MS
+            return key.is_repeating or is_late
+
+        self.work.overdue = {}
+        self._round_check_ms = None
+        for each in self.work.partitions.values() if self._round_end else ():
+            if not each.queues or max(each.floor, each.folded_to) >= self._round_end:
+                continue
+            self._round_check_ms = now_ms + _ROUND_WAIT_MS
+            if all(map(is_in_trouble, reversed(each.queues.values()))):
+                self.work.overdue[each] = self._round_end
+
+
+def _needs_slot(item: Item) -> bool:
+    return item.is_running or (item.queue.state is KeyState.READY and item.queue.events[0] is item)
 
 
 def is_erased(port: ClusterPort, item: Item) -> bool:

@@ -27,8 +27,9 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from hooks.execution.events.partition import Item, ItemState, PartitionWork
-from hooks.execution.work.folding import fold_of, must_fold
+from hooks.execution.events.partition import Item, PartitionWork
+from hooks.execution.events.states import ItemState
+from hooks.execution.work.folding import fold_of, to_fold
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
 from hooks.replicated.attempt_log import ROW_ITEMS
@@ -53,7 +54,7 @@ class Checkpoint:
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
-    folds: dict[PartitionWork, Fold]  # summaries of the completions above postponed events
+    folds: dict[PartitionWork, Fold]  # summaries of the completions above waiting events
 
 
 class HandlerProgress:
@@ -89,13 +90,11 @@ class HandlerProgress:
         """Return when the next checkpoint is due, given the current state, or None."""
         work = self.work
         is_full = len(work.finished) >= self._limits.checkpoint_events
-        if is_full or self._is_awaited() or self._releasable():
-            return now_ms
-        if work.has_snoozed and self._folding():
+        if is_full or self._is_awaited() or self._releasable() or to_fold(work):
             return now_ms
         timers = (
             (self._floors_ms, self._limits.floor_checkpoint_ms),
-            (work.finished_since_ms, self.delay_ms),
+            (work.outcomes.finished_since_ms, self.delay_ms),
         )
         return min((since + delay for since, delay in timers if since is not None), default=None)
 
@@ -123,11 +122,10 @@ class HandlerProgress:
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         record_counts: list[tuple[PartitionWork, int]] = []
-        folds = {partition: fold_of(self.work, partition) for partition in self._folding()}
+        folds = {partition: fold_of(self.work, partition) for partition in to_fold(self.work)}
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
-            waiting = (i.revision for i in partition.open.values() if not (i.included or i.retry))
-            floor = partition.floor_below(self.work.position_of(partition), waiting)
+            floor = partition.floor_below(self.work.position_of(partition), _oldest(partition))
             is_due = flush or partition in folds or (floors_due and self._lags(partition))
             attempts = records.get(partition.number, ())
             is_recorded = len(attempts) == len(partition.attempt_records)
@@ -163,6 +161,7 @@ class HandlerProgress:
     def on_conflicts(self, rejected: Mapping[int, Rejection], now_ms: int) -> Checkpoint:
         """Remove the events that were not completed from the pending checkpoint, and return it."""
         sent = self._end()
+        self.work.scheduler.now_ms = now_ms
         lowest: dict[PartitionWork, int] = {}
         for item in sent.items:
             if (rejection := rejected.get(item.revision)) is None:
@@ -170,7 +169,7 @@ class HandlerProgress:
             lowest[item.partition] = min(lowest.get(item.partition, item.revision), item.revision)
             # Only the event that conflicted has a detail. The rest are later events of its key.
             if rejection.detail:
-                self.work.transactions.on_rejected(item, rejection.code, rejection.detail, now_ms)
+                self.work.transactions.on_rejected(item, rejection.code, rejection.detail)
         self.in_flight = replace(
             sent,
             items=[item for item in sent.items if item.revision not in rejected],
@@ -196,7 +195,6 @@ class HandlerProgress:
             dead_letters += item.error is not None and not item.skipped
             if item.state is ItemState.FINISHED:
                 revisions.setdefault(item.partition.number, []).append(item.revision)
-                item.state = ItemState.GONE
         for partition, floor in sent.floors:
             if work.partitions.get(partition.number) is partition:  # otherwise it was lost
                 partition.settle(floor, revisions.get(partition.number, ()))
@@ -239,9 +237,6 @@ class HandlerProgress:
                 return True
         self._unawaited = finished[-1]
         return False
-
-    def _folding(self) -> list[PartitionWork]:
-        return [each for each in self.work.partitions.values() if must_fold(self.work, each)]
 
     def _lags(self, partition: PartitionWork) -> bool:
         """Return whether a partition needs a checkpoint even if none of its events finishes."""
@@ -357,10 +352,18 @@ class HandlerProgress:
     def _releasable(self) -> bool:
         """Return whether a partition that must go to another member has finished all events."""
         return any(
-            partition.releasing
-            and all(item.state is ItemState.FINISHED for item in partition.open.values())
+            partition.releasing and not partition.unfinished
             for partition in self.work.partitions.values()
         )
+
+
+def _oldest(partition: PartitionWork) -> list[int]:
+    """Return the revision of the event that holds the floor after the next checkpoint, if any."""
+    for revision in sorted(partition.open):
+        item = partition.open[revision]
+        if not item.included and not item.retry:
+            return [revision]
+    return []
 
 
 def _is_costly(item: Item) -> bool:

@@ -7,8 +7,9 @@ expires. The service reports it as a problem of the handler.
 
 from typing import Final
 
-from hooks.execution.events.partition import ItemState, PartitionWork
-from hooks.execution.work.folding import must_fold
+from hooks.execution.events.partition import PartitionWork
+from hooks.execution.events.states import KeyState
+from hooks.execution.work.folding import to_fold
 from hooks.execution.work.handler_work import HandlerWork
 
 STALLED: Final = (
@@ -19,20 +20,20 @@ STALLED: Final = (
 
 def is_stalled(work: HandlerWork, partition: PartitionWork) -> bool:
     """Return whether a partition is not read until a snooze ends."""
-    if not work.has_snoozed or partition.is_quiet or must_fold(work, partition):
+    if partition.is_quiet or not work.scheduler.waiting.get(KeyState.SNOOZE):
         return False
     full = [partition]
     if partition.reading:
         full = [each for each in work.partitions.values() if each.reading]
-        if not work.is_full or work.buffer.measure(full, work.definition.batch_max):
+        if not work.buffer.is_out_of_bytes():
             return False
-    elif work.buffer.can_resume(partition):
+    elif work.buffer.can_resume(partition) or partition in to_fold(work):
         return False
-    heads = [queue[0] for each in full for queue in each.queues.values()]
-    is_idle = all(head.state is ItemState.WAITING for head in heads)
-    return is_idle and any(head.was_snoozed for head in heads)
+    states = {key.state for each in full for key in each.queues.values()}
+    return states - {KeyState.RETRY} == {KeyState.SNOOZE}
 
 
 def has_stall(work: HandlerWork) -> bool:
     """Return whether any partition is stalled."""
-    return work.has_snoozed and any(is_stalled(work, each) for each in work.partitions.values())
+    has_snoozed = bool(work.scheduler.waiting.get(KeyState.SNOOZE))
+    return has_snoozed and any(is_stalled(work, each) for each in work.partitions.values())

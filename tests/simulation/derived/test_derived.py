@@ -32,8 +32,8 @@ MUTANTS = [
          "change.is_old_unknown", "False", "capture", "total0 is wrong"),
         ("each_retry_is_an_event", key_rounds._Round._retry_without_event,
          "return is_current and", "return not key and", "trouble_key", "retries fill the log"),
-        ("a_waiting_key_holds_the_pass", folding.must_fold,
-         "if is_idle and", "if False and", "trouble_key", "hold other keys"),
+        ("a_waiting_key_holds_the_pass", folding._is_due,
+         "return True", "pass", "trouble_key", "hold other keys"),
     )
 ]  # fmt: skip
 

@@ -373,7 +373,7 @@ def the_newest_event_is_coalesced(patch: pytest.MonkeyPatch) -> None:
     """Debouncing handles the oldest pending event of a key, instead of the newest."""
 
     def keep_the_first(self: PartitionWork, item: Item, delivery: Delivery) -> Item:
-        newer = Item(delivery, self, item.key)
+        newer = Item(delivery, item.queue)
         newer.finish()
         self.open[newer.revision] = newer
         return newer

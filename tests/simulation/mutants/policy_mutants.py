@@ -10,7 +10,7 @@ from hooks.execution.membership.lanes import Lanes
 from hooks.execution.running.predecessors import Predecessors
 from hooks.execution.scheduling import batches, coalescing, retry
 from hooks.execution.scheduling.rates import KeyRate, SharedRate
-from hooks.execution.scheduling.start_queue import StartQueue
+from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.handlers.inprocess import InlineRunner
 from hooks.replicated import key_passes
@@ -32,10 +32,10 @@ POLICY_MUTANTS = [
          "+ throttle_ms", "+ throttle_ms // 2", "ignores the throttle"),
         ("a_key_has_no_rate", KeyRate.due_ms, "excess > 0", "False", "the rate of its key"),
         ("a_batch_does_not_wait", batches.due_ms, " + wait_ms", "", "batched: .* did not wait"),
-        ("a_batch_has_one_more", StartQueue._gather,
-         "found[: shaped.batch_max]", "found[: shaped.batch_max + 1]", "not a valid batch"),
+        ("a_batch_has_one_more", Scheduler._gather,
+         "may_start, shaped.batch_max", "may_start, shaped.batch_max + 1", "not a valid batch"),
         ("concurrency_admits_one_more", HandlerWork.take,
-         "self.running >=", "self.running >", "exceeds concurrency"),
+         "self.running <", "self.running <=", "exceeds concurrency"),
         ("an_event_gets_one_retry_more", retry.policy_of,
          "1 + definition", "2 + definition", "follows the last attempt"),
         ("retries_do_not_back_off", Backoff.planned_ms,
@@ -88,7 +88,7 @@ POLICY_MUTANTS += [
             "outcome = outcome if isinstance(outcome, Succeeded) else Succeeded()\n"
             "            if is_stopped or is_late:",
         ),
-        edit("a_cut_series_frees_a_busy_key", HandlerWork._put_back, "item.is_first", "True"),
+        edit("a_cut_series_frees_a_busy_key", Scheduler.update, "if key.running:", "if False:"),
     )
 ]
 

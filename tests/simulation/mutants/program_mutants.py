@@ -41,7 +41,7 @@ PROGRAM_MUTANTS = [
         ("a_chain_ends_at_a_blind_write", Uncommitted.add,
          "chain.tentative or ", "", "out of order"),
         ("a_stale_attempt_counts", Transactions._repeat,
-         "item.is_stale = True", "pass", "out of order|is not finished|no effect of"),
+         "key.invalidate_running()", "pass", "out of order|is not finished|no effect of"),
         ("the_node_keeps_its_floor_after_a_conflict", HandlerProgress.on_conflicts,
          "min(floor, lowest.get(p, floor + 1) - 1)", "floor", "goes back"),
         ("a_lost_race_is_a_dead_letter", conditional_writes.can_never_hold,

@@ -282,6 +282,14 @@ class HookPort:
         return self._replica.machine.entry_version >= failed_changes.SINCE
 
     @property
+    def entry_version(self) -> int:
+        return self._replica.machine.entry_version
+
+    @property
+    def steady_ms(self) -> int:
+        return self._replica.machine.steady_ms
+
+    @property
     def advances_floors(self) -> bool:
         return self._replica.machine.entry_version >= idle_floors.SINCE
 

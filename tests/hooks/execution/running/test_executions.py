@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from hooks.execution.events.partition import Item
 from hooks.execution.work.progress import HandlerProgress
 from tests.harness.waiting import until
 from tests.hooks.execution.single_partition import FAILURE, one_partition, read, take_all
@@ -78,8 +77,7 @@ def test_executions_per_checkpoint_are_bounded() -> None:
     work = one_partition(report_executions=True)
     (partition,) = work.partitions.values()
     for revision in range(1, EXECUTED_MAX + 3):
-        item = Item(to_delivery(write_event(revision, "a")), partition, "a")
-        partition.add(item)
+        item = partition.add(to_delivery(write_event(revision, "a")), "a")
         partition.finish(item)
         item.took_ms = 1
         work.finished.append(item)

@@ -3,13 +3,11 @@
 # ruff: noqa: RUF018 - each assertion names the attempts that it counts
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.execution.events.partition import Item, PartitionWork
-from hooks.execution.running.slots import SLOW_MS, Slots
+from hooks.execution.running.slots import SLOW_MS, Slot, Slots
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import DEFAULT_LIMITS
 from tests.hooks.webhooks.sending import webhook
-from tests.hooks.workbench import definition, write_event
-from tremula.runtime.api.delivery import to_delivery
+from tests.hooks.workbench import definition
 
 WEBHOOK = webhook("https://example.com/")
 
@@ -18,17 +16,17 @@ def work_of(handler: HandlerDefinition) -> HandlerWork:
     return HandlerWork(handler, DEFAULT_LIMITS, 1_000)
 
 
-def fill(slots: Slots, work: HandlerWork, now_ms: int) -> list[Item]:
+def fill(slots: Slots, work: HandlerWork, now_ms: int) -> list[Slot]:
     """Start as many attempts as the slots allow."""
     started = []
     while slots.has_slot(work, now_ms):
-        started.append(Item(to_delivery(write_event()), PartitionWork(0, 1, 0, ()), ""))
+        started.append(Slot())
         slots.add(started[-1], work, now_ms)
         work.running += 1
     return started
 
 
-def end(slots: Slots, work: HandlerWork, items: list[Item], took_ms: int) -> None:
+def end(slots: Slots, work: HandlerWork, items: list[Slot], took_ms: int) -> None:
     for item in items:
         slots.remove(item, work, took_ms)
         work.running -= 1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hooks.execution.events.partition import HoldReason
+from hooks.execution.events.states import HandlerHold
 from hooks.execution.running.predecessors import is_done
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
@@ -266,7 +266,7 @@ def test_an_open_breaker_starts_one_probe() -> None:
     work.end(running[0], FAILURE, 0, 0.0)
     work.end(running[1], FAILURE, 0, 0.0)
     assert work.take(0) == ()
-    assert (work.handler_hold(0), work.due_ms(0)) == (HoldReason.BREAKER, 1_000)
+    assert (work.handler_hold(0), work.due_ms(0)) == (HandlerHold.BREAKER, 1_000)
     work.end(running[2], Succeeded(), 5, 0.0)
     assert work.take(999) == ()
     (probe,) = take_all(work, 1_000)

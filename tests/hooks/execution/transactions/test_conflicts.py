@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from hooks.execution.events.partition import ItemState
+from hooks.execution.events.states import ItemState
 from hooks.execution.running.predecessors import is_done
 from hooks.limits import DEFAULT_LIMITS
 from simulation.node.models import programs
@@ -204,12 +204,12 @@ def test_a_starving_event_bounds_the_completions_after_it() -> None:
     assert len(committed(cluster)) == 31
 
 
-def test_a_starving_event_runs_alone_although_contention_made_it_slow() -> None:
+def test_the_oldest_writer_goes_first_although_contention_made_it_slow() -> None:
     """Otherwise the events of a hot key would keep slowing each other down."""
     cluster = Cluster()
     member = Member(cluster)
     member.took_ms = 400
-    oldest, _ = (cluster.publish(key, READ_A) for key in "kl")
+    oldest, _ = (cluster.publish(key, [*READ_A, ["write", A]]) for key in "kl")
     for _ in range(3):
         member.run_attempts()
         change(cluster, A)

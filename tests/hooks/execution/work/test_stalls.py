@@ -15,7 +15,7 @@ from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.api.exceptions import Snooze
 
 
-@pytest.mark.parametrize("keys", [1, 40], ids=["partition", "handler"])
+@pytest.mark.parametrize("keys", [1, 40], ids=["one key", "many keys"])
 async def test_a_stall_is_reported_while_it_lasts(keys: int, clock: MockClock) -> None:
     """It is a problem of the handler, and the reason why an event is unread."""
     is_ready = trio.Event()
@@ -29,7 +29,7 @@ async def test_a_stall_is_reported_while_it_lasts(keys: int, clock: MockClock) -
     async with running_fleet(**limits) as fleet:
         fleet.add_handler("h", body)
         (node,) = await fleet.start("a")
-        for number in range(40):
+        for number in range(200):
             fleet.cluster.put(f"k{number % keys}")
         unread = to_delivery(write_event(fleet.cluster.put("k0"), "k0"))
         await until(lambda: node.service.problems == {"h": STALLED})

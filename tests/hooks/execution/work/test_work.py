@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from hooks.execution.events.partition import Item, ItemState
+from hooks.execution.events.partition import Item
+from hooks.execution.events.states import ItemState
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from pubsub import groups, log
@@ -212,7 +213,7 @@ class Schedule:
             assert len(work.finished) <= bound + 3
             for held in work.partitions.values():
                 assert held.unfinished <= LIMITS.partition_events_max
-                assert held.unfinished == sum(map(len, held.queues.values()))
+                assert held.unfinished == sum(len(key.events) for key in held.queues.values())
                 assert (
                     len(held.completed_above)
                     <= LIMITS.completed_ahead_max + LIMITS.unsettled_events_max + 8

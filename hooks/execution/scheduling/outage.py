@@ -1,0 +1,65 @@
+"""Limit the keys that use up their attempts while all of them fail (README.md, "Outages")."""
+
+from collections.abc import Mapping
+from itertools import islice
+from typing import Final
+
+from hooks.execution.events.partition import KeyQueue
+
+PROBE_INTERVAL_MS: Final = 250
+_STRIDE: Final = 0.618  # the golden ratio spreads the probes evenly over the waiting keys
+
+
+class Outage:
+    """Detects that nothing succeeds, and chooses the keys that may still run."""
+
+    def __init__(self, keys_max: int) -> None:
+        self.failures = 0  # of first attempts, since the last success
+        self.retrying: set[KeyQueue] = set()  # the keys that keep running in an outage
+        self.probe_ms = 0  # when the next probe is due
+        self._keys_max = keys_max
+        self._probe: KeyQueue | None = None
+        self._probes = 0
+
+    @property
+    def is_on(self) -> bool:
+        return self.failures >= self._keys_max
+
+    def record_failure(self, key: KeyQueue) -> None:
+        """Note that a key's first event has failed for the first time, and will be retried."""
+        self.failures += 1
+        self._admit(key)
+
+    def may_start(self, key: KeyQueue) -> bool:
+        """Return whether a key may have its turn. A call always may, because its caller waits."""
+        if key is self._probe:
+            self._probe = None
+            return True
+        return not self.is_on or key.events[0].is_call or self._admit(key)
+
+    def is_probe(self, key: KeyQueue) -> bool:
+        """Return whether a running key would have to wait for its retry."""
+        return self.is_on and key not in self.retrying
+
+    def released(self, waiting: Mapping[KeyQueue, None]) -> list[KeyQueue]:
+        """Return the waiting keys that may continue."""
+        if not self.is_on:
+            return [*waiting][::-1]  # the oldest are the most like those that have failed
+        admitted = [*islice(waiting, self._keys_max - len(self.retrying))]
+        self.retrying.update(admitted)
+        return admitted
+
+    def choose_probe(self, waiting: Mapping[KeyQueue, None], now_ms: int) -> KeyQueue | None:
+        """Return the next probe if it is due: in turn the newest key, and any other."""
+        if not waiting or now_ms < self.probe_ms:
+            return None
+        self.probe_ms = now_ms + PROBE_INTERVAL_MS
+        self._probes += 1
+        position = -1 if self._probes % 2 else int(self._probes * _STRIDE % 1 * len(waiting))
+        self._probe = [*waiting][position]
+        return self._probe
+
+    def _admit(self, key: KeyQueue) -> bool:
+        if len(self.retrying) < self._keys_max:
+            self.retrying.add(key)
+        return key in self.retrying

@@ -1,0 +1,53 @@
+"""Skip the calls that an overloaded queue would finish too late (README.md, "Overload").
+
+Otherwise each call would start just before its deadline, and none would commit. No I/O.
+"""
+
+from collections import deque
+from typing import Final
+
+from hooks.configuration.definition import HandlerDefinition
+from hooks.execution.events.partition import Item, KeyQueue
+from hooks.execution.events.states import ItemState
+
+_DECAY: Final = 0.1  # how far each quicker call lowers the estimate toward its own time
+_MARGIN: Final = 1.5  # a needless skip gives the slot to the next call, but a late start wastes it
+
+
+class Overload:
+    """The overloaded queues of one handler, and the time that its functions need."""
+
+    def __init__(self) -> None:
+        self.is_measuring = False  # from the first expiry on
+        self._is_handler_overloaded = False
+        self._needed_ms: dict[str | None, float] = {}  # by function: from the start to the commit
+        self._uncommitted: deque[tuple[Item, str | None, int]] = deque()  # with their starts
+
+    def record_expiry(self, key: KeyQueue) -> None:
+        self.is_measuring = self._is_handler_overloaded = key.is_overloaded = True
+
+    def is_too_late(
+        self, call: Item, definition: HandlerDefinition, now_ms: int, *, has_other_keys: bool
+    ) -> bool:
+        """Return whether to skip a call. `has_other_keys` says that those wait for a slot."""
+        self._is_handler_overloaded &= has_other_keys
+        key = call.queue
+        if not self._is_handler_overloaded and (not key.is_overloaded or key.events[-1] is call):
+            return False
+        needed_ms = self._needed_ms.get(_function_of(call, definition), 0)
+        return call.deadline_ms - now_ms < _MARGIN * needed_ms
+
+    def record_success(self, call: Item, definition: HandlerDefinition, started_ms: int) -> None:
+        self._uncommitted.append((call, _function_of(call, definition), started_ms))
+
+    def record_commits(self, now_ms: int) -> None:
+        while self._uncommitted and self._uncommitted[0][0].state is not ItemState.FINISHED:
+            _, function, started_ms = self._uncommitted.popleft()
+            took_ms = now_ms - started_ms
+            needed_ms = self._needed_ms.get(function, 0)
+            self._needed_ms[function] = max(took_ms, needed_ms + _DECAY * (took_ms - needed_ms))
+
+
+def _function_of(call: Item, definition: HandlerDefinition) -> str | None:
+    assert call.delivery is not None, "it is not finished"
+    return definition.functions.find(call.delivery.topic) if definition.functions else None

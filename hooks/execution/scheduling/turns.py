@@ -1,0 +1,79 @@
+"""Choose the ready key that gets the next free slot (README.md, "Turns"). No I/O."""
+
+from collections import OrderedDict, deque
+from itertools import repeat
+from typing import Final
+
+from hooks.execution.events.partition import Item, KeyQueue
+from hooks.execution.scheduling.key_heap import KeyHeap
+
+_FAILING_SHARE: Final = 8
+"""While other keys need the slots, keys that keep failing get at most one in so many."""
+_URGENT: Final = -(1 << 64)  # below any time
+
+
+class Turns:
+    """The ready keys of one handler."""
+
+    def __init__(self, concurrency: int) -> None:
+        self.concurrency = concurrency
+        self.ready: OrderedDict[KeyQueue, deque[Item]] = OrderedDict()  # unless they are repeating
+        self.following = 0  # events that are in a series, and have not started
+        self._repeating = KeyHeap()
+        self._repetitions: dict[KeyQueue, int] = {}  # the running ones, with their start times
+        self._allowance = concurrency
+        self._paused_until_ms = 0
+        self._was_repetition = False  # the last turn
+
+    def __bool__(self) -> bool:
+        return bool(self.ready or self._repeating.first())
+
+    def add(self, key: KeyQueue, now_ms: int, *, first: bool) -> None:
+        """Add a key that has become ready. Hot path."""
+        if not key.is_repeating:
+            self.ready[key] = key.events
+            if first:
+                self.ready.move_to_end(key, last=False)
+        elif first:
+            self._repeating.push(_URGENT + key.events[0].revision, key)
+        else:  # later keys may pass it for as long as it has been in trouble
+            self._repeating.push(now_ms + (now_ms - key.since_ms), key)
+
+    def next_key(self, now_ms: int) -> KeyQueue | None:
+        """Return the key whose turn it is, without removing it. Hot path."""
+        repeating = self._repeating.first()
+        if repeating is not None and len(self._repetitions) < self._repetitions_max(now_ms):
+            return repeating
+        return next(iter(self.ready), None)
+
+    def begin(self, key: KeyQueue, now_ms: int) -> None:
+        """Note that the key from `next_key` has started."""
+        self._was_repetition = key.is_repeating
+        if key.is_repeating:
+            self._repetitions[key] = now_ms
+
+    def end(self, key: KeyQueue, now_ms: int, *, has_succeeded: bool) -> None:
+        """Note that an attempt of a repeating key has ended."""
+        started_ms = self._repetitions.pop(key, None)
+        if started_ms is None:
+            return
+        if has_succeeded:
+            self._allowance = min(self.concurrency, self._allowance + 1)
+        elif self._allowance > 1:
+            self._allowance //= 2
+        else:
+            pause_ms = (now_ms - started_ms) * _FAILING_SHARE // self.concurrency
+            self._paused_until_ms = now_ms + pause_ms
+
+    def count_events(self, turn_events: int) -> int:
+        """Return how many events the next turns of the keys that are not repeating will run."""
+        if turn_events <= 1:
+            return self.following + len(self.ready)
+        return self.following + sum(map(min, map(len, self.ready.values()), repeat(turn_events)))
+
+    def _repetitions_max(self, now_ms: int) -> int:
+        if not self.ready and not self.following:
+            return max(self._allowance, self.concurrency - 1)
+        if now_ms < self._paused_until_ms or (self._was_repetition and self.ready):
+            return 0
+        return min(self._allowance, max(1, self.concurrency // 2))
