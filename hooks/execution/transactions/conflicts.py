@@ -233,7 +233,7 @@ class Transactions:
             has_series = len(items) == 1 and item.queue.running > 1
             if has_series or len(item.queue.events) == 1:
                 continue
-            if len(items) > 1 or queue.size == 1 or queue.name not in _updated(item.effects):
+            if len(items) > 1 or queue.size == 1 or queue.name not in {*_updated(item.effects)}:
                 self._queues.leave(item.queue)
 
     def _contested(self, item: Item, code: str, reason: str, failed: Iterable[str]) -> str | None:

@@ -10,10 +10,13 @@ from hooks.attempts.attempt import Attempt, Follower
 from hooks.execution.events.partition import Item
 from hooks.execution.membership.checkpoints import _split_rejections
 from hooks.execution.running.running_series import RunningSeries
+from hooks.execution.work.folding import on_folded
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.replicated.folds import with_fold
 from pubsub import groups, log
+from pubsub.group_state.inheritance import inherited
 from simulation.node.models import programs
 from tests.harness.entries import Driver
 from tests.hooks.workbench import definition
@@ -141,6 +144,7 @@ class Member:
 
     def assign(self) -> None:
         connection = self.cluster.connection
+        self.work.inherited = inherited(connection, GROUP)
         stopped = self.work.assign(
             groups.assignments(connection, self.name),
             lambda partition: groups.completions(connection, GROUP, partition),
@@ -229,7 +233,9 @@ class Member:
     def submit(self) -> None:
         """Apply the pending checkpoint. Doing it again is what follows a lost response."""
         if (sent := self.progress.in_flight) is not None:
-            arguments = [GROUP, self.name, sent.rows, sent.effects]
+            folds = {each.partition: each for each in sent.folds.values()}
+            rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in sent.rows]
+            arguments = [GROUP, self.name, rows, sent.effects]
             chains = [sent.chains] if sent.chains else []
             self._result = self.cluster.do("group.checkpoint", *arguments, *chains)
 
@@ -246,6 +252,7 @@ class Member:
             if conflicts:
                 self.progress.on_conflicts(conflicts, self.cluster.elapsed_ms)
             self.progress.on_confirmed(len(refused))
+            on_folded(self.work, sent.folds, inherited(self.cluster.connection, GROUP))
 
     def halve(self) -> None:
         if self.progress.in_flight is not None and self._result is None:

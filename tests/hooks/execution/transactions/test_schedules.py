@@ -91,7 +91,9 @@ class Schedule:
         """Add a member, or restart one."""
         name = self.random.choice("abc")
         self.members[name] = member = Member(self.cluster, name, self.limits, **self.policy)
-        member.become_quick()
+        member.work.buffer.has_folds = True
+        if self.random.random() < 0.8:
+            member.become_quick()
 
     def pause(self, is_paused: bool) -> None:
         result = self.cluster.do("group.pause" if is_paused else "group.resume", GROUP)

@@ -1,0 +1,125 @@
+"""A key in trouble holds only itself, and an outage uses up the attempts of few keys."""
+
+import re
+from collections import Counter
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from hooks.execution.events.states import TRANSITIONS, ItemState, KeyState
+from hooks.limits import SNOOZED_EVENT_BYTES
+from tests.harness.paths import ROOT
+from tests.harness.waiting import until
+from tests.hooks.deploys.declaring import declare, start
+from tests.hooks.execution.scheduling.test_snoozed_keys import SMALL
+from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
+from tremula import HookContext
+from tremula.groups.assignment import partition_of
+
+HOUR: Any = {"retry_for_ms": 3_600_000}
+
+
+async def by_name(context: HookContext) -> None:
+    """Behave as the key's name says."""
+    kinds = {str(event.key).split()[0] for event in context.events}
+    await trio.sleep(max({"hangs": 25, "late": 2, "busy": 0.05}.get(k, 0.001) for k in kinds))
+    if kinds & {"fails", "late"}:
+        raise ValueError("planned")
+
+
+async def seconds_to_handle(fleet: Fleet, *keys: str) -> float:
+    started = trio.current_time()
+    revisions = {fleet.cluster.put(key) for key in keys}
+    await until(lambda: revisions <= {*fleet.revisions("h")})
+    return trio.current_time() - started
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("trouble", "keys", "events", "policy"),
+    [
+        ("fails", 40, 40, HOUR),
+        ("fails", 1, 300, {"on_failure": "block"}),
+        ("late", 6, 6, {"concurrency": 3, **HOUR}),
+        ("hangs", 2, 100, {"timeout_ms": 30_000}),
+        ("busy", 3, 300, {"concurrency": 1}),
+        ("limited", 20, 100, {"rate_limit_per_key": "1/m"}),
+    ],
+    ids=str,
+)
+async def test_healthy_keys_pass(
+    trouble: str, keys: int, events: int, policy: dict[str, Any], clock: MockClock
+) -> None:
+    """There are more events in trouble, and more completions above them, than the limits."""
+    async with running_fleet(**SMALL) as fleet:
+        declare(fleet, by_name, partitions=1, **policy)
+        await start(fleet, "a")
+        for number in range(events):
+            fleet.cluster.put(f"{trouble} {number % keys}")
+        await trio.sleep(10)
+        for number in range(20):
+            assert await seconds_to_handle(fleet, f"healthy {number}") < 1
+        assert_in_order(fleet, "h")
+
+
+@pytest.mark.slow
+async def test_a_backlog_beyond_the_limit_stops_only_its_partition(clock: MockClock) -> None:
+    """The buffer stays bounded."""
+    async with running_fleet(**SMALL, buffered_bytes_max=100 * SNOOZED_EVENT_BYTES) as fleet:
+        declare(fleet, by_name, partitions=2, on_failure="block")
+        (node,) = await start(fleet, "a")
+        for _ in range(300):
+            fleet.cluster.put("fails")
+        full = partition_of("fails", 2)
+        others = [key for key in map(str, range(20)) if partition_of(key, 2) != full]
+        assert await seconds_to_handle(fleet, *others) < 1
+        assert 100 <= node.service.works[0].partitions[full].unfinished <= 116
+
+
+@pytest.mark.slow
+async def test_an_outage_is_only_probed(clock: MockClock) -> None:
+    """Few keys keep retrying. The probes find the healthy keys between the others."""
+    async with running_fleet(**SMALL) as fleet:
+        declare(fleet, by_name, **HOUR)
+        await start(fleet, "a")
+        for number in range(200):
+            fleet.cluster.put(f"fails {number}")
+        await trio.sleep(10)
+        attempts = Counter(run.key for run in fleet.begun)
+        assert len(attempts) < 60
+        assert sum(count > 3 for count in attempts.values()) == 8
+        for number in range(130):
+            fleet.cluster.put(f"healthy {number}" if number < 30 else f"fails again {number}")
+        await trio.sleep(15)
+        assert len(fleet.ended) == 30
+
+
+@pytest.mark.slow
+async def test_a_new_owner_reads_only_the_waiting_events(clock: MockClock) -> None:
+    """It skips the part of the log that the former owner has folded."""
+    async with running_fleet(**SMALL) as fleet:
+        declare(fleet, by_name, partitions=1, on_failure="block")
+        (node,) = await start(fleet, "a")
+        for number in range(2):
+            fleet.cluster.put(f"fails {number}")
+            await seconds_to_handle(fleet, *map(str, range(100)))
+        await node.stop()
+        reads, read_events = [], node.port.read_events
+        node.port.read_events = lambda *bounds: reads.append(bounds) or read_events(*bounds)
+        fleet.begun.clear()
+        await node.start()
+        await seconds_to_handle(fleet, "healthy")
+        assert {run.key for run in fleet.begun} == {"fails 0", "fails 1", "healthy"}
+        assert len(reads) < 12
+
+
+def test_the_design_page_has_all_states_and_transitions() -> None:
+    """Its diagram shows the reasons to wait as one state, and its table lists them."""
+    page = (ROOT / "hooks/execution/scheduling/README.md").read_text()
+    drawn = {*ItemState, KeyState.IDLE, KeyState.READY, KeyState.ACTIVE}
+    names = {state: state.name if state in drawn else "waiting" for state in TRANSITIONS}
+    edges = {(names[old], names[new]) for old, targets in TRANSITIONS.items() for new in targets}
+    assert {*re.findall(r"(\w+) --> (\w+)", page)} == {(a, b) for a, b in edges if a != b}
+    assert all(f"`{state.name}`" in page for state in KeyState if state not in drawn)
