@@ -82,7 +82,7 @@ async def test_a_backlog_beyond_the_limit_stops_only_its_partition(clock: MockCl
 async def test_an_outage_is_only_probed(clock: MockClock) -> None:
     """Few keys keep retrying. The probes find the healthy keys between the others."""
     async with running_fleet(**SMALL) as fleet:
-        declare(fleet, by_name, **HOUR)
+        declare(fleet, by_name, concurrency=8, **HOUR)
         await start(fleet, "a")
         for number in range(200):
             fleet.cluster.put(f"fails {number}")
