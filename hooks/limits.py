@@ -36,7 +36,7 @@ PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then
 PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
 RECEIVER_ERROR_BYTES_MAX: Final = 512  # a receiver's error, in the reason for disabling a webhook
 RETRY_FOR_MS_MAX: Final = 30 * 86_400_000  # `retry_for`; an event that waits holds back retention
-SNOOZED_EVENTS_MAX: Final = 32_768  # of one handler on one node, with the later ones of their keys
+SNOOZED_EVENTS_MAX: Final = 32_768  # waiting events of one handler on one node, for any reason
 SNOOZED_EVENT_BYTES: Final = 512  # the buffer space that a handler needs for each of those
 
 # Hooks that follow a key prefix. A pass delivers all existing keys to such a hook, in rounds.
@@ -172,8 +172,8 @@ class HookLimits:
     # Reading. A slice is the work that the event loop does before Raft can run again.
     read_events_max: int = limit(128, "Events read in one slice, plus twice the new ones.")
     read_bytes_max: int = limit(1 * MIB, "Bytes read in one slice.")
-    handler_events_max: int = limit(512, "Unfinished events per handler before reading stops.")
-    partition_events_max: int = limit(128, "The same per partition, to isolate a stuck key.")
+    handler_events_max: int = limit(512, "Ready events per handler before reading stops.")
+    partition_events_max: int = limit(128, "Events per partition once too many wait.")
     shaping_keys_max: int = limit(8_192, "Keys whose last starts are remembered.")
     after_checks_max: int = limit(64, "Events checked at once for `after`.")
     after_turn_ms: int = limit(10, "Delay before the next events are checked for `after`.")

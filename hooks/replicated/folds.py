@@ -1,4 +1,4 @@
-"""The folds in a handler's checkpoint (docs/adr/0084-snoozed-keys.md).
+"""The folds in a handler's checkpoint (docs/adr/0084-scheduling-keys.md).
 
 A fold is `[mark, [[revision, slot], ...]]`: the partition has completed every event up to the mark,
 except the listed ones. It is the last item of a partition's row, after the handled changes.

@@ -12,7 +12,7 @@ count` is its partition at any count.
 
 The same position has a second use. An event that its handler has snoozed (postponed) holds back the
 floor, and completions pile up above it. They are then *folded*: replaced by a higher inherited
-floor, with the snoozed events as `waiting` exceptions (docs/adr/0084-snoozed-keys.md).
+floor, with the snoozed events as `waiting` exceptions (docs/adr/0084-scheduling-keys.md).
 
 `position_of` reads a position, `union` combines several, and `rebuild` replaces a group's
 partitions so that they start from the result. Readers call `inherited(...).covers` to skip events.

@@ -1,4 +1,4 @@
-"""Keep the completions above a waiting event from piling up (docs/adr/0084-snoozed-keys.md).
+"""Keep the completions above a waiting event from piling up (docs/adr/0084-scheduling-keys.md).
 
 The cluster stores a partition's *floor*, the revision up to which all events are completed, and
 each completion above it. An event that waits holds the floor, so those would pile up.
