@@ -22,6 +22,8 @@ _HOLD_REASONS = {
     KeyState.COMMIT: "the effects of an earlier event of its key are being committed",
     KeyState.CONFLICT: "it takes turns with other events that keep conflicting",
     KeyState.OUTAGE: "all attempts fail, so only a few further keys are tried until one succeeds",
+    KeyState.DEAD_LETTERS: "an outcome of its key needs a dead letter, and those are full",
+    KeyState.QUOTA: "an outcome of its key exceeds the worker's daily quota",
     HandlerHold.RATE: "rate is used up",
     HandlerHold.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }
@@ -66,6 +68,9 @@ def _stage(
     match item.state:
         case ItemState.RUNNING | ItemState.STALE:
             return Stage.RUNNING, _describe_running(work, partition, item), None
+        case ItemState.HELD:
+            assert item.queue.held_for is not None
+            return Stage.ENDED, _HOLD_REASONS[item.queue.held_for], None
         case ItemState.FINISHED if item.replaced_by is not None:
             replaced = f"event {item.replaced_by} of its key supersedes it"
             return Stage.ENDED, f"it is not run: {replaced}, which is not committed yet", None

@@ -1,6 +1,6 @@
 """Apply checkpoints, and emit events about the outcomes of handlers.
 
-    group.checkpoint [group, member, partitions, effects, chains, notes]   for every group
+    group.checkpoint [group, member, partitions, effects, chains, notes, orders]   for every group
 
 A checkpoint commits a consumer group's progress, like an offset commit in Kafka. `pubsub` applies
 it, and this module adds what only handlers need. An event is emitted for each event that a handler
@@ -21,6 +21,7 @@ from hooks.replicated.folds import split_folds
 from hooks.replicated.handled_changes import split_changes
 from hooks.replicated.key_outcomes import KeyCheckpoint, validate_notes
 from pubsub.apply import Apply
+from pubsub.consumer_groups import capacity
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.group_state import failed_changes, inheritance
 from pubsub.group_state.group_tables import truncate_error
@@ -30,7 +31,7 @@ from tremula.events.addressing import redelivery_meta
 from tremula.events.catalogue import HOOK_TOPIC_PREFIX
 from tremula.events.event import HOOK_EXECUTED, HOOK_FAILED
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
-from tremula.values.arguments import is_count
+from tremula.values.arguments import is_count, malformed
 from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
@@ -47,6 +48,7 @@ def checkpoint(
     effects: Any,
     chains: Any = None,
     notes: Any = None,
+    orders: Any = None,
 ) -> list[list[Any]] | Rejection:
     """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
@@ -56,6 +58,8 @@ def checkpoint(
     on_keys = rules = None
     if notes is not None and (problem := validate_notes(notes)):
         return problem
+    if orders is not None and handler is None:
+        return malformed("orders: only the group of a handler may have them")
     if handler is not None:
         # A hook that follows a key prefix has a feed. Its failed keys are retried instead of
         # becoming dead letters, and `notes` describes its attempts.
@@ -68,7 +72,7 @@ def checkpoint(
         partitions, changes = split_changes(apply.version, partitions)
         partitions, records = attempt_log.split_attempts(apply.version, partitions)
     apply.source = sources.of_hook(handler) if handler else sources.of_group(group)
-    outcome = checkpoints.record(apply, group, member, partitions, effects, chains, rules)
+    outcome = checkpoints.record(apply, group, member, partitions, effects, chains, rules, orders)
     apply.source = None
     if isinstance(outcome, Rejection):
         return outcome
@@ -79,7 +83,8 @@ def checkpoint(
             attempt_log.record(apply, handler, records)
         if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):
             dead = [dead_letter.revision for dead_letter in outcome.dead_letters]
-            failed_changes.record(apply, group, dead, _completed(changes, outcome.refused))
+            codes = RETRIED if orders is None else (*RETRIED, *capacity.CODES)
+            failed_changes.record(apply, group, dead, _completed(changes, outcome.refused, codes))
         node = member.rpartition("/")[0] or None  # a member is named NODE/BOOT_ID
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
@@ -94,9 +99,9 @@ def checkpoint(
     return outcome.refused
 
 
-def _completed(changes: list[Any], refused: list[list[Any]]) -> list[Any]:
-    """Return the handled changes without those that run again after a conflict."""
-    undone = {revision for _, revision, code, _ in refused if code in RETRIED}
+def _completed(changes: list[Any], refused: list[list[Any]], codes: tuple[str, ...]) -> list[Any]:
+    """Return the handled changes without those that were returned with one of `codes`."""
+    undone = {revision for _, revision, code, _ in refused if code in codes}
     if not undone:
         return changes
     listed = (each for each in changes if isinstance(each, list | tuple) and each)

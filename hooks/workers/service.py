@@ -9,15 +9,17 @@ do, and each has its own slots and buffers.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.execution.events.states import KeyState
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.service import HookService
+from hooks.execution.work.held import Quota
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX
 from hooks.ports import ClusterPort
 from hooks.replicated import worker_hooks
@@ -53,6 +55,7 @@ class WorkerService(HookService):
         *,
         worker: str,
         owner: str,
+        read_quota: Callable[[], Quota | None],
     ) -> None:
         self._owner = owner
         self._redact = runner.redact
@@ -70,6 +73,7 @@ class WorkerService(HookService):
         # `_jobs` runs job queues on the node, which this service must not do.
         self._jobs.retire()
         self._checkpoints.on_given_up = runner.report_given_up
+        self._checkpoints.read_quota = read_quota
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._siblings.append(self)
@@ -88,7 +92,11 @@ class WorkerService(HookService):
         return any(lane.is_wanted and not (lane.problem or lane.delay) for lane in self.lanes)
 
     def stalls(self) -> dict[str, str]:
-        over_quota = {lane.name: _OVER_QUOTA for lane in self.lanes if lane.is_over_quota}
+        over_quota = {
+            lane.name: _OVER_QUOTA
+            for lane in self.lanes
+            if lane.is_over_quota or lane.work.scheduler.waiting.get(KeyState.QUOTA)
+        }
         return super().stalls() | over_quota
 
     def standby(self) -> dict[str, str]:

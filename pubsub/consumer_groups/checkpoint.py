@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import apsw
 
 from pubsub.apply import Apply
+from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
 from pubsub.group_state import group_tables as tables
@@ -178,8 +179,9 @@ def record(
     effects: Any,
     chains: Any = None,
     rules: CommitRules | None = None,
+    orders: Any = None,
 ) -> CheckpointOutcome | Rejection:
-    """Apply a `checkpoint`, and return the outcomes of its events."""
+    """Apply a `checkpoint`, and return the outcomes of its events. See `capacity` for `orders`."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
@@ -195,11 +197,14 @@ def record(
     stored = _load(apply.connection, row, _named_events(progress, units))
     if retried := rules.retried if rules else {}:
         stored = {number: each._replace(retried=retried) for number, each in stored.items()}
-    problem = _refusal(apply, row, member, progress, stored, units, conflicts)
+    capacity = _parse_orders(apply, row, orders, progress, stored, units, conflicts)
+    if isinstance(capacity, Rejection):
+        return capacity
+    problem = _refusal(apply, row, member, progress, stored, units, conflicts, capacity)
     if problem is not None:
         return problem
 
-    refused = _apply_effects(apply, units, stored, conflicts, rules)
+    refused = _apply_effects(apply, units, stored, conflicts, rules, capacity)
     for number, revisions in conflicts.undone.items():
         progress[number] = progress[number].without(revisions)
     letters, skipped = _settle_failures(apply, row, progress, stored, refused)
@@ -228,6 +233,34 @@ def record(
     return CheckpointOutcome(
         refused + conflicts.rows, [letter for _, letter in letters], skipped, executed
     )
+
+
+def free_dead_letters(group: Group) -> int:
+    """Return how many more dead letters a group may hold."""
+    return max(0, DEAD_LETTERS_MAX - group.dead_held)
+
+
+def _parse_orders(
+    apply: Apply,
+    row: Group,
+    orders: Any,
+    progress: dict[int, _Progress],
+    stored: dict[int, _StoredPartition],
+    units: list[_EffectUnit],
+    conflicts: Conflicts,
+) -> Capacity | Rejection | None:
+    if orders is None:
+        return None
+    parsed = Conflicts.parse(orders, {number: item.done for number, item in progress.items()})
+    if isinstance(parsed, Rejection):
+        return parsed
+    dead = [(n, each.revision) for n in stored for each in progress[n].dead_letters]
+    for number, revision in (*dead, *(unit[:2] for unit in units)):
+        if revision not in parsed.positions or parsed.positions[revision][0] != number:
+            return malformed("orders: each event with effects or a dead letter must be listed")
+    conflicts.share_with(parsed)
+    failed = {revision for number, revision in dead if not stored[number].ignores(revision)}
+    return Capacity(apply, row, parsed, failed, free_dead_letters(row))
 
 
 def _settle_failures(
@@ -270,6 +303,7 @@ def _refusal(
     stored: dict[int, _StoredPartition],
     units: list[_EffectUnit],
     conflicts: Conflicts,
+    capacity: Capacity | None,
 ) -> Rejection | None:
     """Return why the whole checkpoint is rejected, or None."""
     letters = sum(len(unit.revisions) for unit in units)
@@ -289,11 +323,9 @@ def _refusal(
                 "limit_exceeded", f"at most {COMPLETIONS_MAX} completions above a floor are kept"
             )
         letters += len(item.dead_letters)
-    if letters and row.dead_held + letters > DEAD_LETTERS_MAX:
+    if capacity is None and letters > free_dead_letters(row):
         # The events stay in the log, and the group waits until dead letters are removed.
-        return Rejection(
-            "dead_letters_full", f'group "{row.name}" holds {row.dead_held} dead letters'
-        )
+        return dead_letters_full(row)
     dead = {letter.revision for item in progress.values() for letter in item.dead_letters}
     reported = [
         revision
@@ -331,11 +363,14 @@ def _apply_effects(
     stored: dict[int, _StoredPartition],
     conflicts: Conflicts,
     rules: CommitRules | None,
+    capacity: Capacity | None,
 ) -> list[list[Any]]:
     """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
     metas = apply.metas_at([unit.revision for unit in units]) | (rules.retried if rules else {})
     for unit in units:
+        if capacity is not None:
+            capacity.admit_before(unit.revision)
         is_undone = unit.revision in conflicts.undone.get(unit.partition, ())
         if is_undone or stored[unit.partition].ignores(unit.revision):
             continue
@@ -352,13 +387,17 @@ def _apply_effects(
         )
         if not isinstance(result, Rejection) or result.code == OBSOLETE.code:
             continue
-        if not conflicts.cut(unit.revision, result):
+        if conflicts.cut(unit.revision, result):
+            continue
+        if capacity is None or not capacity.returns(unit.revisions, result):
             if rules is not None:
                 rules.fail(unit.revisions, _refusal_text(result.code, result.detail))
             refused += [
                 [unit.partition, revision, result.code, result.detail]
                 for revision in unit.revisions
             ]
+    if capacity is not None:
+        capacity.admit_rest()
     return refused
 
 

@@ -20,8 +20,9 @@ class Conflicts:
     def __init__(self) -> None:
         self.undone: dict[int, dict[int, None]] = {}  # the uncompleted events, by partition
         self.rows: list[list[Any]] = []  # [partition, revision, code, detail] for each of them
-        self._positions: dict[int, tuple[int, list[int], int]] = {}  # partition, chain, index
+        self.positions: dict[int, tuple[int, list[int], int]] = {}  # partition, chain, index
         self._oldest: dict[int, int] = {}  # by partition
+        self._cut: set[int] = set()
 
     @classmethod
     def parse(cls, chains: Any, done: Mapping[int, Container[int]]) -> "Conflicts | Rejection":
@@ -29,7 +30,7 @@ class Conflicts:
         conflicts = cls()
         if not isinstance(chains, list | tuple | None):
             return malformed("chains: expected a list of [partition, revision, ...]")
-        positions, oldest = conflicts._positions, conflicts._oldest
+        positions, oldest = conflicts.positions, conflicts._oldest
         for chain in chains or ():
             if not isinstance(chain, _LISTS) or not chain or not all(map(is_count, chain)):
                 return malformed("chains: expected a list of [partition, revision, ...]")
@@ -48,15 +49,28 @@ class Conflicts:
 
     def cut(self, revision: int, rejection: Rejection) -> bool:
         """Undo an event and the rest of its chain, if its effects were rejected for a conflict."""
-        if rejection.code not in read_sets.RETRIED or revision not in self._positions:
+        if rejection.code not in read_sets.RETRIED or revision not in self.positions:
             return False
-        partition, chain, index = self._positions[revision]
+        self.undo(revision, rejection)
+        return True
+
+    def share_with(self, other: "Conflicts") -> None:
+        """Let the cuts of other chains of the same checkpoint count as cuts of these."""
+        other.undone, other.rows = self.undone, self.rows
+        for partition, revision in other._oldest.items():
+            self._oldest[partition] = min(revision, self._oldest.get(partition, revision))
+
+    def undo(self, revision: int, rejection: Rejection) -> None:
+        """Undo an event and the rest of its chain."""
+        partition, chain, index = self.positions[revision]
         undone = self.undone.setdefault(partition, {})
         detail = rejection.detail
         for each in chain[index:]:
-            if each in undone:
+            if each in self._cut:
                 break
+            self._cut.add(each)
+            if each in undone:  # by the other chains
+                continue
             undone[each] = None
             self.rows.append([partition, each, rejection.code, detail])
             detail = ""
-        return True

@@ -8,6 +8,14 @@ from tremula.events import calls
 from tremula.events.addressing import CALLED, fired_revision
 
 
+def needs_dead_letter(apply: Apply, group: Group, revision: int) -> bool:
+    """Return whether the failure of an event may be stored. That of a call goes to its caller."""
+    event = apply.event_at(revision)
+    if event is None or event.topic != CALLED:
+        return True
+    return not is_addressed_to(apply.connection, event, group.name)
+
+
 def settle_failure(apply: Apply, group: Group, failure: DeadLetter, *, is_skipped: bool) -> bool:
     """Give a failure to its caller, or record it for its timer.
 

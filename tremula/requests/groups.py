@@ -213,7 +213,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     vetoed=ALL_EFFECTS,
     also="named events",
     halve="cluster.core.server.splitting:halve_checkpoint",
-    arguments_since=(13, 14),
+    arguments_since=(13, 14, 15),
     is_urgent=True,
 )
 def group_checkpoint(
@@ -223,13 +223,15 @@ def group_checkpoint(
     effects: list[t.CheckpointEffects],
     chains: list[list[int]] | None = None,
     notes: list[list[int]] | None = None,
+    orders: list[list[int]] | None = None,
 ) -> list[list[Any]]:
     """Commit a member's progress together with its effects. Return the rejected effects. It is
     atomic and safe to retry. It must complete each revision whose attempt it reports. A chain is a
     partition followed by events that depend on each other, in order. If the `kv.check` of one
     fails, that one and the rest are returned and not completed. The progress of such a partition
     must list all completed events, also below its floor. Only the nodes send `notes`, for hooks on
-    keys."""
+    keys, and `orders`: chains of all events, which are cut where a dead letter or the quota does
+    not fit."""
 
 
 @Request("group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()")

@@ -23,6 +23,7 @@ from cluster.core.access.group_permissions import needs_for_group_pattern
 from cluster.core.access.rules import Needs
 from cluster.core.access.worker_view import redact_delivery
 from cluster.core.machine import operations
+from cluster.core.machine.access import quota_table
 from cluster.core.machine.access.grants import Need, first_missing
 from cluster.core.machine.compared_values import with_digests
 from cluster.core.node.local_client import TIMEOUT_S
@@ -32,6 +33,7 @@ from cluster.features.handlers.permissions import need_to_deploy
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
 from hooks.configuration.definition import GROUP_PREFIX
+from hooks.execution.work.held import Quota
 from hooks.ports import Unavailable
 from pubsub.group_state.effect_unit import operations_of, replace_operations
 from tremula.errors import (
@@ -98,6 +100,11 @@ class WorkerPort:
             return None
         return self._node.hooks.read_range(start, end, limit, keys_only)
 
+    def read_quota(self) -> Quota | None:
+        machine, principal = self._node.machine, self._authorizer.admitted.principal
+        account = quota_table.find(machine.connection, principal, machine.wall_ms)
+        return None if account is None else Quota(account.quota_bytes, account.reset_ms)
+
     def _allows(self, needs: Needs) -> bool:
         return self._grants is None or first_missing(self._grants, needs) is None
 
@@ -109,7 +116,7 @@ class WorkerPort:
         """
         if name != _CHECKPOINT or not arguments[3]:  # no effects
             return await self._node.hooks.submit(name, arguments, actor=actor)
-        # The optional fifth argument is passed on unchanged.
+        # The optional arguments are passed on unchanged.
         group, member, partitions, units, *chains = arguments
         # Wait if the effects write a key that a conflicting transaction has reserved.
         if (delays := self._node.client.delays) is not None and delays.is_on:

@@ -97,6 +97,7 @@ class WorkerSession:
                 node_service,
                 worker=self.worker,
                 owner=self.principal,
+                read_quota=self.port.read_quota,
             )
             async with trio.open_nursery() as nursery:
                 await nursery.start(service.run)

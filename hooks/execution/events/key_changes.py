@@ -22,6 +22,7 @@ from tremula.runtime.calls.outcomes import Failed, FailureKind
 _SUPERSEDED: Final = Failed(
     SUPERSEDED_ERROR, kind=FailureKind.FILTER, final=True, never_blocks=True
 )
+_UNCOMMITTED: Final = (ItemState.FINISHED, ItemState.HELD)
 HandledChange = tuple[int, str, int]
 """The revision of a delivery, its key, and the revision of the change itself."""
 
@@ -43,9 +44,7 @@ class KeyChanges:
     def forget_settled(self) -> None:
         """Drop the changes that are no longer waiting for a checkpoint."""
         handled = self._handled.items()
-        self._handled = {
-            item: change for item, change in handled if item.state is ItemState.FINISHED
-        }
+        self._handled = {item: change for item, change in handled if item.state in _UNCOMMITTED}
 
     def check_redrive(self, delivery: Delivery, queue: KeyQueue | None) -> Failed | None:
         """Return a failure that makes a superseded change a dead letter again, or None."""

@@ -16,7 +16,7 @@ from hooks.execution.events.states import TRANSITIONS, ItemState, KeyState
 from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
-from tremula.groups.failures import Failure, to_wire
+from tremula.groups.failures import Failure, size_of, to_wire
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed
@@ -116,6 +116,10 @@ class Item:
         )
 
     @property
+    def held_bytes(self) -> int:
+        return self.effects_bytes + len(self.error or "") + size_of(self.failures)
+
+    @property
     def is_call(self) -> bool:
         return self.guard is not None and self.guard.is_call
 
@@ -161,6 +165,7 @@ class KeyQueue:
     is_repeating = False  # its first event has failed, was snoozed, or keeps conflicting
     was_passed_over = False  # by a series or a batch, so it must lead its next turn
     is_overloaded = False  # a call has expired in this queue
+    held_for: KeyState | None = None  # set while outcomes before `events` are in `work/held.py`
 
     def __init__(self, partition: "PartitionWork", name: str) -> None:
         self.partition = partition
@@ -258,6 +263,9 @@ class PartitionWork(OwnedPartition):
         self.bytes += item.size_bytes
         return item
 
+    def queue_of(self, name: str) -> KeyQueue:
+        return self.queues.get(name) or self._add_key(name)
+
     def _add_key(self, name: str) -> KeyQueue:
         key = self.queues[name] = KeyQueue(self, name)
         return key
@@ -316,6 +324,24 @@ class PartitionWork(OwnedPartition):
         item.queue.events.appendleft(item)
         self.unfinished += 1
         self.bytes += item.size_bytes
+
+    def hold(self, item: Item) -> None:
+        """Count a finished event as unfinished, with the size of its outcome."""
+        item.move_to(ItemState.HELD)
+        item.queue = self.queue_of(item.key)
+        self.unfinished += 1
+        self.bytes += item.held_bytes
+
+    def end_hold(self, item: Item, state: ItemState) -> None:
+        """Make a held event finished again, or drop it to be read again."""
+        item.move_to(state)
+        self.unfinished -= 1
+        self.bytes -= item.held_bytes
+        if state is ItemState.GONE:
+            del self.open[item.revision]
+            self.failed_keys = {k: each for k, each in self.failed_keys.items() if each is not item}
+            if not item.retry:
+                self.scanned = min(self.scanned, item.revision - 1)
 
     def empty_row(self) -> list[object]:
         """Return a checkpoint row that completes nothing. `work/progress.py` lists the fields."""

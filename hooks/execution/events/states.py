@@ -12,6 +12,7 @@ class ItemState(StrEnum):
     RUNNING = "running"  # or sent to its runner in a series
     STALE = "stale"  # running, but it will not count, because an earlier event must run again
     FINISHED = "finished"  # it has an outcome, which is not committed yet
+    HELD = "held"  # the cluster cannot store its outcome yet, or an earlier one of its key
     GONE = "gone"  # committed, or left in the log for a later read
 
 
@@ -31,6 +32,8 @@ class KeyState(StrEnum):
     BATCH = "batch"
     AFTER = "after"
     COMMIT = "commit"
+    DEAD_LETTERS = "dead_letters"
+    QUOTA = "quota"
 
 
 class HandlerHold(StrEnum):
@@ -49,14 +52,18 @@ POLICY_WAITS: Final = (
 )
 """The waits that a handler's options cause."""
 
+HELD_WAITS: Final = (KeyState.DEAD_LETTERS, KeyState.QUOTA)
+"""The waits of a key whose outcome the cluster cannot store."""
+
 # At any time a key's events may be dropped, its wait may end, or the cluster may return an event.
-_ALWAYS: Final = (KeyState.IDLE, KeyState.READY, KeyState.CONFLICT)
+_ALWAYS: Final = (KeyState.IDLE, KeyState.READY, KeyState.CONFLICT, *HELD_WAITS)
 
 TRANSITIONS: Final[Mapping[ItemState | KeyState, tuple[ItemState | KeyState, ...]]] = {
     ItemState.QUEUED: (ItemState.RUNNING, ItemState.FINISHED, ItemState.GONE),
     ItemState.RUNNING: (ItemState.FINISHED, ItemState.QUEUED, ItemState.STALE, ItemState.GONE),
     ItemState.STALE: (ItemState.QUEUED, ItemState.GONE),
-    ItemState.FINISHED: (ItemState.GONE, ItemState.QUEUED),
+    ItemState.FINISHED: (ItemState.GONE, ItemState.QUEUED, ItemState.HELD),
+    ItemState.HELD: (ItemState.FINISHED, ItemState.GONE),
     ItemState.GONE: (),
     KeyState.IDLE: _ALWAYS,
     KeyState.READY: (
@@ -78,4 +85,6 @@ TRANSITIONS: Final[Mapping[ItemState | KeyState, tuple[ItemState | KeyState, ...
     KeyState.BATCH: (*_ALWAYS, KeyState.ACTIVE),  # in the batch of another key
     KeyState.AFTER: _ALWAYS,
     KeyState.COMMIT: _ALWAYS,
+    KeyState.DEAD_LETTERS: _ALWAYS,
+    KeyState.QUOTA: _ALWAYS,
 }

@@ -6,7 +6,8 @@ A *checkpoint* is the write that commits a handler's finished events together wi
 - No response: the same checkpoint is sent again.
 - Rejected as a whole: its events wait for the next one, which is smaller if this one was too large.
 - Accepted: the result lists the events whose effects were rejected. Those that lost a transaction
-  conflict run again, and the others have failed permanently.
+  conflict run again, those that do not fit are held (`work/held.py`), and the others have failed
+  permanently.
 
 A *lane* is one handler on this node. A *hook on keys* is a handler with `definition.keys`, whose
 failed keys the cluster retries instead of storing dead letters (`work/key_hooks.py`).
@@ -24,6 +25,7 @@ from hooks.attempts.history import History
 from hooks.execution.membership.lane import Lane
 from hooks.execution.work.folding import on_folded
 from hooks.execution.work.handler_work import HandlerWork
+from hooks.execution.work.held import Quota
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
@@ -31,8 +33,11 @@ from hooks.replicated import key_feeds
 from hooks.replicated.folds import with_fold
 from hooks.replicated.handled_changes import with_changes
 from pubsub import groups
+from pubsub.consumer_groups import capacity
+from pubsub.consumer_groups.checkpoint import free_dead_letters
 from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
+from pubsub.group_state.group_tables import load_group
 from tremula.events.key_changes import READ_OLD
 from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
 from tremula.values.read_sets import RETRIED
@@ -52,6 +57,7 @@ class Checkpoints:
     on_response: Callable[[str], None]  # gets the handler's name after each result
     on_given_up: Callable[[str, int, str, str], None] = lambda *_: None
     """Gets the handler, revision and error of each failed event, and what becomes of it."""
+    read_quota: Callable[[], Quota | None] = lambda: None
 
     def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
         """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
@@ -59,7 +65,9 @@ class Checkpoints:
             revisions = [*failing][: first_failures.REPORTED_MAX]
             nursery.start_soon(self._report_failing, lane.placement.group, revisions)
             failing.clear()
-        progress = lane.progress
+        progress, held = lane.progress, lane.work.outcomes.held
+        if held.by_key and progress.in_flight is None and now_ms >= held.poll_ms:
+            self._release_held(lane, now_ms)
         checkpoint = progress.build(now_ms, flush=flush or lane.is_draining)
         if checkpoint is not None:
             nursery.start_soon(self._send, lane, checkpoint)
@@ -67,8 +75,16 @@ class Checkpoints:
             if lane.is_draining:
                 lane.is_flushed = progress.is_settled and not lane.work.running
             if lane.work.partitions:
-                return progress.due_ms(now_ms)
+                due_ms = progress.due_ms(now_ms)
+                return min(held.poll_ms, due_ms or held.poll_ms) if held.by_key else due_ms
         return None
+
+    def _release_held(self, lane: Lane, now_ms: int) -> None:
+        group = load_group(self._port.connection, lane.placement.group)
+        free = 0 if group is None else free_dead_letters(group)
+        if lane.work.outcomes.held.release(free, self.read_quota(), now_ms):
+            lane.work.forget_settled()
+            self.on_response(lane.name)
 
     async def _report_failing(self, group: str, revisions: list[int]) -> None:
         """Record in the cluster that events are failing, so `retry_for` survives a handover."""
@@ -82,18 +98,25 @@ class Checkpoints:
             folds = {each.partition: each for each in checkpoint.folds.values()}
             rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
         arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
-        if work.definition.keys is not None and (notes := self._key_notes(lane, checkpoint)):
+        notes = [] if work.definition.keys is None else self._key_notes(lane, checkpoint)
+        if checkpoint.orders:
+            arguments += [checkpoint.chains, notes, checkpoint.orders]
+        elif notes:
             arguments += [checkpoint.chains, notes]
         elif checkpoint.chains:
             arguments.append(checkpoint.chains)
         result, is_repeated = await self._submit(arguments)
-        lane.is_over_quota = isinstance(result, Rejection) and result.code == "quota_exceeded"
-        if isinstance(result, Rejection):
+        code = result.code if isinstance(result, Rejection) else None
+        lane.is_over_quota = code == capacity.QUOTA_EXCEEDED
+        may_list_orders = code in capacity.CODES and self._port.entry_version >= capacity.SINCE
+        if may_list_orders and not progress.lists_orders:
+            progress.lists_orders = True
+            self._log_refusal(work, result)
+            progress.on_refused()
+        elif isinstance(result, Rejection):
             # Each event with effects needs space for a dead letter, in case they are rejected.
             risky = sum(bool(item.effects) or item.error is not None for item in checkpoint.items)
-            must_split = result.code == "too_costly" or (
-                result.code == "dead_letters_full" and risky > 1
-            )
+            must_split = code == "too_costly" or (code == capacity.DEAD_LETTERS_FULL and risky > 1)
             if must_split or lane.is_over_quota:  # a part of it may fit
                 progress.halve()
             if not must_split:
@@ -106,6 +129,9 @@ class Checkpoints:
             if is_repeated:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
+            if checkpoint.orders and (unfit := _unfit(conflicts)):
+                work.outcomes.held.hold(unfit)
+                work.forget_settled()
             if checkpoint.folds:
                 inherited = inheritance.inherited(self._port.connection, lane.placement.group)
                 on_folded(work, checkpoint.folds, inherited)
@@ -200,6 +226,10 @@ class Checkpoints:
             self.on_fenced()
             await trio.sleep(self._limits.assignments_poll_ms / 1000)
             return
+        self._log_refusal(work, refusal)
+        await trio.sleep(self._limits.rejected_pause_ms / 1000)
+
+    def _log_refusal(self, work: HandlerWork, refusal: Rejection) -> None:
         work.metrics.checkpoints_refused += 1
         self._port.log.error(
             "checkpoint refused",
@@ -207,17 +237,23 @@ class Checkpoints:
             code=refusal.code,
             reason=refusal.detail,
         )
-        await trio.sleep(self._limits.rejected_pause_ms / 1000)
+
+
+def _unfit(returned: dict[int, Rejection]) -> dict[int, Rejection]:
+    """Return the events that did not fit. Those that only follow one have no detail."""
+    return {r: each for r, each in returned.items() if each.code in capacity.CODES and each.detail}
 
 
 def _split_rejections(
     result: Sequence[Any], checkpoint: Checkpoint
 ) -> tuple[dict[int, Rejection], list[tuple[int, str]]]:
-    """Return the events that must run again, and those that have become dead letters."""
+    """Return the events that are not completed, and those that have become dead letters."""
     chained = {revision for _, *revisions in checkpoint.chains for revision in revisions}
     conflicts, refused = {}, []
     for _, revision, code, detail in result:
-        if code in RETRIED and revision in chained:
+        if (code in RETRIED and revision in chained) or (
+            code in capacity.CODES and checkpoint.orders
+        ):
             conflicts[revision] = Rejection(code, detail)
         else:
             refused.append((revision, f"{code}: {detail}"))

@@ -15,6 +15,7 @@ class Outage:
 
     def __init__(self, keys_max: int) -> None:
         self.failures = 0  # of first attempts, since the last success
+        self.unstored = 0  # outcomes that the cluster could not store, since the last commit
         self.retrying: set[KeyQueue] = set()  # the keys that keep running in an outage
         self.probe_ms = 0  # when the next probe is due
         self._keys_max = keys_max
@@ -23,7 +24,7 @@ class Outage:
 
     @property
     def is_on(self) -> bool:
-        return self.failures >= self._keys_max
+        return self.failures >= self._keys_max or self.unstored >= self._keys_max
 
     def record_failure(self, key: KeyQueue) -> None:
         """Note that a key's first event has failed for the first time, and will be retried."""
@@ -45,6 +46,8 @@ class Outage:
         """Return the waiting keys that may continue."""
         if not self.is_on:
             return [*waiting][::-1]  # the oldest are the most like those that have failed
+        if self.unstored >= self._keys_max:
+            return []
         admitted = [*islice(waiting, self._keys_max - len(self.retrying))]
         self.retrying.update(admitted)
         return admitted
@@ -60,6 +63,6 @@ class Outage:
         return self._probe
 
     def _admit(self, key: KeyQueue) -> bool:
-        if len(self.retrying) < self._keys_max:
+        if max(len(self.retrying), self.unstored) < self._keys_max:
             self.retrying.add(key)
         return key in self.retrying

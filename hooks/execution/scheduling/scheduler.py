@@ -76,7 +76,12 @@ class Scheduler:
             return
         if key.events and key.partition.is_quiet:
             key.partition.drop_after(key, 0)
-        if not key.events:
+        if key.held_for is not None:
+            self.conflicts.leave(key)
+            self.outage.retrying.discard(key)
+            self._move(key, key.held_for)
+            self.waiting[key.held_for][key] = None
+        elif not key.events:
             self._remove(key)
         elif key in self.conflicts.by_key:
             self.delay(key, KeyState.CONFLICT)
@@ -349,7 +354,7 @@ class Scheduler:
             self.metrics.throttled += reason is KeyState.THROTTLE
             self.metrics.rate_limited += reason is KeyState.KEY_RATE
             self.delay(key, reason, due_ms)
-        elif self.outage.failures and not self.outage.may_start(key):
+        elif (self.outage.failures or self.outage.unstored) and not self.outage.may_start(key):
             self.delay(key, KeyState.OUTAGE)
             if item.attempt > 1:  # an untried key is a better probe
                 self.waiting[KeyState.OUTAGE].move_to_end(key, last=False)

@@ -69,8 +69,7 @@ class Uncommitted:
                 self._add_writes(chain, item.effects)
         if (
             chain is not None
-            and item.replaced_by is None
-            and not item.is_filtered
+            and (item.delivery or item.kept)  # else it did not run, or depends on no transaction
             and (chain.tentative or read_set(item.effects) is not None)
         ):
             chain.tentative.append(item)

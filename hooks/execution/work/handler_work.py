@@ -261,7 +261,7 @@ class HandlerWork:
         losses = self.suspects.get(delivery.revision) if self.suspects else None
         if shaped is not None and shaped.coalesces and failure is None and losses is None:
             queue = partition.queues.get(key)
-            if queue and queue.events[-1].is_unstarted and guard is None:
+            if queue and queue.events and queue.events[-1].is_unstarted and guard is None:
                 self._coalesce(queue.events[-1], delivery)
                 return True
         item = partition.add(delivery, key, guard)
@@ -512,11 +512,12 @@ class HandlerWork:
         """Keep only the oldest `partition_events_max` of a partition's unfinished events."""
         if partition.unfinished > self._limits.partition_events_max:
             events = sorted(i.revision for key in partition.queues.values() for i in key.events)
-            self._drop_after(partition, events[self._limits.partition_events_max - 1])
+            self._drop_after(partition, max(events[: self._limits.partition_events_max], default=0))
 
     def _lose(self, partition: PartitionWork) -> list[Item]:
         del self.partitions[partition.number]
         stopped = partition.drop_all()
+        self.outcomes.held.forget(partition)
         self._drop_after(partition, 0)
         self.forget_settled()
         return stopped

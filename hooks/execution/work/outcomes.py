@@ -15,6 +15,7 @@ from hooks.execution.events.states import ItemState, KeyState
 from hooks.execution.scheduling import retry, series, suspects
 from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.transactions.conflicts import Transactions
+from hooks.execution.work.held import HeldOutcomes, Hold
 from hooks.limits import HookLimits
 from tremula.effects import Effect
 from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed
@@ -35,6 +36,7 @@ class Outcomes:
         limits: HookLimits,
     ) -> None:
         self.key_changes = KeyChanges()
+        self.held = HeldOutcomes(scheduler, transactions.uncommitted, finished)
         self.retry_times = retry.RetryTimes()
         self.finished_since_ms: int | None = None
         self.effects_bytes = 0  # the size of the finished events' effects
@@ -178,11 +180,14 @@ class Outcomes:
         # The newest event of a batch carries all of its effects and goes first, so a checkpoint
         # without space for them omits the whole batch.
         ordered = (newest, *items[:-1]) if len(items) > 1 else items
+        if len(items) > 1:
+            newest.others = tuple(item.revision for item in items[:-1])
+        if self.held.by_key and (hold := self.held.hold_of(newest)):
+            self._finish_behind(hold, items)
+            return
         if newest.effects or self._transactions.uncommitted.chains:
             self._transactions.add_finished(ordered)
         self._finished.extend(ordered)
-        if len(items) > 1:
-            newest.others = tuple(item.revision for item in items[:-1])
         self.effects_bytes += newest.effects_bytes
         if self.finished_since_ms is None:
             self.finished_since_ms = now_ms
@@ -190,6 +195,15 @@ class Outcomes:
             self._transactions.end_turn(items)
         for item in items:
             self._scheduler.finish(item)
+
+    def _finish_behind(self, hold: Hold, items: Sequence[Item]) -> None:
+        """Keep the outcome of an attempt that was running when an earlier one was returned."""
+        for item in items:
+            item.kept = item.delivery
+            item.effects_bytes += item.size_bytes
+            self._scheduler.finish(item)
+        for item in (items[-1], *items[:-1]):
+            hold.add(item)
 
     def forget_settled(self) -> None:
         """Drop the finished events that are committed, returned, or lost with their partition."""

@@ -6,6 +6,7 @@ back, and a checkpoint without a response is resent unchanged. This module does 
 
 The sender calls `build`, submits the result, and then calls `on_confirmed` or `on_refused`. If some
 events have lost a transaction conflict, it first removes those with `on_conflicts`.
+That also removes the outcomes that the cluster cannot store, which then wait in `held.py`.
 
 A checkpoint has one *row* for each partition that advanced. Every event up to the *floor* is done:
 
@@ -36,6 +37,7 @@ from hooks.replicated.attempt_log import ROW_ITEMS
 from pubsub.group_state.inheritance import Fold
 from tremula.groups.failures import size_of
 from tremula.limits.events import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
+from tremula.values.read_sets import RETRIED
 from tremula.values.rejection import Rejection
 
 _DONE: Final = 3  # the position of the completed events in the row of a partition
@@ -51,6 +53,7 @@ class Checkpoint:
     # `[partition, revision, ...]` for the events of each key that may conflict, in the order in
     # which they ran (pubsub/consumer_groups/conflicts.py).
     chains: list[list[int]]
+    orders: list[list[int]]  # the same for all events, if those that do not fit may be returned
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
     record_counts: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
@@ -67,6 +70,7 @@ class HandlerProgress:
         # Whether a separate task (`idle_floors.py`) moves the floors past events that do not match
         # the handler. Such events then need no checkpoint.
         self.idles = False
+        self.lists_orders = False  # they cost time, so only after a checkpoint has not fitted
         self._limits = limits
         self._awaited_to = 0  # the newest event that a client has waited for
         self._unawaited: Item | None = None  # nothing waits for the finished events up to this one
@@ -118,7 +122,8 @@ class HandlerProgress:
         for item in items:
             by_partition.setdefault(item.partition.number, []).append(item)
         chains = self.work.transactions.included_chains()
-        may_conflict = {chain[0].partition for chain in chains}
+        orders = self._orders(items) if self.lists_orders else []
+        may_conflict = {chain[0].partition for chain in orders or chains}
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         record_counts: list[tuple[PartitionWork, int]] = []
@@ -150,7 +155,8 @@ class HandlerProgress:
         self.in_flight = Checkpoint(
             rows=rows,
             effects=effects,
-            chains=[[c[0].partition.number, *(item.revision for item in c)] for c in chains],
+            chains=_encode_chains(chains),
+            orders=_encode_chains(orders),
             items=items,
             floors=floors,
             record_counts=record_counts,
@@ -167,8 +173,9 @@ class HandlerProgress:
             if (rejection := rejected.get(item.revision)) is None:
                 continue
             lowest[item.partition] = min(lowest.get(item.partition, item.revision), item.revision)
+            item.included = False
             # Only the event that conflicted has a detail. The rest are later events of its key.
-            if rejection.detail:
+            if rejection.detail and rejection.code in RETRIED:
                 self.work.transactions.on_rejected(item, rejection.code, rejection.detail)
         self.in_flight = replace(
             sent,
@@ -201,6 +208,8 @@ class HandlerProgress:
         for partition, count in sent.record_counts:
             partition.attempt_records = dict(islice(partition.attempt_records.items(), count, None))
         work.forget_settled()
+        if work.scheduler.outage.unstored and any(map(_is_stored_outcome, sent.items)):
+            work.scheduler.outage.unstored = 0
         metrics.checkpoints += 1
         metrics.effects_refused += refused_effects
         if work.definition.keys is not None:  # the key of a failed event is retried
@@ -224,6 +233,17 @@ class HandlerProgress:
         """Limit the next checkpoint to half of the pending one, which touched too much data."""
         assert self.in_flight is not None
         self._costly_max = max(1.0, sum(map(_is_costly, self.in_flight.items)) / 2)
+
+    def _orders(self, items: list[Item]) -> list[list[Item]]:
+        """Group the events that have run by key, or by partition if they may be in batches."""
+        by_partition = self.work.transactions.uncommitted.by_partition
+        orders: dict[tuple[PartitionWork, str], list[Item]] = {}
+        for item in items:
+            if item.replaced_by is None and not item.is_filtered:
+                orders.setdefault((item.partition, "" if by_partition else item.key), []).append(
+                    item
+                )
+        return list(orders.values())
 
     def _is_awaited(self) -> bool:
         """Return whether a client or another handler may be waiting for a finished event."""
@@ -355,6 +375,16 @@ class HandlerProgress:
             partition.releasing and not partition.unfinished
             for partition in self.work.partitions.values()
         )
+
+
+def _encode_chains(chains: list[list[Item]]) -> list[list[int]]:
+    return [[chain[0].partition.number, *(item.revision for item in chain)] for chain in chains]
+
+
+def _is_stored_outcome(item: Item) -> bool:
+    """Return whether the commit of an event suggests that those of other keys may commit too."""
+    needed_nothing = item.guard or item.skipped or item.is_filtered or item.replaced_by
+    return bool(item.effects) or not needed_nothing
 
 
 def _oldest(partition: PartitionWork) -> list[int]:

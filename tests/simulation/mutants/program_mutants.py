@@ -34,7 +34,7 @@ PROGRAM_MUTANTS = [
          "return bool(", "return expected is None or bool(", "no serial order"),
         ("a_transaction_misses_its_own_increment", store.Store._after_writes,
          "value = incremented(value, written[1])", "pass", "no serial order"),
-        ("a_conflict_does_not_cut_its_chain", Conflicts.cut,
+        ("a_conflict_does_not_cut_its_chain", Conflicts.undo,
          "chain[index:]", "chain[index : index + 1]", "out of order|goes back|is not finished"),
         ("a_conflict_does_not_lower_the_floor", _Progress.without,
          "min(self.floor, min(revisions) - 1)", "self.floor", "no effect of"),

@@ -20,6 +20,8 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.growth import added_bytes
 from cluster.core.machine.nesting import Unapplied, nesting_of
 from cluster.core.machine.registry import RegisteredOperation
+from pubsub.consumer_groups import capacity
+from tremula.events.calls import FINISH_CALL
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
 
@@ -34,8 +36,7 @@ def run_metered(
     row, payer = REQUESTS[name], apply.payer or apply.actor or ""
     if operation.changes_access:
         return _access_refusal(payer, name, args) or run()
-    # A request that wraps another (`veto.override`) is free: the inner one is charged when it runs.
-    size = 0 if apply.is_prepaid or row.nests == "request" else _size(apply, name, args)
+    size = 0 if apply.is_prepaid or _is_free(apply, name, args) else _size(apply, name, args)
     account = quota_table.find(apply.connection, payer, apply.wall_ms) if size else None
     if account is None:
         return run()
@@ -46,6 +47,15 @@ def run_metered(
     # The quota is too small, but the request may write less than its size or nothing, as when its
     # message id is a duplicate. If a savepoint can undo it, run it to find out.
     return apply.atomically(charged) if row.effect or nesting_of(row).is_atomic else refusal
+
+
+def _is_free(apply: ApplyContext, name: str, args: list[Any]) -> bool:
+    """Return whether an operation is not charged itself. Its inner ones are, when they run."""
+    if name == "group.checkpoint":  # with `orders`, it returns the events that exceed the quota
+        return len(args) > 6 and args[6] is not None
+    if name == FINISH_CALL:  # outside of effects, it reports a failure
+        return apply.handled_revision is None and apply.version >= capacity.SINCE
+    return REQUESTS[name].nests == "request"  # such as `veto.override`
 
 
 def _size(apply: ApplyContext, name: str, args: list[Any]) -> int:

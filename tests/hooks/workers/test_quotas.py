@@ -1,0 +1,50 @@
+"""Effects that exceed a worker's quota hold only their own key."""
+
+import pytest
+
+from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
+from tremula import CallExpired, CallFailed
+from tremula.effects import put
+from tremula.runtime.api.delivery import Delivery
+from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.runner.protocol import AttemptRequest
+
+pytestmark = pytest.mark.slow
+
+
+async def store(request: AttemptRequest, delivery: Delivery) -> Outcome:
+    if delivery.order_key == "bad":
+        return Failed("x" * 3_000, final=True)
+    size = 5_000 if delivery.order_key == "large" else 1
+    return Succeeded((put(f"shop/{delivery.order_key}", b""), put("shop/data", bytes(size))))
+
+
+@simulated()
+async def test_other_keys_commit_and_the_held_one_runs_once(teams: Teams) -> None:
+    """Nothing of the held effects is written or charged."""
+    created = await teams.admin.tokens.create("shop", SHOP, quota_bytes=2_500)
+    worker = await teams.start(created["token"], PACK | {"partitions": 1}, handle=store)
+    sent = [await teams.order(key) for key in ("large", "large", "small")]
+    assert await teams.outcome(sent[2]) == "done"
+    (before,) = await teams.admin.hooks.metrics("shop.pack")
+    await teams.cluster.sleep(10)
+    (after,) = await teams.admin.hooks.metrics("shop.pack")
+    assert after["local"]["checkpoints"] == before["local"]["checkpoints"]
+    assert await teams.admin.get("shop/large") is None
+    await teams.admin.tokens.change("shop", quota_bytes=20_000)
+    assert await teams.outcome(sent[1]) == "done"
+    assert sorted(worker.revisions) == sent
+
+
+@simulated()
+async def test_a_held_call_expires_and_a_failure_reaches_its_caller(teams: Teams) -> None:
+    """The expired call frees its key."""
+    created = await teams.admin.tokens.create("shop", SHOP, quota_bytes=2_500)
+    await teams.start(created["token"], PACK, handle=store)
+    with pytest.raises(CallExpired):
+        await teams.admin.call("shop.pack", b"", key="large", timeout="2s")
+    with pytest.raises(CallFailed):
+        await teams.admin.call("shop.pack", b"", key="bad", timeout="2s")
+    await teams.admin.call("shop.pack", b"", key="small", timeout="2s")
+    await teams.cluster.sleep(2)
+    assert (await teams.admin.hooks.info("shop.pack"))["lag"] == 0
