@@ -23,7 +23,7 @@ from hooks.replicated.key_outcomes import KeyCheckpoint, validate_notes
 from pubsub.apply import Apply
 from pubsub.consumer_groups import capacity
 from pubsub.consumer_groups import checkpoint as checkpoints
-from pubsub.group_state import failed_changes, inheritance
+from pubsub.group_state import failed_changes, folded_rows, inheritance
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.heirs import is_addressed_to
 from tremula.events import sources
@@ -85,6 +85,8 @@ def checkpoint(
             dead = [dead_letter.revision for dead_letter in outcome.dead_letters]
             codes = RETRIED if orders is None else (*RETRIED, *capacity.CODES)
             failed_changes.record(apply, group, dead, _completed(changes, outcome.refused, codes))
+        if folds and apply.version >= folded_rows.SINCE:
+            folded_rows.prune(apply, group)
         node = member.rpartition("/")[0] or None  # a member is named NODE/BOOT_ID
         failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.dead_letters]
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]

@@ -3,7 +3,7 @@
 A node keeps its retries in memory, so the time would start again whenever the partition moves to
 another node. The node therefore reports first failures with `hook.retrying`, and the next owner
 looks them up. Each report also deletes the rows up to the group's lowest *floor*, the revision up
-to which all events are completed.
+to which all events are completed. `folded_rows.py` deletes those above it.
 """
 
 from typing import Any, Final

@@ -5,7 +5,7 @@ show which one is at fault. After `SUSPECT_FROM` losses an event is a *suspect*,
 After `ALONE_MAX` further losses it fails.
 
 Each report also deletes the rows up to the group's lowest *floor*, the revision up to which all
-events are completed.
+events are completed. `folded_rows.py` deletes those above it.
 """
 
 from collections.abc import Iterable

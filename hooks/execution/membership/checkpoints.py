@@ -23,7 +23,7 @@ import trio
 
 from hooks.attempts.history import History
 from hooks.execution.membership.lane import Lane
-from hooks.execution.work.folding import on_folded
+from hooks.execution.work.folding import on_folded, request_lagging
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.held import Quota
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
@@ -65,6 +65,7 @@ class Checkpoints:
             revisions = [*failing][: first_failures.REPORTED_MAX]
             nursery.start_soon(self._report_failing, lane.placement.group, revisions)
             failing.clear()
+            request_lagging(lane.work)
         progress, held = lane.progress, lane.work.outcomes.held
         if held.by_key and progress.in_flight is None and now_ms >= held.poll_ms:
             self._release_held(lane, now_ms)

@@ -28,6 +28,19 @@ def to_fold(work: HandlerWork) -> list[PartitionWork]:
     return [each for each in able if _is_due(work, each, max(1, count_max // 4))]
 
 
+def request_lagging(work: HandlerWork) -> None:
+    """Let the partitions fold whose marks lag far, even if they have few completions.
+
+    The lowest mark decides which first failures the cluster can forget (`folded_rows.py`).
+    """
+    work.overdue = {}
+    for each in work.partitions.values():
+        position = work.position_of(each)
+        lag = position - max(each.floor, each.folded_to)
+        if lag >= work.buffer.limits.completed_ahead_max and _can_fold(work, each):
+            work.overdue[each] = position
+
+
 def _can_fold(work: HandlerWork, partition: PartitionWork) -> bool:
     if not work.buffer.can_fold or partition.is_quiet or not work.buffer.waits(partition):
         return False
@@ -57,4 +70,6 @@ def on_folded(
     work.inherited = inherited
     for partition, sent in folds.items():
         mark = inherited.floor_of(partition.number, work.partition_count)
+        if work.overdue.get(partition, 0) <= sent.mark:
+            work.overdue.pop(partition, None)
         partition.forget_folded(sent.mark, mark, inherited.waiting)

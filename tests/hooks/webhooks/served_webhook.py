@@ -14,9 +14,31 @@ from hooks.attempts.runner import Runner
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
 from hooks.webhooks import state as webhook_state
-from tests.hooks.fake_cluster import FakePort
+from tests.harness.entries import Driver
+from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.webhooks.stored_webhook import arguments
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
+
+
+class MachineCluster(FakeCluster):
+    """Applies operations with the whole state machine, in which webhooks sleep."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.members = [(node, "") for node in "abc"]
+        self._driver = Driver()
+        self.connection = self._driver.connection
+
+    @property
+    def revision(self) -> int:
+        return self._driver.machine.revision
+
+    def do(self, name: str, *arguments: Any) -> Any:
+        result = self._driver.do(name, *arguments)
+        self.connection = self._driver.connection
+        for watcher in list(self.watchers):
+            watcher()
+        return result
 
 
 class Receiver(Runner):

@@ -1,38 +1,14 @@
 """A webhook moves away from a home node that is slow."""
 
-from typing import Any
-
 import trio
 from trio.testing import MockClock
 
 from hooks.configuration.definition import HandlerType
 from hooks.execution.service import HookService
 from pubsub import groups
-from tests.harness.entries import Driver
-from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.webhooks.served_webhook import Receiver
+from tests.hooks.fake_cluster import FakePort
+from tests.hooks.webhooks.served_webhook import MachineCluster, Receiver
 from tests.hooks.webhooks.stored_webhook import GROUP, arguments
-
-
-class MachineCluster(FakeCluster):
-    """Applies operations with the whole state machine, in which webhooks sleep."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.members = [(node, "") for node in "abc"]
-        self._driver = Driver()
-        self.connection = self._driver.connection
-
-    @property
-    def revision(self) -> int:
-        return self._driver.machine.revision
-
-    def do(self, name: str, *arguments: Any) -> Any:
-        result = self._driver.do(name, *arguments)
-        self.connection = self._driver.connection
-        for watcher in list(self.watchers):
-            watcher()
-        return result
 
 
 async def test_another_node_serves_it_also_after_a_sleep(autojump_clock: MockClock) -> None:
