@@ -9,7 +9,7 @@ An event is finished if it is at or below its partition's *floor*, or is listed 
 it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from typing import Final
 
@@ -18,6 +18,7 @@ import trio
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub import groups
+from pubsub.group_state import group_tables, inheritance
 
 QUEUES_PER_PAUSE_MS: Final = 8  # a long check is followed by a pause, so that entries share one
 PAUSE_MS_MAX: Final = 5
@@ -112,5 +113,16 @@ class Waiters:
             floor, completed = self._port.revision, list[int]()
             if group != LOG:
                 floor, completed = groups.progress(self._port.connection, group, partition)
+                completed += self._folded(group, partition, floor, queue.waiting)
             found += queue.pop_done(floor, completed)
         return found
+
+    def _folded(self, name: str, partition: int, floor: int, awaited: Iterable[int]) -> list[int]:
+        """Return the awaited events whose completions a fold has replaced."""
+        connection = self._port.connection
+        inherited = inheritance.inherited(connection, name, floor)
+        group = group_tables.load_group(connection, name) if inherited.last_revision else None
+        if group is None:
+            return []
+        mark = inherited.floor_of(partition, group.partitions)
+        return [each for each in awaited if each <= mark and each not in inherited.waiting]
