@@ -73,6 +73,10 @@ class Runner(Protocol):
         """Return why a handler's attempts wait instead of running, if they do."""
         return None
 
+    def awaits_shutdown(self, handler: HandlerDefinition) -> bool:
+        """Return whether a handler's attempts wait for the `@on_shutdown` of an old process."""
+        return False
+
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""
         return None

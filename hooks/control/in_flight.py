@@ -5,11 +5,12 @@
 read and not yet committed. This module does no I/O.
 """
 
+from hooks.control.long_waits import describe_limit
 from hooks.control.stage import InFlight, Stage
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.states import HandlerHold, ItemState, KeyState
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.stalls import STALLED, is_stalled
+from hooks.execution.work.long_waits import STALLED, is_stalled, reading_limit
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 
@@ -41,8 +42,12 @@ def in_flight_state(
     """
     partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
     item = None if partition is None else partition.open.get(delivery.revision)
-    if partition is not None and item is None and is_stalled(work, partition):
-        return InFlight(stage=Stage.UNREAD, because=STALLED, attempt=1, due_in_ms=None, coalesced=0)
+    if (
+        partition is not None
+        and item is None
+        and (unread := _describe_unread(work, partition, now_ms))
+    ):
+        return InFlight(stage=Stage.UNREAD, because=unread, attempt=1, due_in_ms=None, coalesced=0)
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
@@ -55,6 +60,17 @@ def in_flight_state(
         due_in_ms=None if due_ms is None else max(0, due_ms - now_ms),
         coalesced=item.coalesced,
     )
+
+
+def _describe_unread(work: HandlerWork, partition: PartitionWork, now_ms: int) -> str | None:
+    """Return why a partition is not being read, or None if it is."""
+    if is_stalled(work, partition):
+        return STALLED
+    if (limit := reading_limit(work, partition)) is not None:
+        return describe_limit(limit)
+    if partition.reading and work.has_ready and not work.scheduler.batches.can_grow:
+        return f"enough earlier events wait (handler_events_max): {_describe_ready(work, now_ms)}"
+    return None
 
 
 def _stage(

@@ -18,11 +18,12 @@ from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
 from hooks.configuration.python_settings import PythonSettings
-from hooks.control import key_progress
+from hooks.control import key_progress, long_waits
 from hooks.control.counts import Counts, job_queue_of, stored_counts
 from hooks.control.known_handlers import KnownHandler, KnownHandlers, find_handler, unknown_handler
 from hooks.execution.service import HookService
 from hooks.replicated import hazards, registrations, settings
+from hooks.replicated.long_waits import waiting_groups
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.failure_state import count_failing
@@ -52,13 +53,14 @@ def handler_names(
 ) -> list[str]:
     """Return a page of the handlers that this node defines or that any node has registered.
 
-    `omit_quiet` omits the on-demand webhooks, except the first few that have dead letters.
+    `omit_quiet` omits the on-demand webhooks, except the first few with dead letters or long waits.
     """
     connection, names = service.port.connection, KnownHandlers(service).resident()
     if only is not None:
         names = set(only)
     elif omit_quiet:
         failed = sleeping.with_dead_letters(connection)[:FAILED_WEBHOOKS_LISTED_MAX]
+        failed += waiting_groups(connection, FAILED_WEBHOOKS_LISTED_MAX)
         names.update(filter(None, map(handler_of, failed)))
     else:
         names.update(webhook_state.ids(connection, limit or -1, after, search))
@@ -234,6 +236,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
     counts = counted.get(handler.name) or stored_counts(connection, handler.groups_in_use)
     job_queue = job_queue_of(connection, handler.name) if definition.queue else None
     seen = hazards.listing(connection, handler.name, service.port.wall_ms())
+    waits = long_waits.listing(service, handler.name, handler.groups_in_use) if members else []
     of_workers: dict[str, Any] = {}
     if (hook := handler.worker_hook) is not None:
         of_workers = {"owner": hook.owner, "workers": members, "key_prefixes": [*hook.key_prefixes]}
@@ -268,6 +271,7 @@ def _row(service: HookService, handler: KnownHandler, counted: Counted) -> dict[
         "dead_letters_held": counts.dead_letters_held,
         "problem": "; ".join(_problems(service, handler, described)) or None,
         **({"hazards": seen} if seen else {}),
+        **({"long_waits": waits} if waits else {}),
         **of_workers,
         **({"job_queue": job_queue} if job_queue else {}),
     }

@@ -37,6 +37,7 @@ from hooks.execution.membership.on_demand import OnDemandLanes, expects_large_fa
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.membership.session import MemberSession
+from hooks.execution.membership.wait_reports import report_waits
 from hooks.execution.reading.filters import Filters, Router
 from hooks.execution.reading.idle_floors import advance_idle_floors
 from hooks.execution.reading.reader import EventReader
@@ -44,7 +45,7 @@ from hooks.execution.running.attempts import Attempts
 from hooks.execution.running.predecessors import Predecessors
 from hooks.execution.scheduling.scheduler import Blocked
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.stalls import STALLED, has_stall
+from hooks.execution.work.long_waits import STALLED, has_stall
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort
@@ -254,6 +255,7 @@ class HookService:
                 nursery.start_soon(
                     advance_idle_floors, self.port, self._reader, self.member, self.limits
                 )
+                nursery.start_soon(report_waits, self.port, self.member, self._lanes, self.runners)
                 task_status.started()
                 try:
                     await self._serve(nursery)

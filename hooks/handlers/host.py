@@ -297,6 +297,11 @@ class PythonRunner(Runner, Observer):
         """Start a host that would otherwise wait for its first attempt."""
         self._is_wanted.set()
 
+    def awaits_shutdown(self, handler: HandlerDefinition) -> bool:
+        code = handler.settings
+        plan = self.plan_of(code.handler_id) if isinstance(code, PythonSettings) else None
+        return plan is not None and plan.placement == "none" and self.hooks.awaits_shutdown
+
     async def wait_ready(self) -> None:
         """Wait for a limited time while the process of the hooks is being replaced."""
         until = trio.current_time() + HOOK_WAIT_S_MAX

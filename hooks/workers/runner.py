@@ -19,6 +19,7 @@ import trio
 from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
+from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.scheduling.series import SERIES_EVENTS_MAX
 from hooks.limits import HookLimits
 from tremula.groups.worker_session import GAVE_UP
@@ -79,6 +80,7 @@ class WorkerRunner(Runner):
         self._calls: dict[int, _SentAttempt] = {}
         self._unsent: dict[int, _SentAttempt] = {}
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
+        self.has_old_process = False  # attempts wait for its `@on_shutdown`
         self._last_id = 0
         self._is_draining = False
 
@@ -112,6 +114,9 @@ class WorkerRunner(Runner):
             self.is_isolating = call.attempt.is_suspect
             size_bytes = sum([each.event.size_bytes for each in call.deliveries])
             self._send((RUN, call_id, request_of(call.attempt)), size_bytes)
+
+    def awaits_shutdown(self, handler: HandlerDefinition) -> bool:
+        return self.has_old_process
 
     def running(self) -> dict[str, list[int]]:
         """Return the revisions that the worker may be running, by handler."""

@@ -16,7 +16,7 @@ GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
 # From the worker to the node:
-HEARTBEAT: Final = "heartbeat"  # stamp
+HEARTBEAT: Final = "heartbeat"  # stamp, awaits_shutdown
 BEGUN: Final = "begun"
 DRAIN: Final = "drain"
 HAZARD: Final = "hazard"  # handler, function, kind, message

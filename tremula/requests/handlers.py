@@ -391,6 +391,11 @@ def hooks_trigger(
     encoded as JSON."""
 
 
+@Request("hook.long_waits", INTERNAL, "hooks.replicated.long_waits:record", "", BOUNDED, since=15)
+def hook_long_waits(member: str, reports: dict[str, list[list[Any]]]) -> None:
+    """Record why a member's keys wait long: `[reason, keys, revision]`, by group."""
+
+
 # --- hazards ---
 
 _HAZARDS: Final = "hooks.replicated.hazards"

@@ -127,7 +127,8 @@ class WorkerSession:
                     self._runner.advance(call_id, outcomes, output)
                 case [protocol.CUT, int(call_id), *_]:
                     self._runner.cut(call_id)
-                case [messages.HEARTBEAT, int(stamp) | float(stamp), *_]:
+                case [messages.HEARTBEAT, int(stamp) | float(stamp), *flags]:
+                    self._runner.has_old_process = flags[:1] == [True]
                     self._stamp, self._heard_ms = stamp, lease_clock_ms()
                     self._has_output.set()
                 case [messages.BEGUN, *_]:

@@ -285,13 +285,18 @@ def state_findings(rows: list[dict[str, Any]]) -> Iterator[Finding]:
 
 
 def result_findings(row: dict[str, Any]) -> Iterator[Finding]:
-    """Warn that a handler's results may be wrong or incomplete, although it runs."""
+    """Warn that a handler's results may be wrong, late or incomplete, although it runs."""
     name = row["handler"]
     if "resync_warning" in row:  # it has its remedy
         yield Finding("handlers", "warning", f"{name}: {row['resync_warning']}")
     if "stuck_timers" in row:
         remedy = f"cluster hook timers {name} --stuck"
         yield Finding("handlers", "warning", f"{name}: {stuck_timers_text(row)}", remedy)
+    for wait in row.get("long_waits", []):
+        command = f"explain {wait['revision']}" if wait["revision"] else f"info {name}"
+        yield Finding(
+            "handlers", "warning", f"{name}: {wait['message']}", f"cluster hook {command}"
+        )
     yield from hazard_findings(name, row.get("hazards", []))
 
 

@@ -21,6 +21,7 @@ from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from hooks.replicated import folds
+from hooks.replicated.long_waits import Wait
 from pubsub.groups import Assignment
 
 SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
@@ -52,6 +53,7 @@ class Lane:
         self.refusal: str | None = None  # why it could not join
         self.obstacle: str | None = None  # what a deploy waits for before the lane can join
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
+        self.long_waits: list[Wait] = []  # as of the last check (`wait_reports`)
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_yielding = False  # this node is slow, and the group has a member that is not
         self.is_flushed = False  # while draining: everything is checkpointed

@@ -8,7 +8,7 @@ from typing import Final
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue
-from hooks.execution.events.states import ItemState
+from hooks.execution.events.states import ItemState, KeyState
 
 _DECAY: Final = 0.1  # how far each quicker call lowers the estimate toward its own time
 _MARGIN: Final = 1.5  # a needless skip gives the slot to the next call, but a late start wastes it
@@ -25,6 +25,10 @@ class Overload:
 
     def record_expiry(self, key: KeyQueue) -> None:
         self.is_measuring = self._is_handler_overloaded = key.is_overloaded = True
+
+    def affects(self, key: KeyQueue) -> bool:
+        """Return whether a key's calls are in an overloaded queue."""
+        return key.is_overloaded or (self._is_handler_overloaded and key.state is KeyState.READY)
 
     def is_too_late(
         self, call: Item, definition: HandlerDefinition, now_ms: int, *, has_other_keys: bool

@@ -56,9 +56,7 @@ class Buffer:
 
         `turn_events` is the number of events that one turn of a key can run.
         """
-        events_max, batch_max = self.limits.handler_events_max, self._scheduler.definition.batch_max
-        if batch_max > 1:  # the batches of all partitions fill at the same time
-            events_max = max(events_max, 2 * len(self._partitions) * batch_max)
+        events_max = self._events_max()
         count = sum(map(_unfinished_of, reading))
         if 2 * count > events_max and self._reads_ahead():
             count = min(count, self._scheduler.turns.count_events(turn_events))
@@ -98,13 +96,35 @@ class Buffer:
         used = sum(map(_bytes_of, self._partitions.values()))
         return used < self._bytes_max and self._count_unfinished() < self.waiting_max
 
-    def is_out_of_bytes(self) -> bool:
+    def _is_out_of_bytes(self) -> bool:
         """Return whether the size of the events keeps all partitions from being read."""
         return 2 * sum(p.bytes for p in self._partitions.values() if p.reading) > self._bytes_max
+
+    def reached_limit(self, partition: PartitionWork) -> str | None:
+        """Name the limit that stops the reader, other than having enough events to start."""
+        if partition.reading:
+            if self._is_out_of_bytes():
+                return "buffered_bytes_max"
+            count = sum(each.unfinished for each in self._partitions.values() if each.reading)
+            is_full = 2 * count > self._events_max() and not self._reads_ahead()
+            return "handler_events_max" if is_full else None
+        if self.can_resume(partition):
+            return None
+        if partition.bytes >= self._partition_bytes_max // 2:
+            return "buffered_bytes_max"
+        if partition.unsettled >= self.limits.completed_ahead_max // 2:
+            return "completed_ahead_max"
+        return "waiting_events_max" if self._reads_ahead() else "partition_events_max"
 
     def count_completions(self) -> int:
         """Return the most completions that any partition has above its floor. Hot path."""
         return max(map(len, map(_completions_of, self._partitions.values())), default=0)
+
+    def _events_max(self) -> int:
+        events_max, batch_max = self.limits.handler_events_max, self._scheduler.definition.batch_max
+        if batch_max > 1:  # the batches of all partitions fill at the same time
+            return max(events_max, 2 * len(self._partitions) * batch_max)
+        return events_max
 
     def _reads_ahead(self) -> bool:
         shaping = self._scheduler.shaping

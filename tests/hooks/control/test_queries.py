@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from hooks.control import queries as control_queries
 from hooks.control.counts import counts_of
-from hooks.control.failing import FAILURES_MIN, failing_events
+from hooks.control.long_waits import FAILURES_MIN, failing_events
 from tests.harness.waiting import until
 from tests.hooks.fleet import returns_immediately, running_fleet
 from tremula.runtime.api.context import HookContext

@@ -19,7 +19,7 @@ async def store(request: AttemptRequest, delivery: Delivery) -> Outcome:
     return Succeeded((put(f"shop/{delivery.order_key}", b""), put("shop/data", bytes(size))))
 
 
-@simulated()
+@simulated(nodes=2)
 async def test_other_keys_commit_and_the_held_one_runs_once(teams: Teams) -> None:
     """Nothing of the held effects is written or charged."""
     created = await teams.admin.tokens.create("shop", SHOP, quota_bytes=2_500)
@@ -27,7 +27,11 @@ async def test_other_keys_commit_and_the_held_one_runs_once(teams: Teams) -> Non
     sent = [await teams.order(key) for key in ("large", "large", "small")]
     assert await teams.outcome(sent[2]) == "done"
     (before,) = await teams.admin.hooks.metrics("shop.pack")
-    await teams.cluster.sleep(10)
+    await teams.cluster.sleep(16)
+    for node in teams.cluster.names:
+        (row,) = await (await teams.connect(created["token"], node)).hooks.list()
+        (wait,) = row["long_waits"]
+        assert (wait["reason"], wait["keys"], wait["revision"]) == ("quota", 1, sent[0])
     (after,) = await teams.admin.hooks.metrics("shop.pack")
     assert after["local"]["checkpoints"] == before["local"]["checkpoints"]
     assert await teams.admin.get("shop/large") is None

@@ -27,6 +27,16 @@ class Hazard(TypedDict):
     last_seen_ms: int
 
 
+class LongWait(TypedDict):
+    """The keys that have waited long for one reason, or a limit that keeps events unread."""
+
+    reason: str
+    keys: Annotated[int, Doc("For a limit, 0.")]
+    revision: Annotated[int | None, Doc("The oldest event that waits. For a limit, null.")]
+    node: Annotated[str, Doc("The node that has this event, or has reached the limit.")]
+    message: str
+
+
 class _HandlerFields(TypedDict):
     handler: str
     pattern: str
@@ -51,6 +61,7 @@ class _HandlerFields(TypedDict):
     dead_letters_held: Annotated[int, Doc("The dead letters that are stored now.")]
     problem: str | None
     hazards: NotRequired[list[Hazard]]
+    long_waits: NotRequired[list[LongWait]]
     stalled_ms: NotRequired[Annotated[int, Doc("The wait of its oldest event, from 30 s on.")]]
     stuck_timers: NotRequired[Annotated[int, Doc("Its timers that cannot run, if there are any.")]]
     renamed_to: NotRequired[Annotated[str, Doc("The handler that has taken over its position.")]]

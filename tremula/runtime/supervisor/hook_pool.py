@@ -50,6 +50,11 @@ class HookPool(Pool):
         main = self.main
         return main.is_tainted if main and main.is_ready else self._awaits_successor
 
+    @property
+    def awaits_shutdown(self) -> bool:
+        """Whether calls have waited long for the shut-down callbacks of a tainted process."""
+        return self._reported is not None and self._reported is self._obstacle()
+
     def _retire_if_tainted(self, child: Child) -> None:
         self._awaits_successor = self.is_replacing
         super()._retire_if_tainted(child)

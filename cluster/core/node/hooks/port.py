@@ -32,7 +32,7 @@ from cluster.core.system.logs import NodeLog
 from hooks.conditions.condition import load_warning
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.sections import HooksConfig
-from hooks.control.failing import failing_events
+from hooks.control.long_waits import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime

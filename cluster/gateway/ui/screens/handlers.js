@@ -87,10 +87,11 @@ function listBadges(handler) {
   return warningsOf(handler).length ? inline(state, badge(label, "warning")) : state;
 }
 
-function warningsOf({ warnings = [], hazards = [], resync_warning, stuck_timers }) {
+function warningsOf({ warnings = [], hazards = [], long_waits = [], resync_warning, stuck_timers }) {
   return [
     ...warnings,
     ...hazards.map((each) => `Hazard ${each.kind} in ${each.function}: ${each.message}`),
+    ...long_waits.map((each) => each.message),
     resync_warning,
     stuck_timers && `Timers that cannot run: ${number(stuck_timers)}`,
   ].filter(Boolean);

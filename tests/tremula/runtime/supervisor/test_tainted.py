@@ -195,4 +195,5 @@ async def test_a_long_wait_names_the_declaration(tmp_path: Path) -> None:
         await overrun(host, "hangs", tmp_path)
         await until(lambda: "@on_shutdown(overlap=True)" in str(log.lines))
         assert len(host.hooks.children) == 1
+        assert host.hooks.awaits_shutdown
     assert [fields["callbacks"] for *_, fields in log.lines if "callbacks" in fields] == ["save"]

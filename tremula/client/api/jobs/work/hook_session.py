@@ -264,7 +264,8 @@ class HookSession:
     async def _send_heartbeats(self) -> None:
         await self.attached.wait()
         while True:
-            self.send(worker_session.HEARTBEAT, trio.current_time())
+            awaits_shutdown = getattr(self._executor, "awaits_shutdown", False)  # of a `HookPool`
+            self.send(worker_session.HEARTBEAT, trio.current_time(), awaits_shutdown)
             await trio.sleep(self._heartbeat_s)
 
     def send(self, *message: object) -> None:

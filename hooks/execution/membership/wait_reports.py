@@ -1,0 +1,68 @@
+"""Tell the cluster why the keys of this member's handlers wait long.
+
+One log entry carries the changes of all handlers. New reasons are sent at the next check, and new
+counts once a minute. Nothing is sent while nothing changes.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import count, islice
+from typing import Final
+
+import trio
+
+from hooks.attempts.runner import Runner
+from hooks.configuration.definition import HandlerType
+from hooks.execution.membership.lane import Lane
+from hooks.execution.membership.lanes import Lanes
+from hooks.execution.work.long_waits import LONG_MS, summarize
+from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import long_waits
+from hooks.replicated.long_waits import Wait
+
+CHECK_MS: Final = 5_000
+_CHECKS_PER_REFRESH: Final = 12
+
+
+async def report_waits(
+    port: ClusterPort, member: str, lanes: Lanes, runners: Mapping[HandlerType, Runner]
+) -> None:
+    """Keep `Lane.long_waits`, and the cluster's copy of it, up to date until cancelled."""
+    revisions = deque([0] * (LONG_MS // CHECK_MS))  # of the log, at the last checks
+    for number in count(1):
+        await trio.sleep(CHECK_MS / 1000)
+        revisions.append(port.revision)
+        old_revision = revisions.popleft()
+        checked = list(lanes.by_name.values())
+        for lane in checked:
+            if not lane.work.has_events:
+                lane.long_waits = []
+                continue
+            runner = runners.get(lane.definition.type)
+            awaits_shutdown = runner is not None and runner.awaits_shutdown(lane.definition)
+            lane.long_waits = summarize(
+                lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
+            )
+            await trio.lowlevel.checkpoint()
+        if checked and port.entry_version >= long_waits.SINCE:
+            await _send(port, member, checked, with_counts=number % _CHECKS_PER_REFRESH == 0)
+
+
+async def _send(
+    port: ClusterPort, member: str, lanes: Sequence[Lane], *, with_counts: bool
+) -> None:
+    stored = long_waits.of_member(port.connection, member)
+    changed = {}
+    for lane in lanes:
+        waits, before = lane.long_waits, stored.get(lane.placement.group, [])
+        if waits != before and (with_counts or _outline(waits) != _outline(before)):
+            changed[lane.placement.group] = list(map(list, waits))
+    if reports := dict(islice(changed.items(), long_waits.GROUPS_MAX)):
+        with suppress(Unavailable):  # the next check finds them again
+            await port.submit(long_waits.OPERATION, [member, reports])
+
+
+def _outline(waits: Sequence[Wait]) -> list[tuple[str, int]]:
+    """Return the reasons, each with the order of magnitude of its keys."""
+    return [(each.reason, len(str(each.keys))) for each in waits]

@@ -1,0 +1,93 @@
+"""Every node can say why the keys of a handler wait long."""
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from cluster.features.support.diagnosis import result_findings
+from hooks.control.in_flight import in_flight_state
+from hooks.control.queries import list_handlers
+from hooks.execution.work.long_waits import STALLED
+from hooks.limits import SNOOZED_EVENT_BYTES
+from hooks.replicated import long_waits
+from tests.harness.waiting import until
+from tests.hooks.fleet import running_fleet
+from tests.hooks.workbench import write_event
+from tremula.runtime.api.context import HookContext
+from tremula.runtime.api.delivery import to_delivery
+from tremula.runtime.api.exceptions import Snooze
+
+
+@pytest.mark.parametrize("keys", [1, 40], ids=["one key", "many keys"])
+async def test_a_stall_is_reported_while_it_lasts(keys: int, clock: MockClock) -> None:
+    """It is a problem of the handler, and the reason why an event is unread."""
+    is_ready = trio.Event()
+
+    async def body(context: HookContext) -> None:
+        if not is_ready.is_set():
+            raise Snooze("10s")
+
+    limits = {"handler_events_max": 16, "partition_events_max": 4, "read_events_max": 8}
+    limits["buffered_bytes_max"] = 16 * SNOOZED_EVENT_BYTES
+    async with running_fleet(**limits) as fleet:
+        fleet.add_handler("h", body)
+        (node,) = await fleet.start("a")
+        for number in range(200):
+            fleet.cluster.put(f"k{number % keys}")
+        unread = to_delivery(write_event(fleet.cluster.put("k0"), "k0"))
+        await until(lambda: node.service.problems == {"h": STALLED})
+        state = in_flight_state(node.service.works[0], unread, 0)
+        assert state is not None
+        assert state.because == STALLED
+        is_ready.set()
+        await fleet.until_done("h")
+        await until(lambda: not node.service.problems)
+
+
+async def misbehaves(context: HookContext) -> None:
+    kind = str(context.key).partition("/")[0]
+    if kind == "retry":
+        raise ValueError("down")
+    if kind == "snooze":
+        raise Snooze("1h")
+    await trio.sleep(1 if kind == "backlog" else 20)
+
+
+@pytest.mark.slow
+async def test_each_node_lists_the_reasons_of_all(autojump_clock: MockClock) -> None:
+    """They are warnings without key names, and cost no log entries while they stay the same."""
+    async with running_fleet() as fleet:
+        fleet.cluster.version = long_waits.SINCE
+        fleet.add_handler("h", misbehaves, on_failure="block", timeout_ms=30_000)
+        nodes = await fleet.start("a", "b")
+        await until(lambda: all(node.service.works[0].partitions for node in nodes))
+        await trio.sleep(1)
+        keys = [f"retry/{number}" for number in range(8)] + ["snooze/", "attempt/"]
+        first, *_ = [fleet.cluster.put(key) for key in keys + ["backlog/"] * 20]
+        await trio.sleep(17)
+        for node in nodes:
+            (row,) = list_handlers(node.service, {})
+            counts = {each["reason"]: each["keys"] for each in row["long_waits"]}
+            assert counts == {"retry": 8, "snooze": 1, "attempt": 1, "backlog": 1}
+            assert row["problem"] is None
+            assert "/" not in str(row["long_waits"])
+            finding = next(result_findings(row))
+            assert (finding.level, finding.remedy) == ("warning", f"cluster hook explain {first}")
+        await trio.sleep(10)
+        fleet.cluster.submitted.clear()
+        await trio.sleep(65)
+        assert long_waits.OPERATION not in str(fleet.cluster.submitted)
+        assert "backlog" not in str(long_waits.of_group(fleet.cluster.connection, "hook.h"))
+
+
+async def test_the_limit_that_stops_the_reader_is_named(autojump_clock: MockClock) -> None:
+    """It is also the reason why an event is unread."""
+    async with running_fleet(partition_events_max=4) as fleet:
+        fleet.add_handler("h", misbehaves, on_failure="block", order_by="handler")
+        (node,) = await fleet.start("a")
+        revisions = [fleet.cluster.put("retry/") for _ in range(10)]
+        await trio.sleep(16)
+        (row,) = list_handlers(node.service, {})
+        assert [each["reason"] for each in row["long_waits"]] == ["retry", "partition_events_max"]
+        unread = to_delivery(write_event(revisions[-1], "retry/"))
+        assert "partition_events_max" in str(in_flight_state(node.service.works[0], unread, 0))
