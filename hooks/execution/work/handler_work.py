@@ -94,6 +94,7 @@ class HandlerWork:
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
         self._must_check_after = False
+        self._is_full_of_ready_keys = False  # at the last `wake`
         self._in_pass = False
         self._last_revision = 0  # of the log, when the pass began
         self._stopped_at: int | None = None  # the first event that this pass could not accept
@@ -301,11 +302,16 @@ class HandlerWork:
         """End the waits that are over."""
         self.scheduler.wake(now_ms)
         self._must_check_after = True
+        self._is_full_of_ready_keys = not self.scheduler.batches.can_grow and bool(
+            self.scheduler.turns.ready
+        )
         if self.finished and self.outcomes.finished_since_ms is None:
             self.outcomes.finished_since_ms = now_ms
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next timer expires that may let an event start, or None."""
+        if self._is_full_of_ready_keys and not self.scheduler.turns.ready:
+            return now_ms  # they may all be waiting now, so nothing else would resume the reading
         return self.scheduler.due_ms(now_ms)
 
     def handler_hold(self, now_ms: int) -> HandlerHold | None:

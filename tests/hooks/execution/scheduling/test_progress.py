@@ -64,6 +64,21 @@ async def test_healthy_keys_pass(
         assert_in_order(fleet, "h")
 
 
+async def test_reading_resumes_when_all_ready_keys_begin_to_wait(clock: MockClock) -> None:
+    """They have filled the buffer while the only slot was busy."""
+    async with running_fleet(**SMALL) as fleet:
+        declare(fleet, by_name, concurrency=1, rate_limit_per_key="1/m", **HOUR)
+        await start(fleet, "a")
+        limited = [*map(str, range(30))]
+        await seconds_to_handle(fleet, *limited)
+        await trio.sleep(1)
+        for key in ("busy", *limited):
+            fleet.cluster.put(key)
+        fleet.cluster.put("healthy")
+        await trio.sleep(0.1)
+        assert fleet.ended[-1].key == "healthy"
+
+
 @pytest.mark.slow
 async def test_a_backlog_beyond_the_limit_stops_only_its_partition(clock: MockClock) -> None:
     """The buffer stays bounded."""
