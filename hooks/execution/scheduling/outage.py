@@ -21,6 +21,7 @@ class Outage:
         self._keys_max = keys_max
         self._probe: KeyQueue | None = None
         self._probes = 0
+        self._probed_at = 0  # the revision of the last probe
 
     @property
     def is_on(self) -> bool:
@@ -45,7 +46,8 @@ class Outage:
     def released(self, waiting: Mapping[KeyQueue, None]) -> list[KeyQueue]:
         """Return the waiting keys that may continue."""
         if not self.is_on:
-            return [*waiting][::-1]  # the oldest are the most like those that have failed
+            # Events that were published together tend to be alike, so start near the last probe.
+            return sorted(waiting, key=lambda key: abs(key.events[0].revision - self._probed_at))
         if self.unstored >= self._keys_max:
             return []
         admitted = [*islice(waiting, self._keys_max - len(self.retrying))]
@@ -60,6 +62,7 @@ class Outage:
         self._probes += 1
         position = -1 if self._probes % 2 else int(self._probes * _STRIDE % 1 * len(waiting))
         self._probe = [*waiting][position]
+        self._probed_at = self._probe.events[0].revision
         return self._probe
 
     def _admit(self, key: KeyQueue) -> bool:
