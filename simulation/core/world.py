@@ -1,7 +1,7 @@
 """A simulated cluster at the consensus level: nodes, clients and faults in virtual time.
 
 It runs the production Core and Driver. All random choices derive from one seed, and all timers
-share one heap. A safety phase with faults is followed by a liveness phase, in which the healed
+share one heap. A safety phase with faults is followed by a recovery phase, in which the healed
 cluster must elect a leader, catch up to within 50 entries and serve every client within a bounded
 time.
 """
@@ -25,11 +25,11 @@ from simulation.options import Options
 from simulation.trace import Trace
 from simulation.violation import Violation
 
-LIVENESS_S = 20.0
+RECOVERY_S = 20.0
 
 
 class World(Hosts):
-    """One run. `run()` raises Violation, or returns after the liveness phase.
+    """One run. `run()` raises Violation, or returns after the recovery phase.
 
     Tests plant bugs through `core_class`, `driver_class` and `honest`. If `honest` is false, fsync
     sometimes stores nothing. `kept` selects which of the scheduled faults are injected, by number.
@@ -80,23 +80,23 @@ class World(Hosts):
         self.churn.begin()
         self.run_until(self.options.safety_s)
         self.faults.heal_all()
-        self.record("world", "liveness phase")
+        self.record("world", "recovery phase")
         goal = [client.completed + 5 for client in clients]
 
         def live() -> bool:
             served = all(c.completed >= g for c, g in zip(clients, goal, strict=True))
             return served and self._is_caught_up(50)
 
-        self.run_until(self.now + LIVENESS_S, live)
+        self.run_until(self.now + RECOVERY_S, live)
         if not live():
-            raise Violation(f"not live {LIVENESS_S} s after all faults were healed")
+            raise Violation(f"not live {RECOVERY_S} s after all faults were healed")
         for client in clients:
             client.stopped = True
         self.responses.require_all()
-        self.run_until(self.now + LIVENESS_S, lambda: not self.responses.missing())
+        self.run_until(self.now + RECOVERY_S, lambda: not self.responses.missing())
         if missing := self.responses.missing():
             raise Violation(f"no response to {', '.join(missing)}")
-        self.run_until(self.now + LIVENESS_S, lambda: self._is_caught_up(0))
+        self.run_until(self.now + RECOVERY_S, lambda: self._is_caught_up(0))
         if not self._is_caught_up(0):
             raise Violation("a member never applies the last entries")
         linearizability.require(self.history)

@@ -1,11 +1,11 @@
-"""One run of whole nodes: a safety phase with faults, then a liveness phase without them.
+"""One run of whole nodes: a safety phase with faults, then a recovery phase without them.
 
 The seed decides everything: sizes and speeds, workloads, faults and their times, latencies, and the
 order of tasks. The trace records what clients, faults and nodes do, in virtual time. Its hash is
 the run's fingerprint.
 
 A *workload* (workloads/) is a set of clients and handlers with the checks for one feature. The
-*registers* workload, which reads and writes single keys, always runs. In the liveness phase every
+*registers* workload, which reads and writes single keys, always runs. In the recovery phase every
 workload must finish in time. The nodes' logs and states are then compared with each other, and with
 the *plain* state, which applies the same entries without optimizations.
 """
@@ -257,7 +257,7 @@ class World(Environment):
             workload.begin(self.site.nursery)
         self.faults.begin()
         await self._safety_phase()
-        await self._liveness_phase()
+        await self._recovery_phase()
         self.observer.check_final()
         self._check()
         self._check_shortcuts()
@@ -280,7 +280,7 @@ class World(Environment):
             await trio.sleep(CHECK_EVERY_S)
             self._check_nodes()
 
-    async def _liveness_phase(self) -> None:
+    async def _recovery_phase(self) -> None:
         self.faults.heal_all()
         self.record("world", "the faults are over")
         for workload in self.workloads:
