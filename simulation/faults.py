@@ -5,7 +5,7 @@ without changing the others; that is how a failing run is shrunk. Each kind is a
 the fault and schedules its repair. Faults with several ordered steps are in fault_scenarios.py, and
 those that an event triggers are in triggered_faults.py.
 
-- A *strike* is a `ScheduledFault`. `_inject` calls the method `_x` for a strike of kind `x`.
+- A *strike* is a `ScheduledFault`. `_strike` calls the method `_x` for a strike of kind `x`.
 - An *ambush* is a `TriggeredFault`, which waits for a node's action such as sending a vote.
 - The *stage* is the interface to the simulated nodes. Each *level* implements it: the one that runs
   only Raft cores, and the one that runs whole nodes.
@@ -13,7 +13,7 @@ those that an event triggers are in triggered_faults.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -99,20 +99,24 @@ class Faults:
 
     def heal_all(self) -> None:
         """End all faults: start every node and open every link."""
+        self.heal_only(self.stage.names)
+
+    def heal_only(self, names: Sequence[str]) -> None:
+        """End the schedule, and heal these nodes and the links between them. Other faults stay."""
         self.is_over = True
         self._armed = []
         stage = self.stage
         stage.prefer(None)
-        for name in stage.names:
+        for name in names:
             stage.crash_soon(name, None)
             stage.slow_disk(name, (0.0001, 0.001))
             stage.freeze(name, 0.0)
-        pairs = [(one, other) for one in stage.names for other in stage.names if one < other]
+        pairs = [(one, other) for one in names for other in names if one < other]
         self.heal_pairs(pairs)
         for one, other in pairs:
             stage.delay(one, other, 0.0)
             stage.delay(other, one, 0.0)
-        for name in stage.names:
+        for name in names:
             stage.start(name)
 
     # --- ambushes ---
@@ -239,11 +243,14 @@ class Faults:
             return  # mostly do not disturb a running script
         victim = self._choose_victim(random)
         self.stage.record(f"{strike.kind} {victim}")
-        if strike.kind in fault_scenarios.SCRIPTS:
+        self._strike(strike.kind, random, victim)
+
+    def _strike(self, kind: str, random: Random, victim: str) -> None:
+        if kind in fault_scenarios.SCRIPTS:
             if (leader := self.stage.leader()) is not None:
-                self.play(fault_scenarios.SCRIPTS[strike.kind](self, random, leader))
+                self.play(fault_scenarios.SCRIPTS[kind](self, random, leader))
         else:
-            getattr(self, f"_{strike.kind}")(random, victim)
+            getattr(self, f"_{kind}")(random, victim)
 
     def _choose_victim(self, random: Random) -> str:
         """Choose a node, with a 50% preference for the leader."""

@@ -34,6 +34,7 @@ class Options:
     apply_s: float = 0.0  # to apply one entry while the faults last (core level)
     burst_s: float = 0.0  # looping clients all send at multiples of this (node level)
     interference: tuple[str, ...] = ()  # see node/workloads/interference.py
+    lasting_faults: tuple[str, ...] = ()  # of the liveness phase, one for each faulty node
 
     @classmethod
     def draw_core(cls, random: Random, nodes: int, kinds: Sequence[str]) -> Options:

@@ -30,6 +30,7 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "rejection-reasons": sections.render_rejection_reasons,
     "requests": render_markdown,
     "limits": render_limits,
+    "longest-waits": sections.render_longest_waits,
     "job-states": sections.render_job_states,
     **{
         f"python-{page}": partial(python_reference.render_page, page)

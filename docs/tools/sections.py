@@ -1,4 +1,4 @@
-"""Render the tables of events, errors, metrics and job states from the code."""
+"""Render the tables of events, errors, metrics, job states and waits from the code."""
 
 import ast
 import inspect
@@ -9,6 +9,7 @@ from pathlib import Path
 from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.job_transitions import TRANSITIONS
 from docs.tools.tables import code_list, escape, table
+from simulation.node.workloads.liveness.bounds import BOUNDS, FAILOVER_S
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events import calls
 from tremula.events.catalogue import CATALOGUE
@@ -32,6 +33,20 @@ def render_events(prefix: str) -> str:
         summary = f"{escape(event_type.summary)} Schema version {event_type.version}."
         blocks += [f"### `{topic}`", summary, table(("Field", "Type", "Meaning"), rows)]
     return "\n\n".join(blocks)
+
+
+def render_longest_waits() -> str:
+    rows = [
+        (
+            bound.until,
+            f"{bound.usual_s:g} s",
+            f"{bound.failover_s:g} s",
+            ", and ".join(f"{delay.name} ({delay.seconds:g} s)" for delay in bound.delays),
+        )
+        for bound in BOUNDS.values()
+    ]
+    waits = table(("Work", "Within", "Each failing node adds up to", "For"), rows)
+    return f"{waits}\n\nA node that has been out of service for {FAILOVER_S:g} s adds nothing."
 
 
 def render_errors(base: type[TremulaError]) -> str:

@@ -26,6 +26,7 @@ class Environment(Hosts):
         super().__init__(random, options, founders, trace)
         self.trimmed_topics: list[str] = []  # topics whose events retention may remove
         self.has_erasures = False  # events may lose their values
+        self.is_in_liveness_phase = False
 
     @abstractmethod
     def add(self, name: str, *, joins: bool = False) -> Machine:

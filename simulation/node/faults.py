@@ -16,6 +16,7 @@ import trio
 
 from simulation.fault_scenarios import Script
 from simulation.faults import CONDITION_TIMEOUT_S, Faults
+from simulation.node.lasting_faults import LASTING_KINDS, LastingFaults
 from simulation.node.machine import Infrastructure, Machine
 from simulation.options import Options
 from simulation.stage import FaultStage
@@ -47,13 +48,23 @@ class NodeFaults(Faults):
     stage: NodeStage
 
     def heal_all(self) -> None:
-        for name in self.stage.names:
+        self.stage.lasting_faults.stop()
+        super().heal_all()
+        self._correct_clocks_when_stable(self.stage.after)
+
+    def heal_only(self, names: Sequence[str]) -> None:
+        for name in names:
             self.stage.full_disk(name, False)
             self.stage.no_files(name, False)
             self.stage.failing_sync(name, False)
             self.stage.delay_timers(name, 0.0)  # workloads check punctuality after the faults
-        super().heal_all()
-        self._correct_clocks_when_stable(self.stage.after)
+        super().heal_only(names)
+
+    def _strike(self, kind: str, random: Random, victim: str) -> None:
+        if kind in LASTING_KINDS:  # not in `KINDS`, so a schedule has them only on request
+            self.stage.lasting_faults.inject(kind, random, victim)
+        else:
+            super()._strike(kind, random, victim)
 
     def _late_timers(self, random: Random, victim: str) -> None:
         super()._late_timers(random, victim)
@@ -184,6 +195,7 @@ class NodeStage(FaultStage):
 
     def __init__(self, world: FaultTarget) -> None:
         self._world = world
+        self.lasting_faults = LastingFaults(self, lambda: world.site.links)
 
     @property
     def now(self) -> float:

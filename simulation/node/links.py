@@ -5,7 +5,7 @@ seed. A cut direction drops what is sent. As in TCP, the sender retransmits with
 backoff, so the data arrives some time after the cut heals unless either end gives up first. A host
 that dies breaks its sessions immediately or, after a power loss, silently.
 
-`Links` holds the cuts and delays of a run. A connection is two `SimulatedSession`s. Sending appends
+`Links` holds the link faults of a run. A connection is two `SimulatedSession`s. Sending appends
 `(arrival time, bytes)` to the other end's queue, and `receive` returns the first item once its time
 has come and the link is not cut.
 """
@@ -54,6 +54,7 @@ class Links:
         self.latency_s = latency_s  # minimum and random spread
         self.cut: dict[tuple[str, str], float] = {}  # (from, to) -> since when
         self.delay_s: dict[tuple[str, str], float] = {}  # slow directions
+        self.loss: dict[tuple[str, str], float] = {}  # the share of packets that a direction drops
         self.has_certificates = False  # whether sessions carry a certificate subject
         self.key_ids: dict[str, str] = {}  # of the certificates that may be revoked, by host
         self.listening: dict[tuple[str, int], tuple[Handler, trio.Nursery]] = {}
@@ -197,6 +198,8 @@ class SimulatedSession:
         if self._is_unknown:
             self._reset(2 * latency_s)
         elif not self.other._dead:
+            if self._links.loss:
+                self.other._draw_loss()
             arrival_s = self._put(data, latency_s)
             if self._links.on_send is not None:
                 self._links.on_send(self.host, self._peer, data, arrival_s)
@@ -258,6 +261,17 @@ class SimulatedSession:
             while lost_at_s + RETRANSMIT_S * (2**repeats - 1) < now:
                 repeats += 1
             self._lost = lost_at_s, lost_at_s + RETRANSMIT_S * (2**repeats - 1)
+
+    def _draw_loss(self) -> None:
+        """Perhaps lose an incoming packet and its retransmissions. Later data waits behind it."""
+        share = self._links.loss.get(self.inbound_link)
+        now = trio.current_time()
+        if share is None or now < self._lost[1]:
+            return
+        repeats = 0
+        while self._links.random.random() < share:
+            repeats += 1
+        self._lost = now, now + RETRANSMIT_S * (2**repeats - 1)
 
     def _silent_since(self) -> float:
         """Return since when the other host has been unreachable or unable to respond."""

@@ -1,5 +1,7 @@
 """One run of whole nodes: a safety phase with faults, then a recovery phase without them.
 
+With the workload `liveness`, a liveness phase comes between them, in which only a quorum is healed.
+
 The seed decides everything: sizes and speeds, workloads, faults and their times, latencies, and the
 order of tasks. The trace records what clients, faults and nodes do, in virtual time. Its hash is
 the run's fingerprint.
@@ -52,6 +54,7 @@ from simulation.node.workloads.interference import Resends, Rollbacks
 from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
 from simulation.node.workloads.leases import LeasesWorkload
+from simulation.node.workloads.liveness.workload import Liveness, with_liveness
 from simulation.node.workloads.locks import Locks
 from simulation.node.workloads.mirrors import Mirrors
 from simulation.node.workloads.operator import Operator
@@ -142,7 +145,10 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "programs": Programs,
 }
 """The workloads that a run may have in addition to the registers."""
-NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {"damage": damage.Damage}
+NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
+    "damage": damage.Damage,
+    "liveness": Liveness,
+}
 """These run only if they are named, because they need fixed members and their own limits."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
@@ -157,12 +163,21 @@ NEEDED_DEFAULTS = {
         "limits.hooks.partition_events_max",
         "hooks.execution.membership.agenda:TURN_LANES_MAX",
     ),
+    # A client's session must outlast its longest wait. The others would double the cost of a run.
+    "liveness": (
+        "cluster.core.machine.sessions:SESSION_IDLE_MS",
+        "cluster.core.machine.machine:UNCOMMITTED_ENTRIES_MAX",
+        "cluster.core.storage.comparison:PASS_EVERY_S",
+        "cluster.core.storage.comparison:SLICE_BYTES",
+    ),
 }
 """The limits that no seed shrinks in a run with this workload."""
 USES_MESSAGE_IDS = frozenset(("deliveries", "forwards", "later", "quotas", "requests"))
 """These workloads expect a message id to last for the whole run."""
 INCOMPATIBLE = frozenset(("erasures", "event_jobs"))
 """These cannot run together, because the model of `event_jobs` expects intact jobs."""
+BESIDE_LIVENESS = ("handlers", "jobs", "locks", "programs", "subscribers", "transactions", "ttl")
+"""Sweeps combine these with the liveness phase, during which they cost little."""
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
@@ -257,6 +272,9 @@ class World(Environment):
             workload.begin(self.site.nursery)
         self.faults.begin()
         await self._safety_phase()
+        for workload in self.workloads:
+            if isinstance(workload, Liveness):
+                await self._liveness_phase(workload)
         await self._recovery_phase()
         self.observer.check_final()
         self._check()
@@ -279,6 +297,17 @@ class World(Environment):
         while trio.current_time() < until:
             await trio.sleep(CHECK_EVERY_S)
             self._check_nodes()
+
+    async def _liveness_phase(self, liveness: Liveness) -> None:
+        quorum = liveness.choose_quorum()
+        self.faults.heal_only(quorum)
+        self.record("world", f"only {', '.join(quorum)} are healed")
+        self.is_in_liveness_phase = True
+        await self._wait_until(lambda: True, "the quorum runs", quorum)
+        liveness.begin_probes()
+        while not liveness.is_done():
+            await self._supervise(quorum)
+        self.is_in_liveness_phase = False
 
     async def _recovery_phase(self) -> None:
         self.faults.heal_all()
@@ -313,15 +342,23 @@ class World(Environment):
                 self.record(machine.name, f"ended: {type(problem).__name__}")
                 machine.problem = None
 
-    async def _wait_until(self, condition: Callable[[], bool], what: str) -> None:
+    async def _supervise(self, names: Collection[str]) -> None:
+        """Check all nodes, restart these if they have exited, and let some time pass."""
+        self._check_nodes()
+        for name in names:
+            self.machines[name].start()
+        await trio.sleep(CHECK_EVERY_S)
+
+    async def _wait_until(
+        self, condition: Callable[[], bool], what: str, names: Collection[str] = ()
+    ) -> None:
+        """Wait until the condition holds and these nodes are up, by default all."""
+        names = names or self.machines.keys()
         with trio.move_on_after(RECOVERY_S):
-            while not (all(m.is_up for m in self.machines.values()) and condition()):
-                self._check_nodes()
-                for machine in self.machines.values():
-                    machine.start()
-                await trio.sleep(CHECK_EVERY_S)
+            while not (all(self.machines[name].is_up for name in names) and condition()):
+                await self._supervise(names)
             return
-        if down := [name for name, machine in self.machines.items() if not machine.is_up]:
+        if down := [name for name in names if not self.machines[name].is_up]:
             what = f"{what} (the nodes {down} are down or still stopping)"
         raise Violation(f"not within {RECOVERY_S:.0f} s after the faults: {what}")
 
@@ -416,6 +453,8 @@ def _draw_options(
         interference=tuple(name for name in INTERFERENCE if variation.random() < 0.5),
         limits=draw_limits(variation, limits),
     )
+    if "liveness" in workloads:
+        options = with_liveness(options, Random(f"liveness/{seed}/{nodes}"))
     if "damage" in workloads:
         return replace(options, limits={**options.limits, **damage.LIMITS}, membership_rate=0.0)
     may_expire = "publishers" in workloads and USES_MESSAGE_IDS.isdisjoint(workloads)
@@ -439,7 +478,9 @@ def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
 
 
 def choose_small_subsets(seed: int) -> list[tuple[str, ...]]:
-    """Return the next workload alone, and for every second seed also two or three random ones.
+    """Return the next workload alone, and for every second seed one more selection.
+
+    That is in turn two or three random workloads, and the liveness phase.
 
     Some limits and checks apply only in the absence of other workloads, and the traffic of a
     large mix can hide a missed wake-up.
@@ -448,6 +489,10 @@ def choose_small_subsets(seed: int) -> list[tuple[str, ...]]:
     subsets: list[tuple[str, ...]] = [(names[seed % len(names)],)]
     random = Random(f"subset/{seed}")
     few = random.sample(names, random.randint(2, 3))
-    if seed % 2 and not INCOMPATIBLE.issubset(few):
+    if seed % 8 == 3:
+        subsets.append(("liveness",))
+    elif seed % 8 == 7:
+        subsets.append(tuple(sorted(("liveness", random.choice(BESIDE_LIVENESS)))))
+    elif seed % 2 and not INCOMPATIBLE.issubset(few):
         subsets.append(tuple(sorted(few)))
     return subsets

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast, overload
 import trio
 
 from simulation.fault_scenarios import cut_between
+from simulation.node.lasting_faults import LASTING_KINDS
 from simulation.node.machine import Machine
 from simulation.testing import expectations
 from simulation.testing.asyncio_clients import open_on_asyncio
@@ -301,7 +302,7 @@ class Cluster:
         if seconds <= 0 or (rate is not None and rate <= 0):
             raise ValueError("chaos: seconds and rate must be greater than 0")
         for kind in kinds or ():
-            self._require_known("kind of fault", kind, CHAOS_KINDS)
+            self._require_known("kind of fault", kind, CHAOS_KINDS + LASTING_KINDS)
         until = self.now + seconds
         self._run.begin_chaos(seconds, kinds, rate)
         try:

@@ -35,6 +35,8 @@ PREFERRED_NODE_SHARE = 0.6
 """The share of clients that connect to the node which the faults prefer."""
 PACE_S = 0.02
 """Added to the think time, because these operations cost more than those on a register."""
+LIVENESS_THINK_S_MAX = 10.0
+"""The liveness phase is long, and would cost too much at the usual pace."""
 DISCONNECT_PROBABILITY = 0.1
 """The share of requests during which some clients disconnect without waiting for the response."""
 DISCONNECT_WITHIN_S = 0.05
@@ -109,7 +111,9 @@ class LoopingClient(Actor[W]):
         take several steps without a pause.
         """
         burst_s = self.world.options.burst_s
-        if burst_s and not self.stopping:
+        if self.world.is_in_liveness_phase:
+            seconds = self.random.uniform(0, LIVENESS_THINK_S_MAX)
+        elif burst_s and not self.stopping:
             if self.random.random() < 0.5:
                 seconds = 0.0
             else:

@@ -72,7 +72,7 @@ class Health:
 
     def _all_follow(self, leader: str, term: int, committed: int) -> bool:
         world = self._world
-        if not world.faults.is_over or world.is_changing_members:
+        if not world.faults.is_over or world.is_in_liveness_phase or world.is_changing_members:
             return False
         return all(
             machine.is_up

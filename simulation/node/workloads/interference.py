@@ -33,14 +33,14 @@ SERIES_MARK = msgpack.packb(EACH)
 
 
 class Interference(Workload, ABC):
-    """Sends bursts to random nodes while the faults last."""
+    """Sends bursts to random nodes during the safety phase."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.tasks.append(self._run)
 
     async def _run(self) -> None:
-        while not self.stopping:
+        while not (self.stopping or self.world.is_in_liveness_phase):
             machine = self.random.choice(list(self.world.machines.values()))
             if machine.is_up and machine.node is not None and machine.has_core:
                 self.send_burst(machine.node)

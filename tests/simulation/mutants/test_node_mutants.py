@@ -28,6 +28,7 @@ from tests.simulation.mutants.etcd_mutants import ETCD_MUTANTS
 from tests.simulation.mutants.forward_mutants import FORWARD_MUTANTS
 from tests.simulation.mutants.job_mutants import JOB_MUTANTS
 from tests.simulation.mutants.lease_mutants import LEASE_MUTANTS
+from tests.simulation.mutants.liveness_mutants import LIVENESS_MUTANTS
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.mutants.node_mutants import MUTANTS
 from tests.simulation.mutants.policy_mutants import POLICY_MUTANTS
@@ -49,6 +50,7 @@ ALL = (
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
     *ETCD_MUTANTS, *WORKFLOW_MUTANTS, *VARIATION_MUTANTS, *PROGRAM_MUTANTS, *DAMAGE_MUTANTS,
+    *LIVENESS_MUTANTS,
 )  # fmt: skip
 IN_CI = 2
 SINGLE_NODE_SEEDS = 6

@@ -7,7 +7,7 @@ from random import Random
 import trio
 
 from simulation.node.determinism import Scheduler
-from simulation.node.links import Links
+from simulation.node.links import RETRANSMIT_S, Links
 
 
 def test_a_receive_that_is_cancelled_loses_nothing() -> None:
@@ -48,3 +48,21 @@ def test_no_message_arrives_before_a_time_that_its_sender_has_seen() -> None:
         return trio.current_time()
 
     assert scheduler.run(0, main) >= 0.3
+
+
+def test_packet_loss_delays_data_and_keeps_its_order() -> None:
+    """As in TCP, what is lost arrives with a retransmission."""
+    scheduler = Scheduler()
+    sent = [bytes([number]) for number in range(20)]
+
+    async def main() -> tuple[list[bytes], float]:
+        links = Links(Random(0), scheduler, (0.0, 0.0))
+        links.loss["a", "b"] = 0.5
+        near, far = links.pair("a", "b")
+        for data in sent:
+            near.send_nowait(data)
+        return [await far.receive() for _ in sent], trio.current_time()
+
+    received, virtual_s = scheduler.run(0, main)
+    assert received == sent
+    assert virtual_s >= RETRANSMIT_S

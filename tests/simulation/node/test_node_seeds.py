@@ -35,3 +35,10 @@ def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
     ]
     runs = Counter(name for workloads in selections for name in workloads)
     assert [name for name in WORKLOADS if runs[name] < 5 or (name,) not in selections] == []
+
+
+def test_every_slice_of_ci_has_a_liveness_phase() -> None:
+    """A slice has five consecutive seeds."""
+    for first in range(0, 50, 5):
+        subsets = [each for seed in range(first, first + 5) for each in choose_small_subsets(seed)]
+        assert any("liveness" in subset for subset in subsets)

@@ -1,0 +1,47 @@
+"""How long healthy work may wait. docs/concepts/guarantees.md shows this table.
+
+Each allowance is a sum of the product's default timeouts. If a run exceeds one, fix the product.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from cluster.core.raft.consensus import RaftTiming
+from hooks.limits import HookLimits
+from tremula.client import ClientOptions
+
+
+class Delay(NamedTuple):
+    """A timeout that work may have to wait for."""
+
+    name: str
+    seconds: float
+
+
+class Bound(NamedTuple):
+    """The longest wait of one kind of work."""
+
+    until: str
+    usual_s: float
+    delays: tuple[Delay, ...]  # that each failing node can add
+
+    @property
+    def failover_s(self) -> float:
+        return sum(delay.seconds for delay in self.delays)
+
+
+ELECTION: Final = Delay("an election with one split vote", 2 * RaftTiming().election_max)
+ATTEMPT: Final = Delay("the client's attempt", ClientOptions().attempt_timeout_ms / 1000)
+SESSION: Final = Delay("the lost member's session", HookLimits().member_ttl_ms / 1000)
+JOB_LEASE: Final = Delay("the queue's lease", 10.0)
+
+BOUNDS: Final = {
+    "put": Bound("A put is acknowledged", 0.5, (ELECTION, ATTEMPT)),
+    "call": Bound("A call returns", 1.0, (ELECTION, SESSION)),
+    "event": Bound("An event is handled", 1.0, (ELECTION, SESSION)),
+    "timer": Bound("A due timer is handled", 1.0, (ELECTION, SESSION)),
+    "job": Bound("A job completes", 1.0, (ELECTION, JOB_LEASE)),
+}
+FAILOVER_S: Final = max(bound.usual_s + bound.failover_s for bound in BOUNDS.values())
+"""Once a node has been out of service for this long, it may delay no new work."""

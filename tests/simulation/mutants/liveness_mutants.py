@@ -1,0 +1,46 @@
+"""Bugs that only make work wait, for no longer than a fault lasts or the recovery may take."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hooks.execution.membership.session import MemberSession
+from simulation.node.workloads.liveness.workload import RARER_POLLS
+from tests.simulation.mutants.mutant import Mutant, edit
+from tremula.client.connection.dispatcher import Dispatcher
+from tremula.client.connection.silence import SilenceMonitor
+
+
+def lasting(kind: str) -> dict[str, Any]:
+    """Return the options of a run whose only fault is this one."""
+    return {
+        "workloads": ("liveness",), "lasting_faults": (kind,), "faults": {}, "safety_s": 2.0,
+        "membership_rate": 0.0, "member_ttl_ms": 10_000, "compact_entries": 0, "clients": 1,
+        "limits": RARER_POLLS,
+    }  # fmt: skip
+
+
+STALLS = r"a healthy \w+ stalls"
+LIVENESS_MUTANTS = [
+    Mutant(
+        edit(
+            "a_client_stays_on_a_node_without_a_leader", Dispatcher._maybe_switch_endpoint,
+            "len(self.connector.endpoints) > 1", "isinstance(error, Stopping)",
+        ),
+        STALLS, pinned=lasting("one_way_node"),
+    ),
+    Mutant(
+        edit(
+            "a_client_stays_on_a_silent_node", SilenceMonitor.check,
+            "not link.pinged or link.has_upload_advanced", "True",
+        ),
+        STALLS, pinned=lasting("paused_node"),
+    ),
+    Mutant(
+        edit(
+            "a_lost_member_keeps_its_keys_twice_as_long", MemberSession._join_arguments,
+            "self._limits.member_ttl_ms", "2 * self._limits.member_ttl_ms",
+        ),
+        STALLS, pinned=lasting("dead_node"),
+    ),
+]  # fmt: skip
