@@ -9,7 +9,7 @@ from pathlib import Path
 from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.job_transitions import TRANSITIONS
 from docs.tools.tables import code_list, escape, table
-from simulation.node.workloads.liveness.bounds import BOUNDS, FAILOVER_S
+from simulation.node.workloads.liveness.bounds import BOUNDS, FAILOVER_S, SLOW_NODE
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events import calls
 from tremula.events.catalogue import CATALOGUE
@@ -46,7 +46,11 @@ def render_longest_waits() -> str:
         for bound in BOUNDS.values()
     ]
     waits = table(("Work", "Within", "Each failing node adds up to", "For"), rows)
-    return f"{waits}\n\nA node that has been out of service for {FAILOVER_S:g} s adds nothing."
+    return (
+        f"{waits}\n\nA node that has been out of service for {FAILOVER_S:g} s adds nothing."
+        f" One that slows down can keep its session {SLOW_NODE.seconds:g} s longer,"
+        f" for {SLOW_NODE.name}."
+    )
 
 
 def render_errors(base: type[TremulaError]) -> str:

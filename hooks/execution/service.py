@@ -19,6 +19,7 @@ The service guarantees the following:
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Final
 
 import trio
@@ -37,6 +38,7 @@ from hooks.execution.membership.on_demand import OnDemandLanes, expects_large_fa
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.membership.session import MemberSession
+from hooks.execution.membership.slowness import SLOW_SETTLE_MS
 from hooks.execution.membership.wait_reports import report_waits
 from hooks.execution.reading.filters import Filters, Router
 from hooks.execution.reading.idle_floors import advance_idle_floors
@@ -298,7 +300,9 @@ class HookService:
         self._jobs.stop()
         # Checkpoints cannot commit without a quorum, so limit the wait.
         with trio.move_on_after(self.limits.settle_ms_max / 1000):
-            await self._checkpointed.wait()
+            is_slow = self._idle.is_set() and self.port.node in self.port.slow_nodes()
+            with trio.move_on_after(SLOW_SETTLE_MS / 1000 if is_slow else inf):
+                await self._checkpointed.wait()
             await self._jobs.wait_ended()
             self.has_left = await self.session.leave_all()
         if not self.has_left:

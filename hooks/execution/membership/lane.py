@@ -62,6 +62,7 @@ class Lane:
         # A handler with the scope `leader` must have one member. Any others are its *rivals*.
         self.may_have_rivals = False
         self.draining_since_ms = 0
+        self._busy_at_ms = 0
         self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
 
     @property
@@ -144,6 +145,12 @@ class Lane:
         if self.membership in (Membership.MEMBER, Membership.DRAINING, Membership.LEAVING):
             return [assignment._replace(paused=True) for assignment in assignments]
         return []
+
+    def idle_ms(self, now_ms: int) -> int:
+        """Return for how long this draining lane has run no attempt. Call it regularly."""
+        if self.running():
+            self._busy_at_ms = now_ms
+        return now_ms - max(self._busy_at_ms, self.draining_since_ms)
 
     def drain(self, now_ms: int) -> None:
         """Stop starting new attempts."""

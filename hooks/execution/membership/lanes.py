@@ -34,6 +34,7 @@ from hooks.execution.membership.roster import (
     placement_of,
 )
 from hooks.execution.membership.session import RESIDENT_JOINS_MAX, MemberSession
+from hooks.execution.membership.slowness import SLOW_SETTLE_MS
 from hooks.execution.reading.reader import EventReader
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
@@ -358,9 +359,11 @@ class Lanes:
         if lane.is_wanted and not self.is_retired:
             lane.membership = Membership.MEMBER
             self._changed(lane)
-        elif lane.is_flushed:
+        elif lane.is_flushed or (lane.is_yielding and lane.idle_ms(now_ms) >= SLOW_SETTLE_MS):
             lane.membership = Membership.LEAVING
             nursery.start_soon(self._leave, lane)
+        elif lane.is_yielding:
+            return now_ms + self._limits.assignments_poll_ms
         elif lane.definition.scope is Scope.LEADER and not lane.is_dropped:
             # The new leader waits no longer than this.
             until_ms = lane.draining_since_ms + self._limits.leader_drain_ms

@@ -27,7 +27,13 @@ from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import Actor
 from simulation.node.workloads.liveness import application
 from simulation.node.workloads.liveness.application import NAME, TIMER_S, WORK_S
-from simulation.node.workloads.liveness.bounds import BOUNDS, FAILOVER_S, JOB_LEASE, SESSION
+from simulation.node.workloads.liveness.bounds import (
+    BOUNDS,
+    FAILOVER_S,
+    JOB_LEASE,
+    SESSION,
+    SLOW_NODE,
+)
 from simulation.options import Options
 from simulation.violation import Violation
 from tremula import effects
@@ -145,6 +151,9 @@ class Liveness(Workload):
         if due_s < self._settled_s:
             # Even without a faulty node, one may have failed at the end of the safety phase.
             bound_s += max(self._failures, 1) * BOUNDS[kind].failover_s
+            if SESSION in BOUNDS[kind].delays:
+                slow_nodes = self.world.options.lasting_faults.count("degrading_disk")
+                bound_s += slow_nodes * SLOW_NODE.seconds
         self._waiting += 1
         try:
             with trio.move_on_at(due_s + bound_s) as scope:

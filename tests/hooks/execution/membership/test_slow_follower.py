@@ -88,6 +88,32 @@ def test_a_slow_follower_gives_up_its_partitions_until_it_recovers(fault: Fault)
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
+def test_a_slow_follower_does_not_hold_its_partitions_for_its_checkpoints() -> None:
+    """Its keepalives reach the cluster, but its checkpoints get no response."""
+
+    async def scenario(cluster: Cluster) -> None:
+        slow = a_follower(cluster)
+        node = node_of(cluster, slow)
+        start = node.client.start
+
+        def drop_checkpoints(operation: bytes, done: Callable[[object], None]) -> None:
+            if b"group.checkpoint" not in operation:
+                start(operation, done)
+
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, set(cluster.names))
+            node.client.start = drop_checkpoints
+            await client.publish_batch([["orders.placed", key, b""] for key in "abcdefghijkl"])
+            slow_link(cluster, slow)
+            await cluster.eventually(node.hooks.slow_nodes)
+            await cluster.sleep(3)
+            assert slow in await owners(client)
+            await cluster.sleep(2)
+            assert slow not in await owners(client)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
 def test_a_follower_with_a_slow_cpu_stays_out_while_it_is_idle() -> None:
     """Its probes are writes, so they are slow without any events."""
 
