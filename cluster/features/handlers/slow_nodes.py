@@ -27,6 +27,7 @@ from cluster.features.handlers.delays import SAMPLE_EVERY_S, Delays
 from hooks.execution.membership.lane import SLOW_NODE
 from hooks.execution.membership.slowness import (
     SLOW_FROM_S,
+    Absences,
     Slowness,
     latency_limit_s,
     leader_limit_s,
@@ -92,6 +93,7 @@ class SlowNodes:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_log, core, delays)
             nursery.start_soon(self._watch_leadership, core, delays)
+            nursery.start_soon(self._watch_absences, core)
             await self._run_probes(core)
 
     def _suspect(self) -> None:
@@ -118,6 +120,16 @@ class SlowNodes:
             if was_late and revision != node.machine.revision:
                 revision = node.machine.revision
                 was_late = False
+                self._suspect()
+
+    async def _watch_absences(self, core: Core) -> None:
+        absences = Absences(election_s=2 * core.timing.election_max)
+        while True:
+            await trio.sleep(SAMPLE_EVERY_S)
+            if core.leader is not None:
+                absences.record_leader(core.clock.elapsed_ms, trio.current_time())
+            elif absences.is_absent_again(trio.current_time()):
+                self._update_verdict(inf, SLOW_FROM_S)
                 self._suspect()
 
     async def _watch_leadership(self, core: Core, delays: Delays) -> None:

@@ -14,6 +14,7 @@ SLOW_FACTOR: Final = 4
 """A node within this factor of its peers is not slow: a follower needs two round trips."""
 SLOW_SETTLE_MS: Final = 4_000
 """A slow node that runs no attempt waits this long for its checkpoints, and then leaves anyway."""
+ABSENCE_REMEMBERED_S: Final = 30.0
 RECOVERY_S_FIRST: Final = 10.0
 RECOVERY_S_MAX: Final = 600.0
 
@@ -31,6 +32,32 @@ def leader_limit_s(peers_s: Collection[float], quorum: int) -> float:
 def _next_period_s(period_s: float, calm_s: float) -> float:
     """Double a period after a relapse, or start again after a long calm."""
     return min(2 * period_s, RECOVERY_S_MAX) if calm_s < RECOVERY_S_MAX else RECOVERY_S_FIRST
+
+
+class Absences:
+    """Whether this node keeps losing a leader that its peers still have.
+
+    Such a node can renew its session whenever it returns, and yet finish no work. Probes do not
+    show that: they are either lost or fast.
+    """
+
+    def __init__(self, election_s: float) -> None:
+        self._election_s = election_s
+        self._led_at = inf  # when it last had a leader
+        self._elapsed_ms = 0  # at that time
+        self._returned_at = -inf
+
+    def record_leader(self, elapsed_ms: int, now: float) -> None:
+        """Record the cluster's elapsed clock, which stops while no node leads."""
+        missed_s = min(now - self._led_at, (elapsed_ms - self._elapsed_ms) / 1000)
+        if missed_s >= self._election_s:
+            self._returned_at = now
+        self._led_at = now
+        self._elapsed_ms = elapsed_ms
+
+    def is_absent_again(self, now: float) -> bool:
+        is_absent = now - self._led_at >= self._election_s
+        return is_absent and self._led_at - self._returned_at < ABSENCE_REMEMBERED_S
 
 
 class Slowness:

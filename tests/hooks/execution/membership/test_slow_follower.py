@@ -114,6 +114,26 @@ def test_a_slow_follower_does_not_hold_its_partitions_for_its_checkpoints() -> N
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_a_follower_that_is_cut_off_again_gives_up_its_partitions(has_quorum: bool) -> None:
+    """It returns often enough to keep its session. Outages of the whole cluster do not count."""
+
+    async def scenario(cluster: Cluster) -> None:
+        flapping = a_follower(cluster)
+        others = [name for name in cluster.names if name != flapping]
+        sides = [flapping, others] if has_quorum else cluster.names
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, set(cluster.names))
+            for _ in range(2):
+                cluster.partition(*sides)
+                await cluster.sleep(3)
+                cluster.heal()
+                await cluster.sleep(2)
+            assert await owners(client) == set(others if has_quorum else cluster.names)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
 def test_a_follower_with_a_slow_cpu_stays_out_while_it_is_idle() -> None:
     """Its probes are writes, so they are slow without any events."""
 
