@@ -35,6 +35,7 @@ class Options:
     burst_s: float = 0.0  # looping clients all send at multiples of this (node level)
     interference: tuple[str, ...] = ()  # see node/workloads/interference.py
     lasting_faults: tuple[str, ...] = ()  # of the liveness phase, one for each faulty node
+    troubles: tuple[str, ...] = ()  # see node/workloads/liveness/troubles.py
 
     @classmethod
     def draw_core(cls, random: Random, nodes: int, kinds: Sequence[str]) -> Options:

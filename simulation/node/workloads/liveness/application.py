@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
@@ -17,21 +18,29 @@ from tremula.runtime.loading.registry import Registry
 from tremula.runtime.runner.protocol import AttemptRequest
 
 NAME: Final = "probes"  # of the handler and of the queue
-HOOK: Final[dict[str, Any]] = {"name": NAME, "pattern": "probes.*", "start": "earliest"}
+HOOK: Final[dict[str, Any]] = {"name": NAME, "pattern": "probes.>", "start": "earliest"}
 WORK_S: Final = 0.05
 TIMER_S: Final = 2
 
 
-def register(registry: Registry) -> None:
-    """Run the application on a node."""
+async def handle_probe(context: HookContext) -> Effect:
+    return await serve(context.topic, str(context.key))
 
-    async def handle(context: HookContext) -> Effect:
-        return await serve(context.topic, str(context.key))
+
+def register(
+    registry: Registry,
+    function: Callable[[HookContext], Awaitable[Effect | None]] = handle_probe,
+    **options: Any,
+) -> None:
+    """Run the application on a node. `function` and `options` are those of its hook."""
+
+    async def handle(context: HookContext) -> Effect | None:
+        return await function(context)
 
     async def run_job(context: HookContext) -> Effect:
         return await serve(context.topic, context.payload())
 
-    registry.add(hook(**HOOK)(handle))
+    registry.add(hook(**HOOK, **options)(handle))
     registry.add(job(NAME, "probe", name="probe_jobs")(run_job))
 
 

@@ -34,6 +34,7 @@ from simulation.node.workloads.liveness.bounds import (
     SESSION,
     SLOW_NODE,
 )
+from simulation.node.workloads.liveness.troubles import LIMITS, Troubles, draw_troubles
 from simulation.options import Options
 from simulation.violation import Violation
 from tremula import effects
@@ -44,6 +45,8 @@ from tremula.runtime.loading.registry import Registry
 NUMBER_FROM: Final = 7_100  # each client number identifies a simulated host
 WORKERS: Final = (7_110, 7_111)
 WORKERS_PROBABILITY: Final = 0.4  # otherwise the nodes run the application
+TROUBLED_CLIENT: Final = 7_112
+TROUBLES_PROBABILITY: Final = 0.4
 LIVENESS_S: Final = 60.0
 ONSET_S: Final = 1.5  # from the first probes to the lasting faults
 PROBE_EVERY_S: Final = 0.6  # on average, over all clients
@@ -67,10 +70,15 @@ def with_liveness(options: Options, random: Random) -> Options:
     """Adapt a run's options to the phase: fixed members, and a short safety phase."""
     lasting_faults = random.choices(LASTING_KINDS, k=(options.nodes - 1) // 2)
     polls = RARER_POLLS if random.random() < RARER_POLLS_PROBABILITY else {}
+    troubles = draw_troubles(random) if random.random() < TROUBLES_PROBABILITY else ()
+    if troubles:  # they need most of the minute with the tightest bounds
+        abrupt = [kind for kind, seconds in SETTLES_AFTER_S.items() if not seconds]
+        lasting_faults = random.choices(abrupt, k=len(lasting_faults))
     return replace(
         options,
         clients=2,
-        limits=options.limits | polls,
+        limits=options.limits | polls | (LIMITS if troubles else {}),
+        troubles=troubles,
         safety_s=options.safety_s / 3,
         faults={kind: share for kind, share in options.faults.items() if kind not in NEED_OPERATOR},
         compact_entries=5 * options.compact_entries,  # as many snapshots as in a shorter run
@@ -96,13 +104,28 @@ class Liveness(Workload):
         self._longest_s = dict.fromkeys(BOUNDS, 0.0)
         for number, node in enumerate(world.initial_members, NUMBER_FROM):
             self.tasks.append(partial(Prober(world, number, self.fork_random(), self).run, node))
-        self._has_workers = random.random() < WORKERS_PROBABILITY
+        self._has_workers = random.random() < WORKERS_PROBABILITY and not world.options.troubles
         if self._has_workers:
             self.tasks += [partial(self._run_worker, each, self.fork_random()) for each in WORKERS]
+        self._troubles = None
+        if world.options.troubles:
+            self._troubles = Troubles(world, self.fork_random())
+            self.tasks.append(partial(self._run_troubles, self._troubles))
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        if not self._has_workers:
+        if self._troubles is not None:
+            self._troubles.register(registry)
+        elif not self._has_workers:
             application.register(registry)
+
+    async def _run_troubles(self, troubles: Troubles) -> None:
+        await self.has_begun.wait()
+        await trio.sleep_until(self._settled_s)
+        random = self.fork_random()
+        async with self.world.open_client(TROUBLED_CLIENT, random, first=self.quorum[0]) as client:
+            self._waiting += 1
+            await troubles.run(client)
+            self._waiting -= 1
 
     async def _run_worker(self, number: int, random: Random) -> None:
         async with self.world.open_client(number, random) as client:
