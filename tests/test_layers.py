@@ -56,7 +56,7 @@ IO_MODULES = {
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "file_watch generation runtime service",
-    "hooks/execution/membership": "checkpoints lanes registration session",
+    "hooks/execution/membership": "checkpoints lanes registration session wait_reports",
     "hooks/execution/reading": "filters idle_floors",
     "hooks/execution/running": "attempts",
     "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"

@@ -22,7 +22,7 @@ CODES: Final = (DEAD_LETTERS_FULL, QUOTA_EXCEEDED)
 
 def dead_letters_full(group: Group) -> Rejection:
     detail = f'group "{group.name}" holds {group.dead_held} dead letters'
-    return Rejection(DEAD_LETTERS_FULL, detail)
+    return Rejection("dead_letters_full", detail)
 
 
 class Capacity:

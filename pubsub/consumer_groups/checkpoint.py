@@ -20,6 +20,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
+from pubsub.consumer_groups.reported_outcomes import Execution, parse_dead_letters, parse_executed
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state import inheritance
 from pubsub.group_state.effect_unit import (
@@ -32,9 +33,7 @@ from pubsub.group_state.effect_unit import (
 from pubsub.group_state.group_tables import DeadLetter, Group, unknown_group
 from tremula.events.calls import OBSOLETE
 from tremula.events.event import Meta
-from tremula.groups import failures
 from tremula.groups.assignment import Partition
-from tremula.groups.failures import REPORTED_SINCE
 from tremula.groups.steps import DEAD_LETTER_STEPS, REPORT_STEPS
 from tremula.limits.events import (
     CHECKPOINT_EFFECTS_MAX,
@@ -49,15 +48,6 @@ from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 
 _LISTS: Final = (list, tuple)  # faster than a union
-
-
-class Execution(NamedTuple):
-    """A successful attempt, for a handler that reports its executions as system events."""
-
-    revision: int  # for a batch, that of its newest event
-    attempts: int
-    duration_ms: int  # of the last attempt
-    events: int  # more than one: a batch
 
 
 class _Progress(NamedTuple):
@@ -519,15 +509,15 @@ def _with_outcomes(
     apply: Apply, item: _Progress, dead: Any, skipped: Any = (), executed: Any = ()
 ) -> _Progress | Rejection:
     """Add the failed and the reported events to the progress of a partition."""
-    letters = _parse_dead_letters(apply, dead)
+    letters = parse_dead_letters(apply, dead)
     if letters is None:
         return malformed("dead: expected a list of [revision, attempts, error]")
-    skipped_letters = _parse_dead_letters(apply, skipped)
+    skipped_letters = parse_dead_letters(apply, skipped)
     if skipped_letters is None:
         return malformed("skipped: expected a list of [revision, attempts, error]")
     if len(skipped_letters) > SKIPPED_MAX:
         return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
-    executions = _parse_executed(executed)
+    executions = parse_executed(executed)
     if isinstance(executions, Rejection):
         return executions
     if not all(item.completes(letter.revision) for letter in letters):
@@ -541,20 +531,6 @@ def _with_outcomes(
     if any(each.revision in failed or not item.completes(each.revision) for each in executions):
         return malformed("executed: each event must be completed, and neither dead nor skipped")
     return item._replace(dead_letters=letters, skipped=skipped_letters, executed=executions)
-
-
-def _parse_executed(value: Any) -> list[Execution] | Rejection:
-    """Parse the successful attempts of one partition."""
-    if not isinstance(value, _LISTS):
-        return malformed("executed: expected a list")
-    if len(value) > EXECUTED_MAX:
-        return Rejection("limit_exceeded", f"at most {EXECUTED_MAX} executed events")
-    for each in value:
-        if not (
-            isinstance(each, _LISTS) and len(each) == 4 and all(map(is_count, each)) and each[3] > 0
-        ):
-            return malformed("executed: expected [revision, attempts, duration_ms, events]")
-    return [Execution(*each) for each in value]
 
 
 def _parse_effects(
@@ -591,25 +567,3 @@ def _parse_effects(
     if any(letter.revision in seen for letter in failed):
         return malformed("effects: a dead or skipped event cannot have effects")
     return units
-
-
-def _parse_dead_letters(apply: Apply, value: Any) -> list[DeadLetter] | None:
-    """Parse a list of failed events. Returns None if it is malformed."""
-    if not isinstance(value, _LISTS):
-        return None
-    letters: list[DeadLetter] = []
-    fields_max = 4 if apply.version >= REPORTED_SINCE else 3
-    for each in value:
-        if not (
-            isinstance(each, _LISTS)
-            and 3 <= len(each) <= fields_max
-            and is_count(each[0])
-            and is_count(each[1])
-            and isinstance(each[2], str)
-        ):
-            return None
-        reported = failures.parse(each[3], apply.wall_ms) if len(each) > 3 else ()
-        if reported is None:
-            return None
-        letters.append(DeadLetter(each[0], each[1], each[2], reported))
-    return letters
