@@ -22,6 +22,7 @@ from pubsub.group_state import (
     backoff,
     call_table,
     competing_tables,
+    conflict_queues,
     contention,
     dead_letter_copies,
     deadlines,
@@ -72,6 +73,7 @@ SCHEMA: Final = (
     + released_reservations.SCHEMA
     + reservations.SCHEMA
     + contention.SCHEMA
+    + conflict_queues.SCHEMA
     + sleeping.SCHEMA
     + job_tables.SCHEMA
     + backoff.SCHEMA

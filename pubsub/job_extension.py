@@ -25,6 +25,10 @@ class JobExtension:
         """Return the delay of a postponed job. None suspends it until it is made ready."""
         return requested_ms
 
+    def resume_step(self, job_id: int, name: str) -> bool:
+        """Let a step run that waits in a conflict queue. Return False if it no longer waits."""
+        return False
+
     def request_cancel(self, job_id: int) -> bool | None:
         """Ask a job to end itself, and return whether that is new. None: cancel it as usual."""
         return None

@@ -19,8 +19,9 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.consumer_groups.competing_leases import active_lease_rows
 from pubsub.group_state import competing_tables as tables
-from pubsub.group_state import contention, leasing_groups
+from pubsub.group_state import conflict_queues, contention, leasing_groups
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent
+from pubsub.group_state.conflict_queues import WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import (
     EFFECTS_REFUSED_PREFIX,
     apply_unit,
@@ -141,24 +142,38 @@ def _apply_verdicts(
             result = None
             if unit is not None:
                 source = sources.of_group(row.name)
-                result = apply_unit(apply, revision, unit, row.HOP, traceparent, source=source)
+                job = Member(revision, WHOLE_JOB) if isinstance(row, Queue) else None
+                result = apply_unit(
+                    apply, revision, unit, row.HOP, traceparent, source=source, member=job
+                )
             if not isinstance(result, Rejection):
                 row.complete(event, argument)
                 continue
             refused.append([revision, result.code, result.detail])
             if result.code in read_sets.RETRIED:
-                row.postpone(event, contention.rerun_delay_ms(apply, revision, result.code))
+                _run_again(apply, row, event, result.code)
             else:
                 row.dead_letter(event, f"{EFFECTS_REFUSED_PREFIX}{result.code}: {result.detail}")
         elif verdict == "nack":
             delay_ms, error = argument or (None, None)
             row.record_failure(event, _NACKED if error is None else error, delay_ms)
         elif verdict == "later":
+            if argument and isinstance(row, Queue):  # a job that is only released keeps its turn
+                contention.withdraw(apply, Member(revision, WHOLE_JOB))
             row.postpone(event, argument)
         elif verdict == "dead":
             row.dead_letter(event, argument)
     apply.meta = meta
     return refused
+
+
+def _run_again(apply: Apply, row: CompetingGroup, event: PendingEvent, code: str) -> None:
+    """Deliver an event again whose transaction has lost, without counting this delivery."""
+    job = Member(event.revision, WHOLE_JOB)
+    if isinstance(row, Queue) and conflict_queues.is_waiting(apply, job):
+        row.hold_for_turn(event)
+    else:
+        row.postpone(event, contention.rerun_delay_ms(apply, event.revision, code))
 
 
 def _plain_acks(items: Any) -> dict[int, int] | None:

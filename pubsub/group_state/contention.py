@@ -6,23 +6,32 @@ identified by the revision of its event or job, and by its *source*, which names
 
 A *contender* is a transaction that has conflicted and has not committed since. So that it does not
 starve, it reserves the keys and ranges (*spans*) that it needs, and newer transactions may not
-write those (`reservations`). If no reservation can help, a job pauses between its runs instead.
+write those (`reservations`). Jobs and steps that write the same key take turns (`conflict_queues`).
+If no reservation can help, they pause between their runs instead.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state import released_reservations, reservations
-from pubsub.group_state.reservations import Conflict, KeySpan
+from pubsub.group_state import (
+    conflict_queues,
+    released_contention,
+    released_reservations,
+    reservations,
+)
+from pubsub.group_state.conflict_queues import Member
+from pubsub.group_state.reservations import Conflict, Holder, KeySpan
 from tremula.events import sources
 from tremula.jobs.states import RUNNING
 from tremula.limits.keys import RESERVATION_COOLDOWN_MS_MAX, RESERVATION_MS_MAX
 from tremula.values import read_sets
+from tremula.values.arguments import is_count
 from tremula.values.rejection import Rejection
 
+SINCE: Final = 15  # entry version
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS contenders(
     revision INTEGER NOT NULL,  -- of an event or job that has conflicted, and not committed since
@@ -37,7 +46,7 @@ CREATE TABLE IF NOT EXISTS contenders(
 CREATE INDEX IF NOT EXISTS contenders_by_end ON contenders(until_ms);
 CREATE INDEX IF NOT EXISTS contenders_paused ON contenders(source) WHERE pause_ms > 0;
 """
-_TURN_DELAY_MS: Final = 50  # before a job runs again, unless this is its first conflict
+_RERUN_DELAY_MS: Final = 50  # before a job runs again, unless this is its first conflict
 _SEPARATE_RANGES_MAX: Final = 8  # each check of a range may have to skip many expired keys
 _OVERDUE_MS: Final = 5_000  # a run that is this much later than usual has ended in another way
 
@@ -52,37 +61,52 @@ class Starving(NamedTuple):
     is_job: bool
 
 
-def validate(apply: Apply, events: Sequence[int], check: Any, writes: Any) -> Rejection | None:
+def validate(
+    apply: Apply, events: Sequence[int], check: Any, writes: Any, member: Member | None
+) -> Rejection | None:
     """Reject a transaction whose reads have changed, or whose writes are reserved. Hot path.
 
     `events` are the revisions that the transaction handles. `check` is `[operation, [reads,
-    reserve_ms, positions of read-only keys]]`, of which the last two are optional. A conflict makes
-    the transaction a contender. Otherwise its reservations end, and so do those of the newer
-    transactions whose keys it writes.
+    reserve_ms, positions of read-only keys]]`, of which the last two are optional. `member` is
+    given for a job or a step. Unless the transaction loses, its reservations end, and so do those
+    of the newer transactions whose keys it writes.
     """
-    if apply.version < reservations.SINCE:
-        return released_reservations.validate(apply, events, check, writes)
+    if apply.version < SINCE:
+        rules = released_reservations if apply.version < reservations.SINCE else released_contention
+        rejection: Rejection | None = rules.validate(apply, events, check, writes)
+        return rejection
     revision = min(events)  # a batch that runs again may have newer events
-    is_contended = _has_contenders(apply)
-    overtaken: set[reservations.Holder] = set()
-    if is_contended:
+    has_reservations, is_contender = _look_up(apply, events)
+    overtaken: set[tuple[int, str]] = set()
+    if has_reservations:
         for key in read_sets.written_keys(writes) or ():
-            for holder in reservations.holders(apply.connection, key, apply.elapsed_ms):
+            for holder in sorted(reservations.holders(apply.connection, key, apply.elapsed_ms)):
                 if holder.revision < revision:
+                    if member is not None:
+                        _wait_for(apply, member, holder, check[1])
                     detail = f'the key "{key}" is reserved for an older transaction'
                     return Rejection(read_sets.RESERVED, detail)
-                overtaken.add(holder)
+                overtaken.add((holder.revision, holder.source))
     result: Rejection | None = apply.run(*check)
     if result is not None and result.code == read_sets.CONFLICT:
-        _on_conflict(apply, revision, *check[1])
-    elif is_contended:
+        _on_conflict(apply, _describe_conflict(apply, revision, *check[1]), writes, member)
+        return result
+    if is_contender:
         source = _source(apply)
-        query = "DELETE FROM contenders WHERE revision = ? AND source = ?"
-        apply.connection.executemany(query, [(each, source) for each in events])
-        reservations.release(apply, source, events)
-        for holder in sorted(overtaken):  # losing to an older transaction causes no cooldown
-            reservations.release(apply, holder.source, [holder.revision])
+        _forget(apply, source, events)
+        overtaken.discard((revision, source))
+    for newer, source in sorted(overtaken):  # losing to an older transaction causes no cooldown
+        conflict_queues.on_released(apply, reservations.release(apply, source, [newer]))
+    if member is not None and result is None:
+        conflict_queues.leave(apply, member, _updated(map(_span_of, check[1][0]), writes))
     return result
+
+
+def withdraw(apply: Apply, member: Member) -> None:
+    """Let no others wait for a job or step whose run has ended without a transaction."""
+    source = conflict_queues.leave(apply, member, updated=())
+    if source is not None:
+        _forget(apply, source, [member.job])
 
 
 def pause_ms(apply: Apply, revision: int) -> int:
@@ -94,13 +118,13 @@ def pause_ms(apply: Apply, revision: int) -> int:
 def rerun_delay_ms(apply: Apply, revision: int, code: str) -> int:
     """Return when a job runs again whose transaction was just rejected with this code."""
     if code != read_sets.CONFLICT:
-        return _TURN_DELAY_MS
+        return _RERUN_DELAY_MS
     if apply.version < reservations.SINCE:
         is_first = released_reservations.is_first_conflict(apply, revision)
     else:
         query = "SELECT 1 FROM reservations WHERE revision = ? AND conflicts = 1 AND since_ms = ?"
         is_first = bool(apply.connection.execute(query, (revision, apply.elapsed_ms)).get)
-    return pause_ms(apply, revision) or (0 if is_first else _TURN_DELAY_MS)
+    return pause_ms(apply, revision) or (0 if is_first else _RERUN_DELAY_MS)
 
 
 def starving(connection: apsw.Connection, now_ms: int, age_ms_min: int) -> list[Starving]:
@@ -121,39 +145,92 @@ def _source(apply: Apply) -> str:
     return sources.in_meta(apply.meta) or ""
 
 
-def _has_contenders(apply: Apply) -> bool:
-    """Return whether there may be contenders, and delete the expired ones. Hot path.
+def _look_up(apply: Apply, events: Sequence[int]) -> tuple[bool, bool]:
+    """Return whether anything is reserved, and whether these events may be contenders. Hot path.
 
-    Without contenders there are no active reservations either.
+    This also deletes the expired contenders.
     """
     execute = apply.connection.execute
-    until_ms = execute("SELECT min(until_ms) FROM contenders").get
+    until_ms, has_reservations, is_contender = execute(
+        "SELECT (SELECT min(until_ms) FROM contenders),"
+        " EXISTS(SELECT 1 FROM reservations WHERE is_range = 0 AND until_ms > ?1)"
+        "  OR EXISTS(SELECT 1 FROM reservations WHERE is_range = 1 AND until_ms > ?1),"
+        " EXISTS(SELECT 1 FROM contenders WHERE revision BETWEEN ?2 AND ?3)",
+        (apply.elapsed_ms, min(events), max(events)),
+    ).get
     if until_ms is not None and until_ms <= apply.elapsed_ms:
         execute("DELETE FROM contenders WHERE until_ms <= ?", (apply.elapsed_ms,))
-    return until_ms is not None
+    return has_reservations, is_contender
 
 
-def _on_conflict(
+def _forget(apply: Apply, source: str, events: Sequence[int]) -> None:
+    """Delete a contender with its reservations and cooldowns."""
+    query = "DELETE FROM contenders WHERE revision = ? AND source = ?"
+    apply.connection.executemany(query, [(each, source) for each in events])
+    conflict_queues.on_released(apply, reservations.release(apply, source, events))
+
+
+def _on_conflict(apply: Apply, conflict: Conflict, writes: Any, member: Member | None) -> None:
+    """Let a loser wait behind an older one, or else protect its next run as far as possible."""
+    key = min(_updated(conflict.changed, writes), default=None)
+    if member is not None and key is not None and _join(apply, member, key, conflict):
+        return
+    is_paused = False
+    if conflict.reserve_ms:
+        is_protected = reservations.reserve(apply, conflict)
+        is_paused = _record(apply, conflict, is_protected=is_protected) > 0
+        if not is_protected:
+            conflict_queues.on_released(apply, (span.start for span in conflict.writable))
+    if member is not None and (key is None or is_paused):
+        conflict_queues.leave(apply, member)
+
+
+def _wait_for(apply: Apply, member: Member, holder: Holder, check: Sequence[Any]) -> None:
+    """Queue a job or step behind a reservation. The arguments of its check are not validated."""
+    reserve_ms = min(check[1], RESERVATION_MS_MAX) if len(check) > 1 and is_count(check[1]) else 0
+    conflict = Conflict(_source(apply), member.job, reserve_ms, writable=set(), changed=set())
+    _join(apply, member, holder.start, conflict, blocked_ms=holder.until_ms - apply.elapsed_ms)
+
+
+def _join(apply: Apply, member: Member, key: str, conflict: Conflict, blocked_ms: int = 0) -> bool:
+    """Join a key's conflict queue, and return whether to wait. A waiting member holds no keys."""
+    queue = conflict_queues.queue_for(apply, member, key, is_slow=conflict.is_slow)
+    turn_ms = max(conflict.reserve_ms, read_sets.reservation_ms(0))
+    must_wait = conflict_queues.join(
+        apply, queue, member, conflict.source, turn_ms=turn_ms, blocked_ms=blocked_ms
+    )
+    if must_wait:
+        keys = set(reservations.release(apply, conflict.source, [member.job], apply.elapsed_ms))
+        conflict_queues.on_released(apply, keys - {key})
+    return must_wait
+
+
+def _updated(spans: Iterable[KeySpan], writes: Any) -> Iterator[str]:
+    """Yield the start of each span that a transaction writes to."""
+    keys = set(read_sets.written_keys(writes) or ())
+    for span in spans:
+        if span.contains_any(keys):
+            yield span.start
+
+
+def _describe_conflict(
     apply: Apply,
     revision: int,
     reads: Sequence[read_sets.Read],
     reserve_ms: int | None = None,
     read_only: Iterable[int] | None = None,
-) -> None:
-    """Reserve the reads for `reserve_ms`, except those at the positions in `read_only`."""
-    if not reserve_ms:
-        return
+) -> Conflict:
+    """The last three arguments are those of the check that has failed."""
     spans = [*map(_span_of, reads)]
     unwritable = set(read_only or ())
     distinct = dict(zip(spans, reads, strict=True))
-    conflict = Conflict(
+    return Conflict(
         source=_source(apply),
         revision=revision,
-        reserve_ms=min(reserve_ms, RESERVATION_MS_MAX),
+        reserve_ms=min(reserve_ms or 0, RESERVATION_MS_MAX),
         writable={span for at, span in enumerate(spans) if at not in unwritable},
         changed=_changed(apply, distinct) or set(spans),
     )
-    _record(apply, conflict, is_protected=reservations.reserve(apply, conflict))
 
 
 def _changed(apply: Apply, reads: dict[KeySpan, read_sets.Read]) -> set[KeySpan]:
@@ -175,20 +252,25 @@ def _span_of(read: read_sets.Read) -> KeySpan:
     return KeySpan(end is not None, start, end or "")
 
 
-def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> None:
-    """Count a contender's conflict, and store its pause. A protected one needs no pause."""
+def _record(apply: Apply, conflict: Conflict, *, is_protected: bool) -> int:
+    """Count a conflict, and return the pause. Only a repeated one without protection needs any."""
     execute, now_ms = apply.connection.execute, apply.elapsed_ms
     key = (conflict.revision, conflict.source)
-    query = "DELETE FROM contenders WHERE revision = ? AND source = ? RETURNING conflicts, first_ms"
-    conflicts, first_ms = execute(query, key).get or (0, now_ms)
     pause = 0
     # The pause grows with the number of the function's paused jobs, so that together they occupy
     # one worker slot for less than half of the time.
-    if conflicts and not is_protected:
-        query = "SELECT count(*) FROM contenders WHERE source = ? AND pause_ms > 0"
-        paused = 1 + execute(query, (conflict.source,)).get
-        run_ms = max(conflict.run_ms, _TURN_DELAY_MS)
+    if not is_protected:
+        query = (
+            "SELECT count(*) FROM contenders WHERE revision != ? AND source = ? AND pause_ms > 0"
+        )
+        paused = 1 + execute(query, key).get
+        run_ms = max(conflict.run_ms, _RERUN_DELAY_MS)
         pause = min(2 * paused * run_ms, RESERVATION_COOLDOWN_MS_MAX)
-    until_ms = now_ms + pause + max(RESERVATION_MS_MAX, 20 * conflict.reserve_ms)
-    row = (*key, conflicts + 1, first_ms, now_ms, pause, until_ms)
-    execute("INSERT INTO contenders VALUES(?, ?, ?, ?, ?, ?, ?)", row)
+    until_ms = now_ms + max(RESERVATION_MS_MAX, 20 * conflict.reserve_ms)
+    stored_ms: int = execute(
+        "INSERT INTO contenders VALUES(?1, ?2, 1, ?3, ?3, 0, ?4) ON CONFLICT DO UPDATE"
+        " SET conflicts = conflicts + 1, last_ms = ?3, pause_ms = ?5, until_ms = ?4 + ?5"
+        " RETURNING pause_ms",
+        (*key, now_ms, until_ms, pause),
+    ).get
+    return stored_ms

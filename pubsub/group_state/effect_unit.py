@@ -16,6 +16,7 @@ from typing import Any, Final
 from pubsub import chains, released_loops
 from pubsub.apply import Apply
 from pubsub.group_state import contention
+from pubsub.group_state.conflict_queues import Member
 from pubsub.lookup import batch_bytes
 from tremula.events import sources
 from tremula.events.event import Meta, compress_meta, expand_meta
@@ -93,6 +94,7 @@ def apply_unit(
     others: Sequence[int] = (),
     metas: Mapping[int, Meta] | None = None,
     source: str | None = None,
+    member: Member | None = None,
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
@@ -101,6 +103,7 @@ def apply_unit(
     `traceparent` replaces that of the cause. `others` are the other events of its batch.
     `metas` is the result of `Apply.metas_at`, if the caller has many units.
     `source` is the handler or group that returned them. A job's is looked up.
+    `member` is the job or step, if it can wait in a conflict queue.
     """
     if isinstance(operations, Rejection):
         return operations
@@ -123,7 +126,7 @@ def apply_unit(
     )
     apply.handled_revision = revision if hop else None
     problem = _hops_problem(apply, operations, hop) if hops > EFFECT_HOPS_MAX else None
-    result = problem or _run_unit(apply, revision, operations, others)
+    result = problem or _run_unit(apply, revision, operations, others, member)
     apply.handled_revision = None
     apply.meta = meta
     return result
@@ -153,16 +156,21 @@ def _hops_problem(apply: Apply, operations: Any, hop: int) -> Rejection | None:
     return chains.ChainReader(apply).check_hops()
 
 
-def _run_unit(apply: Apply, revision: int, operations: Any, others: Sequence[int]) -> Any:
+def _run_unit(
+    apply: Apply, revision: int, operations: Any, others: Sequence[int], member: Member | None
+) -> Any:
     if operations and operations[0][0] == read_sets.CHECK and apply.version >= read_sets.SINCE:
-        return _run_transaction(apply, (revision, *others), operations)
+        return _run_transaction(apply, (revision, *others), operations, member)
     return run_atomically(apply, operations)
 
 
-def _run_transaction(apply: Apply, events: Sequence[int], operations: Any) -> Any:
-    """Apply writes if the reads before them hold. A conflict changes only reservations."""
+def _run_transaction(
+    apply: Apply, events: Sequence[int], operations: Any, member: Member | None
+) -> Any:
+    """Apply writes if the reads before them hold. A conflict changes only who goes next."""
     check, *writes = operations
-    problem = _reads_problem(apply, check) or contention.validate(apply, events, check, writes)
+    problem = _reads_problem(apply, check)
+    problem = problem or contention.validate(apply, events, check, writes, member)
     return problem or (run_atomically(apply, writes) if writes else None)
 
 

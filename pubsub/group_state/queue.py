@@ -24,6 +24,8 @@ from pubsub import chains
 from pubsub.apply import Apply
 from pubsub.group_state import (
     backoff,
+    conflict_queues,
+    contention,
     deadlines,
     debounce_order,
     event_jobs,
@@ -36,6 +38,7 @@ from pubsub.group_state import (
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.claims import Claims
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
+from pubsub.group_state.conflict_queues import HELD_BY, WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_errors import store_error
@@ -257,7 +260,7 @@ class Queue(CompetingGroup):
             query = (
                 "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
                 " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
-                f" AND (state != {HELD} OR held_by GLOB '{MARK}*')"
+                f" AND (state != {HELD} OR held_by GLOB '{MARK}*' OR held_by = '{HELD_BY}')"
             )
         return int(execute(query, (self.id, limit_key)).get)
 
@@ -344,6 +347,7 @@ class Queue(CompetingGroup):
         if retries.is_last(job.attempt) or self._exceeds_max_age(job, policy, delay_ms):
             self._dead_letter_job(job, error)
         else:
+            contention.withdraw(self._apply, Member(job.id, WHOLE_JOB))
             self._schedule(job, delay_ms, job.attempt)
 
     def record_loss(self, event: PendingEvent, error: str) -> None:
@@ -379,6 +383,16 @@ class Queue(CompetingGroup):
                 self._dead_letter_job(job, TOO_LATE)
                 return
         self._schedule(job, chosen_ms, job.attempt - 1)
+
+    def hold_for_turn(self, event: PendingEvent) -> None:
+        """Hold a job until its conflict queue resumes it, without counting the attempt."""
+        job = self.job(event.revision)
+        if job.is_cancelling:
+            self._end([job.id], CANCELLED)
+            return
+        self._schedule(job, None, job.attempt - 1)
+        statement = "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?"
+        self._apply.connection.execute(statement, (HELD, HELD_BY, job.id))
 
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
@@ -503,7 +517,8 @@ class Queue(CompetingGroup):
         connection, now_ms = self._apply.connection, self._apply.wall_ms
         rows: list[Any] = connection.executemany(
             "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops,"
-            f" started_ms, {debounce_order.IS_DEBOUNCED} FROM jobs WHERE id = ?",
+            f" started_ms, {debounce_order.IS_DEBOUNCED},"
+            " EXISTS(SELECT 1 FROM conflict_queues WHERE job = id) FROM jobs WHERE id = ?",
             [(job_id,) for job_id in job_ids],
         ).fetchall()
         due_ms = None
@@ -523,7 +538,7 @@ class Queue(CompetingGroup):
         actor, _, _, _, traceparent = expand_meta(self._apply.meta)
         if self._apply.version < TRACED_SINCE:
             traceparent = None
-        for *row, started_ms, is_debounced in rows:
+        for *row, started_ms, is_debounced, has_conflicted in rows:
             job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops = row
             if state == COMPLETED:
                 self._apply.job_statistics.record_completion(queue, name, started_ms, now_ms)
@@ -537,6 +552,9 @@ class Queue(CompetingGroup):
                 for overtaken in failed_changes.end_job(self._apply, self.id, job_id, state):
                     self._dead_letter_job(overtaken, failed_changes.SUPERSEDED_ERROR)
                 self.release_keys(order_key, limit_key)
+            if has_conflicted:
+                for member in conflict_queues.members_of(self._apply, job_id):
+                    contention.withdraw(self._apply, member)
             if is_debounced:
                 debounce_order.release_behind(self._apply, self.id, job_id)
             if unique_key is not None and state != DEAD and self._ended <= JOBS_FINISHED_MAX:

@@ -11,9 +11,12 @@ transactions of newer events from writing the key, so the oldest makes progress.
 
 A reservation that ends without a commit has only obstructed others. A *cooldown* follows, during
 which the same function (the *source*) reserves nothing if it conflicts on that key.
+
+Nothing protects a slow function from plain writes. One such write may be chance, so its reservation
+ends with the second run that they spoil.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -50,10 +53,10 @@ CREATE INDEX IF NOT EXISTS reservations_by_end ON reservations(is_range, until_m
 CREATE INDEX IF NOT EXISTS reservations_by_delay ON reservations(delay_until_ms);
 """
 _ONE: Final = "is_range = ? AND start = ? AND stop = ? AND source = ? AND is_slow = ?"
+_HOLDERS: Final = "SELECT revision, source, start, until_ms, delay_until_ms FROM reservations"
 _COVERING: Final = (
-    "SELECT revision, source, delay_until_ms FROM reservations"
-    " WHERE is_range = 0 AND start = ?1 AND +until_ms > ?2 UNION ALL"
-    " SELECT revision, source, delay_until_ms FROM reservations INDEXED BY reservations_by_end"
+    f"{_HOLDERS} WHERE is_range = 0 AND start = ?1 AND +until_ms > ?2 UNION ALL"
+    f" {_HOLDERS} INDEXED BY reservations_by_end"
     " WHERE is_range = 1 AND until_ms > ?2 AND start <= ?1 AND (stop = '' OR ?1 < stop)"
 )
 _COOLDOWN_GROWTH: Final = 4
@@ -65,6 +68,11 @@ class KeySpan(NamedTuple):
     is_range: bool
     start: str
     stop: str
+
+    def contains_any(self, keys: Collection[str]) -> bool:
+        if not self.is_range:
+            return self.start in keys
+        return any(read_sets.is_within(key, self.start, self.stop) for key in keys)
 
 
 class Conflict(NamedTuple):
@@ -92,6 +100,8 @@ class Holder(NamedTuple):
 
     revision: int
     source: str
+    start: str  # of the reserved key or range
+    until_ms: int
     delay_until_ms: int
 
 
@@ -122,7 +132,6 @@ def reserve(apply: Apply, conflict: Conflict) -> bool:
     this event. The held spans show which stage of the escalation it has reached.
     """
     now_ms, changed = apply.elapsed_ms, conflict.changed
-    _forget_old(apply)
     rows = _load(apply, conflict)
     active = {span: row for span, row in rows.items() if row.until_ms > now_ms}
     ended = {span: row for span, row in rows.items() if span not in active}
@@ -137,31 +146,38 @@ def reserve(apply: Apply, conflict: Conflict) -> bool:
     # This is the first conflict. If some changed keys were reserved before, reserve only those, so
     # that no others are blocked until a reservation has worked on the busy ones.
     if not held:
+        _forget_old(apply)
         _store(apply, conflict, changed.intersection(rows) or changed, rows, conflicts=1)
         return True
     last = max(rows[span] for span in held)
-    if conflict.is_slow:
-        if now_ms - last.since_ms < conflict.run_ms:
-            return True  # a parallel step, which began before the reservation
-        has_failed = last.conflicts > 1 or not held.isdisjoint(changed)
-    else:
-        if now_ms < last.delay_until_ms:
-            return True  # a delay is never extended, so all nodes end it together
-        has_failed = last.delay_until_ms > 0
+    if now_ms < last.delay_until_ms:
+        return True  # a delay is never extended, so all nodes end it together
+    if conflict.is_slow and now_ms - last.since_ms < conflict.run_ms:
+        return True  # a parallel step, which began before the reservation
+    spoiled = held & changed if conflict.is_slow else set()
+    is_spoiled_again = any(rows[span].cooldown_ms for span in spoiled)
+    has_failed = is_spoiled_again or last.conflicts >= WRITE_DELAY_CONFLICTS
     if has_failed:  # the last stage has not helped: end the reservation, which starts its cooldown
         lost = held & changed or held
         _delete(apply, conflict, held - lost)
         ends = [(now_ms, *key) for key in _primary_keys(conflict, lost)]
         apply.connection.executemany(f"UPDATE reservations SET until_ms = ? WHERE {_ONE}", ends)
         return False
-    _store(apply, conflict, available, rows, conflicts=last.conflicts + 1)
+    _store(apply, conflict, held if spoiled else available, rows, conflicts=last.conflicts + 1)
     return True
 
 
-def release(apply: Apply, source: str, revisions: Iterable[int]) -> None:
-    """End the reservations of these events, and the cooldowns that they have caused."""
-    query = "DELETE FROM reservations WHERE revision = ? AND source = ?"
-    apply.connection.executemany(query, [(revision, source) for revision in revisions])
+def release(apply: Apply, source: str, revisions: Iterable[int], after_ms: int = 0) -> list[str]:
+    """End the reservations of these events, and return the start of each.
+
+    This also ends the cooldowns that they have caused, unless those began by `after_ms`.
+    """
+    rows = apply.connection.executemany(
+        "DELETE FROM reservations WHERE revision = ? AND source = ? AND until_ms > ?"
+        " RETURNING start",
+        [(revision, source, after_ms) for revision in revisions],
+    )
+    return [start for (start,) in rows]
 
 
 def clear(apply: Apply) -> None:
@@ -192,32 +208,42 @@ def _store(
     *,
     conflicts: int,
 ) -> None:
-    """Reserve `spans`. `rows` are their earlier reservations.
-
-    A span whose last reservation ended without a commit gets a longer cooldown than before.
-    """
+    """Reserve `spans`. `rows` are their earlier reservations."""
     execute, now_ms = apply.connection.execute, apply.elapsed_ms
     until_ms = now_ms + conflict.reserve_ms
     delay_until_ms = 0
-    if conflicts >= WRITE_DELAY_CONFLICTS:
+    if conflicts >= WRITE_DELAY_CONFLICTS and not conflict.is_slow:
         delay_until_ms = min(until_ms, now_ms + WRITE_DELAY_MS_MAX)
     query = "SELECT count(*) FROM reservations WHERE is_range = 1 AND until_ms > ?"
-    ranges = execute(query, (now_ms,)).get
+    ranges = execute(query, (now_ms,)).get if any(span.is_range for span in spans) else 0
     for span in sorted(spans):
         previous = rows.get(span)
-        if previous is not None and previous.until_ms > now_ms:
-            cooldown_ms = previous.cooldown_ms
-        elif span.is_range and ranges >= RESERVED_RANGES_MAX:
-            continue
-        else:
-            ranges += span.is_range
-            shorter_ms = conflict.reserve_ms if previous is None else previous.cooldown_ms
-            cooldown_ms = min(_COOLDOWN_GROWTH * shorter_ms, RESERVATION_COOLDOWN_MS_MAX)
+        if span.is_range and (previous is None or previous.until_ms <= now_ms):
+            if ranges >= RESERVED_RANGES_MAX:
+                continue
+            ranges += 1
+        cooldown_ms = _cooldown_ms(conflict, span, previous, now_ms)
         row = _Row(conflict.revision, conflicts, now_ms, until_ms, delay_until_ms, cooldown_ms)
         execute(
             "INSERT OR REPLACE INTO reservations VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (*span, conflict.source, conflict.is_slow, *row),
         )
+
+
+def _cooldown_ms(conflict: Conflict, span: KeySpan, previous: _Row | None, now_ms: int) -> int:
+    """Return the cooldown that follows if a reservation fails. It grows with each failure.
+
+    A slow function has none until the span has spoiled a run, or was reserved in vain.
+    """
+    first_ms = _COOLDOWN_GROWTH * conflict.reserve_ms
+    if previous is None:
+        return 0 if conflict.is_slow else first_ms
+    if previous.until_ms <= now_ms:
+        longer_ms = _COOLDOWN_GROWTH * previous.cooldown_ms
+        return min(longer_ms or first_ms, RESERVATION_COOLDOWN_MS_MAX)
+    if previous.revision == conflict.revision and span in conflict.changed:
+        return previous.cooldown_ms or first_ms
+    return previous.cooldown_ms
 
 
 def _forget_old(apply: Apply) -> None:

@@ -12,7 +12,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases
-from pubsub.group_state import deadlines, failed_changes, leasing_groups, rates
+from pubsub.group_state import conflict_queues, deadlines, failed_changes, leasing_groups, rates
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_errors import store_error
 from pubsub.group_state.job_tables import JobRow
@@ -50,6 +50,7 @@ def process_due(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
         _cancel_overdue(apply, steady_ms)
         + _start_or_delete(apply, steady_ms)
         + rates.admit_due(apply, steady_ms, JOBS_DUE_MAX)
+        + conflict_queues.process_due(apply, steady_ms)
         + backfill.advance(apply)
     )
 
@@ -100,6 +101,7 @@ def next_due(connection: apsw.Connection) -> int | None:
         job_ms,
         deadlines.next_due(connection),
         rates.next_due(connection),
+        conflict_queues.next_due(connection),
         backfill.next_due(connection),
     )
     return min((due_ms for due_ms in times if due_ms is not None), default=None)

@@ -2,7 +2,7 @@
 
 SCHEDULED   waits for its start time, a backoff or the end of a snooze
 READY       waits for a worker
-HELD        is due, but waits for another job of its key, or for its rate
+HELD        is due, but waits for another job of its key, for its rate, or after a conflict
 RUNNING     is leased to a worker
 COMPLETED   has succeeded
 DEAD        has failed its last attempt; a retry makes it ready again

@@ -269,7 +269,7 @@ class StepCall(JournaledCall):
             retry_ms,
         )
         entry.attempts = 0 if earlier is None else earlier.attempts
-        # Without an error, WAITING is a pause after conflicts, which uses no attempt.
+        # Without an error, WAITING is a wait after a conflict, which uses no attempt.
         if error is not None or entry.state != WAITING:
             entry.attempts += 1
         entry.result = result

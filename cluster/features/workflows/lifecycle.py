@@ -77,6 +77,16 @@ class Runs(JobExtension):
             journal.start_task(self._apply, Task.INTERRUPT, job_id)
         return None if table.count_waiting(connection, job_id) else requested_ms
 
+    def resume_step(self, job_id: int, name: str) -> bool:
+        """Let a step run that waits in a conflict queue. Return False if it no longer waits."""
+        connection = self._apply.connection
+        run = table.find_run(connection, job_id)
+        entry = None if run is None else table.entry_named(connection, run, name)
+        if entry is None or (entry.kind, entry.state) != ("step", entries.WAITING):
+            return False
+        journal.resolve(self._apply, entry, entries.READY)
+        return True
+
     def request_cancel(self, job_id: int) -> bool | None:
         """Ask a run to clean up and end, and return whether that is new.
 

@@ -24,7 +24,15 @@ from cluster.features.workflows import deadlocks, details, journal, origins, ret
 from cluster.features.workflows.origin_table import NO_ORIGIN
 from cluster.features.workflows.table import Task
 from cluster.features.workflows.waits import validate_sources
-from pubsub.group_state import contention, deadlines, job_definitions, job_tables, rates
+from pubsub.group_state import (
+    conflict_queues,
+    contention,
+    deadlines,
+    job_definitions,
+    job_tables,
+    rates,
+)
+from pubsub.group_state.conflict_queues import Member
 from pubsub.group_state.effect_unit import apply_unit, is_traced, validate_operations
 from pubsub.group_state.group_tables import load_group
 from pubsub.group_state.queue import Queue
@@ -42,7 +50,7 @@ from tremula.limits.workflows import (
     WARNING_BYTES_MAX,
 )
 from tremula.values.arguments import is_count, malformed
-from tremula.values.read_sets import CONFLICT
+from tremula.values.read_sets import CONFLICT, RETRIED
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import CANCELLED, COMPLETED, FAILED, READY, RESTART_ENTRY, WAITING
 
@@ -115,10 +123,11 @@ def step(
     if error is not None:
         size += journal.add_failure(apply, entry, error)
 
+    member = Member(run.id, name)
     if not is_cleanup and journal.is_cancelled(run, call):
         state = CANCELLED
     elif error is None:
-        refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects)
+        refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects, member)
         if refusal:
             return _pause_step(apply, run, name, call, refusal)
         state = COMPLETED
@@ -127,6 +136,7 @@ def step(
     else:
         state = WAITING
         entry.due_ms = apply.steady_ms + retry_ms
+    contention.withdraw(apply, member)
     return journal.save(apply, run, entry, state, call, size)
 
 
@@ -285,22 +295,27 @@ def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
 def _pause_step(
     apply: ApplyContext, run: table.RunRow, name: str, call: details.CallDetails, refusal: Rejection
 ) -> list[Any] | Rejection:
-    """Let a step that cannot commit wait as for a retry, so that its run needs no worker."""
+    """Let a step wait for its turn or pause as for a retry, so that its run needs no worker."""
+    member = Member(run.id, name)
+    is_queued = refusal.code in RETRIED and conflict_queues.is_waiting(apply, member)
     pause_ms = contention.pause_ms(apply, run.id) if refusal.code == CONFLICT else 0
-    if not pause_ms:
+    if not (is_queued or pause_ms):
         return refusal
     entry = journal.open_entry(apply, run, name, "step", will_wait=True)
     if isinstance(entry, Rejection):
         return refusal
-    entry.due_ms = apply.steady_ms + pause_ms
+    entry.due_ms = None if is_queued else apply.steady_ms + pause_ms
     return Unapplied(journal.save(apply, run, entry, WAITING, call))
 
 
-def _apply_effects(apply: ApplyContext, run_id: int, units: Any) -> Rejection | None:
+def _apply_effects(
+    apply: ApplyContext, run_id: int, units: Any, step: Member | None = None
+) -> Rejection | None:
     if not units:
         return None
-    _, operations, *traceparent = units[0]
-    result = apply_unit(apply, run_id, operations, Queue.HOP, *traceparent)
+    _, operations, *rest = units[0]
+    traceparent = rest[0] if rest else None
+    result = apply_unit(apply, run_id, operations, Queue.HOP, traceparent, member=step)
     return result if isinstance(result, Rejection) else None
 
 

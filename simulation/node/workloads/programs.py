@@ -74,7 +74,7 @@ TIMER_PROBES_MAX: Final = 8
 STUCK: Final = "stuck"
 STUCK_PROBABILITY: Final = 0.3
 STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000  # longer than a reservation may delay a write
-STUCK_RUNS_MAX: Final = 6  # the stuck program should lose its reservation after its second run
+STUCK_RUNS_MAX: Final = 6  # the stuck program should lose its reservation after its third run
 
 
 class Call(NamedTuple):

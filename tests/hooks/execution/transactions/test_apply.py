@@ -45,7 +45,7 @@ def test_a_read_holds_only_for_its_value(size: int) -> None:
     assert dict.fromkeys(owner.sent[:3], CONFLICT) == owner.checkpoint(units)
 
 
-@pytest.mark.parametrize("version", [13, 14])
+@pytest.mark.parametrize("version", [13, 14, 15])
 def test_a_reservation_stops_only_newer_transactions(version: int) -> None:
     """It ends with the commit of its event."""
     owner = Owner(version=version)
@@ -91,11 +91,16 @@ def test_a_reservation_grows_while_it_holds() -> None:
     assert lose(owner, holder, "c") == "c"
 
 
-def test_a_reservation_that_does_not_help_becomes_rare() -> None:
+@pytest.mark.parametrize(("version", "first_trial"), [(14, ["ab", ""]), (15, ["ab", "ab", ""])])
+def test_a_reservation_that_does_not_help_becomes_rare(
+    version: int, first_trial: list[str]
+) -> None:
     """Only its first trial holds the quiet key, and further events get no trials of their own."""
-    owner = Owner()
+    owner = Owner(version=version)
     first, second = owner.sent[:2]
-    assert [lose(owner, first, keys) for keys in ("ab", "b")] == ["ab", ""]
+    assert [
+        lose(owner, first, keys) for keys in ("ab", "b", "b")[: len(first_trial)]
+    ] == first_trial
     trials = {run: keys for run in range(100) if (keys := lose(owner, second, "ab"))}
     assert trials == {9: "b", 48: "b"}
 

@@ -1,0 +1,219 @@
+"""Let the jobs and steps that compete for a key run one at a time, oldest first (docs/adr/0101).
+
+Only one of the transactions that read and write a key can commit, so running them all again would
+waste more runs the more there are. Instead, a loser joins the *conflict queue* of that key or
+range. It waits without a worker: a job is held, and a step waits in its run's journal.
+
+The oldest member has the *turn*: it runs, or waits for the end of an older transaction's
+reservation. A member leaves when its run ends in any other way than a loss on that key. A turn
+also has a due time, so that a queue survives whatever else happens to a job.
+"""
+
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from pubsub.apply import Apply
+from tremula.jobs.states import HELD, READY
+from tremula.limits.events import JOBS_DUE_MAX
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS conflict_queues(
+    job INTEGER NOT NULL,
+    step TEXT NOT NULL,           -- '' for the job's own transaction
+    key_digest BLOB NOT NULL,     -- this and the next three columns are its `ConflictQueue`
+    group_id INTEGER NOT NULL,
+    priority INTEGER NOT NULL,
+    is_slow INTEGER NOT NULL,
+    source TEXT NOT NULL,         -- of its reservations
+    is_waiting INTEGER NOT NULL,
+    turn_ms INTEGER NOT NULL,     -- how long its turn lasts
+    due_ms INTEGER,               -- on the steady clock; NULL while it waits for another member
+    PRIMARY KEY(job, step)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS conflict_queues_in_order
+    ON conflict_queues(key_digest, group_id, priority, is_slow, job, step, is_waiting);
+CREATE INDEX IF NOT EXISTS conflict_queues_by_due ON conflict_queues(due_ms)
+    WHERE due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS conflict_queues_blocked ON conflict_queues(key_digest)
+    WHERE is_waiting AND due_ms IS NOT NULL;
+"""
+HELD_BY: Final = "conflict"
+"""The `held_by` of a job that waits for its turn."""
+WHOLE_JOB: Final = ""
+"""In place of a step's name."""
+_QUEUE: Final = "key_digest, group_id, priority, is_slow"
+_IN_ORDER: Final = f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) ORDER BY job, step"
+_ONE: Final = "job = ? AND step = ?"
+
+
+class Member(NamedTuple):
+    """The transaction of a job, or of a step of a run. Older ones sort first."""
+
+    job: int
+    step: str
+
+
+class ConflictQueue(NamedTuple):
+    """A key has several, so that no job waits behind paused, less urgent or slow ones."""
+
+    key_digest: bytes  # of the key, or of the start of the range, which may be erased
+    group_id: int
+    priority: int
+    is_slow: bool
+
+
+def queue_for(apply: Apply, member: Member, key: str, *, is_slow: bool) -> ConflictQueue:
+    """Return the queue in which a running job or step would wait for a key."""
+    query = "SELECT group_id, priority FROM jobs WHERE id = ?"
+    group_id, priority = apply.connection.execute(query, (member.job,)).get
+    return ConflictQueue(_digest(key), group_id, priority, is_slow)
+
+
+def join(
+    apply: Apply,
+    queue: ConflictQueue,
+    member: Member,
+    source: str,
+    *,
+    turn_ms: int,
+    blocked_ms: int,
+) -> bool:
+    """Add a transaction that has lost, and return whether it must wait.
+
+    `blocked_ms` is what remains of the reservation that has stopped it, or 0.
+    """
+    execute = apply.connection.execute
+    previous = execute(f"SELECT {_QUEUE} FROM conflict_queues WHERE {_ONE}", member).get
+    oldest = execute(f"SELECT job, step FROM {_IN_ORDER} LIMIT 1", queue).get
+    is_behind = oldest is not None and oldest < member
+    must_wait = is_behind or blocked_ms > 0
+    due_ms = None if is_behind else apply.steady_ms + (blocked_ms or turn_ms)
+    execute(
+        "INSERT OR REPLACE INTO conflict_queues VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        (*member, *queue, source, must_wait, turn_ms, due_ms),
+    )
+    if previous is not None and previous != queue:
+        _start_oldest(apply, ConflictQueue(*previous))
+    return must_wait
+
+
+def is_waiting(apply: Apply, member: Member) -> bool:
+    """Return whether a transaction that has just lost must wait for its turn."""
+    query = f"SELECT is_waiting FROM conflict_queues WHERE {_ONE}"
+    return bool(apply.connection.execute(query, member).get)
+
+
+def members_of(apply: Apply, job_id: int) -> list[Member]:
+    """Return the transactions of a job or run that are in a queue."""
+    query = "SELECT job, step FROM conflict_queues WHERE job = ? ORDER BY step"
+    return [*map(Member._make, apply.connection.execute(query, (job_id,)))]
+
+
+def leave(apply: Apply, member: Member, updated: Iterable[str] | None = None) -> str | None:
+    """Pass a member's turn on. Return its source, or None if it is no member. Hot path.
+
+    `updated` has the keys that it has both read and written, if it has finished. If the queue's
+    key is not among them, it could have run beside others. Two members then take its place, so a
+    queue that is no longer needed dissolves quickly.
+    """
+    execute = apply.connection.execute
+    query = f"SELECT source, is_waiting, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
+    found = execute(query, member).get
+    if found is None:
+        return None
+    execute(f"DELETE FROM conflict_queues WHERE {_ONE}", member)
+    source, was_waiting, *columns = found
+    queue = ConflictQueue(*columns)
+    if was_waiting and member.step != WHOLE_JOB:  # its run has ended, but may be retried
+        apply.jobs.resume_step(*member)
+    if was_waiting or updated is None or queue.key_digest in map(_digest, updated):
+        _start_oldest(apply, queue)
+    else:
+        _start_next(apply, queue, count=2, among=JOBS_DUE_MAX)
+    return str(source)
+
+
+def on_released(apply: Apply, keys: Iterable[str]) -> None:
+    """Start the turns that have waited for the reservations of these keys."""
+    rows: list[Any] = apply.connection.executemany(
+        "SELECT job, step FROM conflict_queues INDEXED BY conflict_queues_blocked"
+        " WHERE key_digest = ? AND is_waiting AND due_ms IS NOT NULL",
+        [(_digest(key),) for key in set(keys)],
+    ).fetchall()
+    for row in sorted(rows):
+        _start(apply, Member(*row))
+
+
+def next_due(connection: apsw.Connection) -> int | None:
+    """Return when `process_due` has work, on the steady clock."""
+    query = "SELECT min(due_ms) FROM conflict_queues WHERE due_ms IS NOT NULL"
+    due_ms: int | None = connection.execute(query).get
+    return due_ms
+
+
+def process_due(apply: Apply, steady_ms: int) -> int:
+    """Start the turns that an expired reservation has blocked, and end the overdue ones."""
+    execute = apply.connection.execute
+    for count in range(JOBS_DUE_MAX):
+        row = execute(
+            "SELECT job, step, is_waiting, state FROM conflict_queues AS q"
+            " LEFT JOIN jobs AS j ON (id, j.group_id, j.priority) = (job, q.group_id, q.priority)"
+            " WHERE q.due_ms <= ? ORDER BY q.due_ms, job, step LIMIT 1",
+            (steady_ms,),
+        ).get
+        if row is None:
+            return count
+        job_id, step, was_blocked, state = row
+        member = Member(job_id, step)
+        if was_blocked:
+            _start(apply, member)
+        elif state == READY:  # no worker is free, so the next member could not run either
+            changes = "due_ms = ? + 2 * turn_ms, turn_ms = 2 * turn_ms"
+            statement = f"UPDATE conflict_queues SET {changes} WHERE {_ONE}"
+            execute(statement, (apply.steady_ms, *member))
+        else:
+            leave(apply, member)
+    return JOBS_DUE_MAX
+
+
+def _start_oldest(apply: Apply, queue: ConflictQueue) -> None:
+    _start_next(apply, queue, count=1, among=1)
+
+
+def _start_next(apply: Apply, queue: ConflictQueue, *, count: int, among: int) -> None:
+    """Start up to `count` waiting members, if they are `among` that many oldest ones."""
+    rows: list[Any] = apply.connection.execute(
+        f"SELECT job, step FROM (SELECT job, step, is_waiting FROM {_IN_ORDER} LIMIT ?)"
+        " WHERE is_waiting ORDER BY job, step LIMIT ?",
+        (*queue, among, count),
+    ).fetchall()
+    for row in rows:
+        _start(apply, Member(*row))
+
+
+def _start(apply: Apply, member: Member) -> None:
+    """Let a member run. If it no longer waits, as after its deletion, its turn is overdue."""
+    if member.step == WHOLE_JOB:
+        is_resumed = _resume_job(apply, member.job)
+    else:
+        is_resumed = apply.jobs.resume_step(*member)
+    apply.connection.execute(
+        f"UPDATE conflict_queues SET is_waiting = 0, due_ms = iif(?, ? + turn_ms, 0) WHERE {_ONE}",
+        (is_resumed, apply.steady_ms, *member),
+    )
+
+
+def _resume_job(apply: Apply, job_id: int) -> bool:
+    apply.connection.execute(
+        "UPDATE jobs SET state = ?, held_by = NULL WHERE id = ? AND state = ? AND held_by = ?",
+        (READY, job_id, HELD, HELD_BY),
+    )
+    apply.wakeups.ready_jobs += 1
+    return apply.connection.changes() > 0
+
+
+def _digest(key: str) -> bytes:
+    return sha256(key.encode()).digest()[:16]

@@ -1,0 +1,86 @@
+"""The runs that jobs and steps need on a contended key, in workers and on nodes."""
+
+from typing import Any
+
+import pytest
+import trio
+
+from tremula import HookContext, Run, current_step, job, start_workflow, submit, workflow
+from tremula.client import Client
+from tremula.testing import Cluster, SimulatedCluster
+
+pytestmark = pytest.mark.slow
+JOBS = 30
+
+
+@pytest.mark.parametrize(
+    ("kind", "workers"), [("job", 0), ("job", 2), ("range", 1), ("step", 0), ("step", 2)]
+)
+def test_each_needs_about_two_runs(kind: str, workers: int) -> None:
+    """Commits take 50 ms, and all of them together longer than a lease."""
+    runs = 0
+
+    async def add(store: Any) -> int:
+        nonlocal runs
+        runs += 1
+        if kind == "range":
+            count: int = await store.count(prefix="seats/")
+            store.put(f"seats/{count}", "")
+        else:
+            count = await store.get("total", int) or 0
+            store.put("total", count + 1)
+        return count
+
+    @job("q", max_attempts=1, concurrency=8)
+    async def add_job(context: HookContext) -> int:
+        return await add(context.store)
+
+    @workflow("q", max_attempts=1, concurrency=8)
+    async def add_run(run: Run) -> int:
+        async def step() -> int:
+            assert current_step().attempt == 1
+            return await add(current_step().store)
+
+        return await run.step("add", step, max_attempts=1)
+
+    functions: list[Any] = [add_job, add_run]
+
+    async def work(client: Client) -> None:
+        await client.work("q", functions, concurrency=8)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            await client.queue("q").define(lease="2s")
+            cluster.slow_disk("a", 0.05)
+            effect = start_workflow(add_run) if kind == "step" else submit(add_job)
+            jobs = await client.submit_many([effect] * JOBS)
+            for number in range(workers):
+                cluster.spawn(f"worker-{number}", work)
+            assert sorted([await each.wait(timeout="1m") for each in jobs]) == [*range(JOBS)]
+
+    SimulatedCluster(1).run(scenario, hooks=[] if workers else functions, nodes=1)
+    assert JOBS < runs <= 2.5 * JOBS
+
+
+def test_parallel_steps_of_one_run_take_turns() -> None:
+    """They share their run's age and reservations."""
+    seen: list[int] = []
+
+    async def step() -> None:
+        seen.append(count := await current_step().store.get("total", int) or 0)
+        current_step().store.put("total", count + 1)
+
+    @workflow("q", max_attempts=1)
+    async def branches(run: Run) -> None:
+        async with trio.open_nursery() as nursery:
+            for number in range(8):
+                nursery.start_soon(run.step, f"add {number}", step)
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await (await client.start_workflow(branches)).wait(timeout="5s")
+            assert (await client.get("total")).value == b"8"
+
+    SimulatedCluster(1).run(scenario, hooks=[branches], nodes=1)
+    assert len(seen) <= 2.5 * 8

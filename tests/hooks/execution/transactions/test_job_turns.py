@@ -1,0 +1,132 @@
+"""How the state machine lets jobs that compete for a key take turns."""
+
+from typing import Any
+
+import pytest
+
+from pubsub.jobs import changes
+from tests.harness.entries import Driver
+from tremula import submit
+from tremula.values.read_sets import CHECK, reservation_ms
+
+TURN_MS = reservation_ms(0)
+WRITE = ["put", ["total", b"1"]]
+STALE = [CHECK, [[["total", b"stale"]], TURN_MS]]
+CURRENT = [CHECK, [[["total", b"1"]], TURN_MS]]
+
+
+class Worker(Driver):
+    """A state machine whose jobs the test fetches and settles."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.do("put", "total", b"1")
+        self.leases: dict[int, tuple[str, int]] = {}
+
+    def lose(self, count: int, *effects: Any, queue: str = "q") -> list[int]:
+        """Submit jobs, and let each of them conflict once."""
+        for _ in range(count):
+            self.do("job.submit", *submit(queue, "add").arguments)
+        self.do("group.join", f"job.{queue}", "w", 60_000)
+        jobs = self.fetch(queue)
+        for job_id in jobs:
+            assert self.settle(job_id, *effects or (STALE, WRITE))
+        return jobs
+
+    def fetch(self, queue: str = "q") -> list[int]:
+        token, _, leased = self.do("group.fetch", f"job.{queue}", "w", 100, 1 << 20)
+        assert all(attempt == 1 for _, attempt in leased)
+        self.leases |= {job_id: (f"job.{queue}", token) for job_id, _ in leased}
+        return [job_id for job_id, _ in leased]
+
+    def settle(self, job_id: int, *effects: Any, verdict: Any = ("ack", None)) -> Any:
+        group, token = self.leases[job_id]
+        units = [[job_id, effects]] if effects else []
+        return self.do("group.settle", group, "w", [[job_id, token, *verdict]], units)
+
+    def wait(self, duration_ms: int) -> None:
+        self.wall_ms += duration_ms
+        self.elapsed_ms += duration_ms
+        self.do("job.due", self.wall_ms)
+
+
+def test_losers_run_one_at_a_time_and_oldest_first() -> None:
+    """No attempt is used, and nothing remains."""
+    worker = Worker()
+    for job_id in worker.lose(5):
+        assert worker.fetch() == [job_id]
+        assert worker.settle(job_id, CURRENT, WRITE) == []
+    assert not worker.connection.execute("SELECT * FROM conflict_queues").fetchall()
+
+
+@pytest.mark.parametrize(("version", "effects"), [(15, [STALE]), (14, [STALE, WRITE])])
+def test_readers_and_older_entries_take_no_turns(version: int, effects: Any) -> None:
+    """All of them run again."""
+    worker = Worker(version=version)
+    jobs = worker.lose(3, *effects)
+    worker.wait(100)
+    assert worker.fetch() == jobs
+
+
+@pytest.mark.parametrize(
+    "verdict", [("ack", None), ("nack", [9_000, "no"]), ("dead", "no"), ("later", 9_000)]
+)
+def test_a_turn_without_a_write_passes_to_two(verdict: Any) -> None:
+    """Its reservation ends too."""
+    worker = Worker()
+    jobs = worker.lose(5)
+    worker.settle(*worker.fetch(), verdict=verdict)
+    assert worker.fetch() == jobs[1:3]
+    assert worker.settle(jobs[1], CURRENT, WRITE) == []
+    assert worker.fetch() == []
+
+
+def test_a_turn_expires_only_if_it_has_found_a_worker() -> None:
+    """It then passes the jobs that were cancelled or moved meanwhile."""
+    worker = Worker()
+    first, cancelled, moved, following, _ = worker.lose(5)
+    assert worker.do("job.cancel", "q", [cancelled]) == 1
+    worker.do("queue.define", "other")
+    assert worker.do("job.move", "q", [moved], "other") == 1
+    worker.wait(TURN_MS)
+    assert worker.fetch() == [first]
+    assert changes.next_due(worker.connection) == worker.wall_ms + 2 * TURN_MS
+    worker.wait(2 * TURN_MS)
+    assert worker.fetch() == [following]
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_another_queue_waits_only_for_the_reservation(is_committed: bool) -> None:
+    """So a queue without workers does not stop it."""
+    worker = Worker()
+    worker.lose(3)
+    jobs = worker.lose(3, queue="other")
+    assert worker.fetch("other") == []
+    if is_committed:
+        worker.settle(*worker.fetch(), CURRENT, WRITE)
+    else:
+        worker.wait(TURN_MS)
+    assert worker.fetch("other") == jobs[:1]
+
+
+def test_a_job_that_cannot_commit_loses_its_turn() -> None:
+    """It has had three protected runs."""
+    worker = Worker()
+    first, second, _ = worker.lose(3)
+    for run_ms in (0, 0, TURN_MS):
+        worker.wait(100)
+        assert worker.fetch() == [first]
+        worker.elapsed_ms += run_ms
+        worker.settle(first, STALE, WRITE)
+    assert worker.fetch() == [second]
+
+
+@pytest.mark.parametrize("arguments", [[], [None, "soon"], [None, 2**63 - 1]])
+def test_a_malformed_check_may_wait_for_a_reservation(arguments: Any) -> None:
+    """It is rejected in its turn."""
+    worker = Worker()
+    worker.lose(1)
+    worker.lose(1, [CHECK, arguments], WRITE, queue="other")
+    worker.wait(TURN_MS)
+    ((_, code, _),) = worker.settle(*worker.fetch("other"), [CHECK, arguments], WRITE)
+    assert code == "malformed"
