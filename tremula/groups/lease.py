@@ -12,6 +12,7 @@ caller, and is kept in a more compact form. This module does no I/O.
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import islice
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
@@ -225,27 +226,31 @@ class LeasedEvents(Generic[W]):
         return queued
 
     def take_batch(self) -> list[QueuedVerdict[W]]:
-        """Take as many verdicts as fit into one request, with each event at most once."""
+        """Take the verdicts for one request."""
         self._queue_acks()
-        batch: list[QueuedVerdict[W]] = []
-        named: dict[int, None] = {}
-        size = steps = 0
-        unsent = self.unsent
-        for _ in range(min(len(unsent), SETTLE_ITEMS_MAX)):
-            item, verdict, waiter = unsent[0]
-            if verdict is not None:
-                size += verdict.size_bytes + len(verdict.error or "")
-                steps += verdict.steps
-            if item[3] is not None or item[2] != "ack":
-                steps += verdict_steps(item[2], item[3])
-            is_too_much = size > SETTLE_BYTES_MAX or steps > CHECKPOINT_STEPS_MAX
-            if item[0] in named or (is_too_much and batch):
-                break
-            named[item[0]] = None
-            if waiter is not None:
-                self._awaited -= 1
-            batch.append(unsent.popleft())
+        batch = first_batch(self.unsent)
+        for _, _, waiter in batch:
+            self.unsent.popleft()
+            self._awaited -= waiter is not None
         return batch
+
+
+def first_batch(unsent: Iterable[QueuedVerdict[W]]) -> list[QueuedVerdict[W]]:
+    """Return as many verdicts as fit into one request, with each event at most once."""
+    batch: dict[int, QueuedVerdict[W]] = {}
+    size = steps = 0
+    for queued in islice(unsent, SETTLE_ITEMS_MAX):
+        item, verdict, _ = queued
+        if verdict is not None:
+            size += verdict.size_bytes + len(verdict.error or "")
+            steps += verdict.steps
+        if item[3] is not None or item[2] != "ack":
+            steps += verdict_steps(item[2], item[3])
+        is_too_much = size > SETTLE_BYTES_MAX or steps > CHECKPOINT_STEPS_MAX
+        if item[0] in batch or (is_too_much and batch):
+            break
+        batch[item[0]] = queued
+    return list(batch.values())
 
 
 def as_verdicts(acks: Iterable[tuple[int, list[int]]]) -> list[QueuedVerdict[Any]]:

@@ -53,7 +53,6 @@ from tremula.groups.lease import LeasedEvents, QueuedVerdict, as_verdicts
 from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.lazy_imports import trio
 from tremula.limits.events import FETCH_EVENTS_MAX, LEASE_MS_MIN
-from tremula.values.read_sets import RETRIED
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
 FETCH_WAIT_MS: Final = 10_000
@@ -435,7 +434,6 @@ class CompetingIntake:
             return
         self.problem = None
         refused = {revision: (code, detail) for revision, code, detail in response}
-        self.on_conflicts([revision for revision, code, _ in response if code in RETRIED])
         for item, _, waiter in batch:
             if waiter is None and not refused and item[2] == "ack":
                 continue
@@ -466,9 +464,6 @@ class CompetingIntake:
             self.on_outcome_refused(revision, error.code, error.message())
         else:
             waiter.resolve(error)
-
-    def on_conflicts(self, revisions: list[int]) -> None:
-        """Note the events whose transactions run again."""
 
     def on_outcome_refused(self, revision: int, code: str, detail: str) -> None:
         """Handle a refused settlement that no caller awaits."""

@@ -11,7 +11,7 @@ fetches and settles. Jobs add these concerns:
 - If a function blocks the event loop, a thread renews the leases through another client.
 - A *suspect* is a job that has lost a worker. It may have caused that crash, so it can be held
   alone.
-- A *rerun* is a job whose transaction has conflicted. Its next outcome is sent ahead of the others.
+- The outcomes of transactions are sent apart from the others, which the node may delay.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tremula.client.api.jobs.handle import Job, log
 from tremula.client.api.jobs.large_results import LargeResults
 from tremula.client.api.jobs.lease_keeper import JobLeaseKeeper
 from tremula.client.api.jobs.registration import Registration
-from tremula.client.api.jobs.reruns import Reruns
+from tremula.client.api.jobs.transaction_outcomes import TransactionOutcomes
 from tremula.client.api.requesting import Requesting
 from tremula.client.connection.call import RETRY_WINDOW_REASONS
 from tremula.errors import (
@@ -52,7 +52,7 @@ from tremula.limits.events import OLDER_RESULT_BYTES_MAX, SESSION_TTL_MS_MAX, SE
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import warn_of_lost_output
 from tremula.runtime.tasks.cancel_signal import CancelSignal
-from tremula.values.read_sets import RETRIED
+from tremula.values.read_sets import CHECK, RETRIED
 
 CANCELLING: Final = "hooks.job.cancelling"
 CANCELLED: Final = "cancelled"
@@ -73,7 +73,7 @@ class _JobIntake(CompetingIntake):
         self._last_activity_at = 0.0  # when a job last arrived or was requested
         self._last_settled_at = -inf
         self._last_token = 0  # of the last fetch whose response was read
-        self.reruns = Reruns()
+        self.transactions = TransactionOutcomes()
 
     def next_nowait(self) -> Delivery | None:
         """Return the next prefetched job that its function's concurrency allows, or None."""
@@ -90,20 +90,20 @@ class _JobIntake(CompetingIntake):
 
     @property
     def is_flushed(self) -> bool:
-        """Whether no outcome is queued or in flight, including those of reruns."""
-        return super().is_flushed and not self.reruns.outcomes
+        """Whether no outcome is queued or in flight, including those of transactions."""
+        return super().is_flushed and not self.transactions.outcomes
 
     def abandon(self) -> None:
         """Fail the callers that wait for an outcome's commit, because the worker has ended."""
         super().abandon()
-        self.reruns.abandon()
+        self.transactions.abandon()
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
             nursery.start_soon(self._adapt_prefetch)
-            nursery.start_soon(self.reruns.run, self._send_alone, self._host.tell_news)
+            nursery.start_soon(self.transactions.run, self._send_now, self._host.tell_news)
             nursery.start_soon(self._watch_cancellations)
             if (connect := self._requesting.open_another) is not None:
                 nursery.start_soon(JobLeaseKeeper(self, self._worker.queue, connect).run)
@@ -130,7 +130,8 @@ class _JobIntake(CompetingIntake):
         """
         worker, sent_at = self._worker, self.now()
         # The fencing token of each job by its id, also of those whose outcome is being sent.
-        tokens = {item[0]: item[1] for item, _, _ in (*self._in_flight, *self.reruns.outcomes)}
+        sending = (*self._in_flight, *self.transactions.outcomes)
+        tokens = {item[0]: item[1] for item, _, _ in sending}
         tokens |= self._jobs.tokens()
         for delivery, cancelling in list(worker.in_flight.items()):
             if blocked_s * 1000 > (Job(delivery, worker, cancelling).timeout_ms or inf):
@@ -177,16 +178,12 @@ class _JobIntake(CompetingIntake):
             batch = [await self._worker.large_results.fit(each) for each in batch]
         await super()._send(batch, sent_at, is_certain=is_certain)
 
-    async def _send_alone(self, outcome: QueuedVerdict[Waiter]) -> None:
-        await self._send([outcome], trio.current_time(), is_certain=True)
+    async def _send_now(self, batch: list[QueuedVerdict[Waiter]]) -> None:
+        await self._send(batch, trio.current_time(), is_certain=True)
 
     def settle_ahead(self) -> None:
         """Let the newest outcome pass the others."""
-        self.reruns.add(self._jobs.take_newest())
-
-    def on_conflicts(self, revisions: list[int]) -> None:
-        """Note the jobs whose transactions have conflicted, and which therefore run again."""
-        self.reruns.record_conflicts(revisions)
+        self.transactions.add(self._jobs.take_newest())
 
     def on_extension_refused(self, revision: int, code: str) -> None:
         """Stop a job whose lease was not extended because the job is cancelled."""
@@ -356,7 +353,7 @@ class QueueMember(Consumer):
         if job.traceparent is not None:
             verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
-        if job.delivery.revision in intake.reruns.jobs:
+        if verdict and verdict.operations and verdict.operations[0][0] == CHECK:
             intake.settle_ahead()
         if is_awaited:
             intake.expedite()
