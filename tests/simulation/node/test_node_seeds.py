@@ -25,11 +25,10 @@ def test_a_seed_is_clean() -> None:
 def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
     """This covers all slices. The options of a seed are known without running it."""
     script = (ROOT / ".ci" / "run").read_text()
-    (slices,) = re.findall(r"commits % (\d+)", script)
-    sweeps = re.findall(r"--level node \$\(seeds (\d+) (\d+)\) --nodes (\d+)", script)
+    sweeps = re.findall(r"--level node \$\(seeds (\d+) (\d+) (\d+)\) --nodes (\d+)", script)
     selections = [
         workloads
-        for first, length, nodes in sweeps
+        for first, length, slices, nodes in sweeps
         for seed in range(int(first), int(first) + int(slices) * int(length))
         for workloads in (World(seed, int(nodes)).options.workloads, *choose_small_subsets(seed))
     ]
