@@ -406,8 +406,8 @@ def verify_pages(connection: apsw.Connection, on_page: Callable[[], None] = lamb
         if not connection.in_transaction:  # an open one may be older than the file
             verified_wal.verify_recovery(connection, _POSITION)
         page_bytes = int(connection.pragma("page_size"))
-        number = 0
-        while number * page_bytes < Path(path).stat().st_size:
+        file, number = Path(path), 0
+        while number * page_bytes < file.stat().st_size:
             on_page()
             if not any(_is_page_intact(connection, number, page_bytes) for _ in range(3)):
                 raise UnreadablePage(path, f"the checksum of page {number + 1} does not match")
