@@ -99,9 +99,10 @@ def prune_tests(root: Path) -> None:
 
 
 def install_current_code(root: Path, current: Path) -> None:
+    half_written = shutil.ignore_patterns("*.pyc.*")  # other tests may be running
     for name in PRODUCT:
         shutil.rmtree(root / name)
-        shutil.copytree(ROOT / name, root / name)
+        shutil.copytree(ROOT / name, root / name, ignore=half_written)
     for name in SCOPE["harness"]:
         if (root / name).exists():
             shutil.copy(current / name, root / name)
