@@ -13,7 +13,7 @@ from hooks.limits import SNOOZED_EVENT_BYTES
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
-from tests.hooks.execution.scheduling.test_snoozed_keys import SMALL
+from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
 from tremula import HookContext
 from tremula.groups.assignment import partition_of

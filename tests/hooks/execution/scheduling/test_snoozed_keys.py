@@ -14,16 +14,10 @@ from pubsub import groups
 from pubsub.group_state import inheritance
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
+from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, running_fleet
 from tremula import HookContext, Snooze, publish
 from tremula.values.rejection import Rejection
-
-SMALL: Any = {
-    "handler_events_max": 16,
-    "partition_events_max": 4,
-    "read_events_max": 8,
-    "completed_ahead_max": 8,
-}
 
 
 class Hook:
