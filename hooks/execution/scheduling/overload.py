@@ -11,7 +11,7 @@ from hooks.execution.events.partition import Item, KeyQueue
 from hooks.execution.events.states import ItemState, KeyState
 
 _DECAY: Final = 0.1  # how far each quicker call lowers the estimate toward its own time
-_MARGIN: Final = 1.5  # a needless skip gives the slot to the next call, but a late start wastes it
+_MARGIN: Final = 2  # a needless skip gives the slot to the next call, but a late start wastes it
 
 
 class Overload:

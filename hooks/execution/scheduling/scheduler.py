@@ -119,7 +119,7 @@ class Scheduler:
             may_lose = item.conflict is not None and (
                 item.conflict.is_slow or item.conflict.is_hopeless
             )
-            self.turns.end(key, self.now_ms, has_succeeded=item.error is None and not may_lose)
+            self.turns.end(key, self.now_ms, has_finished=not may_lose)
             self.outage.retrying.discard(key)
             key.is_repeating = False
         if not key.running:
@@ -143,7 +143,7 @@ class Scheduler:
         elif key in self.turns.ready:
             del self.turns.ready[key]
         elif key.is_repeating:
-            self.turns.end(key, self.now_ms, has_succeeded=False)
+            self.turns.end(key, self.now_ms, has_finished=False)
         key.move_to(state)
 
     def _remove(self, key: KeyQueue) -> None:
@@ -181,7 +181,7 @@ class Scheduler:
         """Return when `wake` or `start` may succeed next without any other change, or None."""
         if not self.waiting and self.shaping is None:
             return None
-        times = [self._timers.first_rank()]
+        times = [self._timers.first_rank(), self.turns.due_ms(now_ms)]
         if self.shaping is not None and self.turns:
             _, held_until_ms = self.shaping.handler_hold(now_ms) or (None, None)
             times.append(held_until_ms)

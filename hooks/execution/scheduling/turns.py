@@ -9,6 +9,10 @@ from hooks.execution.scheduling.key_heap import KeyHeap
 
 _FAILING_SHARE: Final = 8
 """While other keys need the slots, keys that keep failing get at most one in so many."""
+_FAILING_FROM: Final = 32  # repetitions in a row that have not finished their events
+_PAUSE_MS_MIN: Final = 25  # after each further one, because a failure also costs processor time
+_BUSY_EVENTS: Final = 50  # other keys that start so many events in _BUSY_MS need the processor
+_BUSY_MS: Final = 250
 _URGENT: Final = -(1 << 64)  # below any time
 
 
@@ -22,7 +26,9 @@ class Turns:
         self._repeating = KeyHeap()
         self._repetitions: dict[KeyQueue, int] = {}  # the running ones, with their start times
         self._allowance = concurrency
+        self._failures = 0  # see `_FAILING_FROM`
         self._paused_until_ms = 0
+        self._busy_until_ms = 0
         self._was_repetition = False  # the last turn
 
     def __bool__(self) -> bool:
@@ -51,18 +57,33 @@ class Turns:
         self._was_repetition = key.is_repeating
         if key.is_repeating:
             self._repetitions[key] = now_ms
+        else:
+            self.count_started(1, now_ms)
 
-    def end(self, key: KeyQueue, now_ms: int, *, has_succeeded: bool) -> None:
+    def count_started(self, events: int, now_ms: int) -> None:
+        """Note that keys which are not repeating have started so many events."""
+        until_ms = max(now_ms, self._busy_until_ms) + events * _BUSY_MS // _BUSY_EVENTS
+        self._busy_until_ms = min(until_ms, now_ms + _BUSY_MS)
+
+    def due_ms(self, now_ms: int) -> int | None:
+        """Return when a repeating key may get a turn that it cannot get now, or None."""
+        times = [each for each in (self._paused_until_ms, self._busy_until_ms) if each > now_ms]
+        return min(times) if times and self._repeating.first() else None
+
+    def end(self, key: KeyQueue, now_ms: int, *, has_finished: bool) -> None:
         """Note that an attempt of a repeating key has ended."""
         started_ms = self._repetitions.pop(key, None)
         if started_ms is None:
             return
-        if has_succeeded:
+        self._failures = 0 if has_finished else self._failures + 1
+        if has_finished:
             self._allowance = min(self.concurrency, self._allowance + 1)
         elif self._allowance > 1:
             self._allowance //= 2
         else:
             pause_ms = (now_ms - started_ms) * _FAILING_SHARE // self.concurrency
+            if self._failures >= _FAILING_FROM:
+                pause_ms = max(pause_ms, _PAUSE_MS_MIN)
             self._paused_until_ms = now_ms + pause_ms
 
     def count_events(self, turn_events: int) -> int:
@@ -72,7 +93,8 @@ class Turns:
         return self.following + sum(map(min, map(len, self.ready.values()), repeat(turn_events)))
 
     def _repetitions_max(self, now_ms: int) -> int:
-        if not self.ready and not self.following:
+        is_busy = self._failures >= _FAILING_FROM and now_ms < self._busy_until_ms
+        if not (self.ready or self.following or is_busy):
             return max(self._allowance, self.concurrency - 1)
         if now_ms < self._paused_until_ms or (self._was_repetition and self.ready):
             return 0

@@ -357,6 +357,7 @@ class HandlerWork:
             return ()
         following = series.gather(head, self.scheduler, count_max, with_traces=with_traces)
         turns.following += len(following)
+        turns.count_started(len(following), self.scheduler.now_ms)
         return following
 
     def begin_following(self, count: int) -> None:
