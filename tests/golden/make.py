@@ -344,8 +344,9 @@ async def make_key_failures(client: Client) -> None:
     async with client.jobs("contended") as jobs:
         job = await anext(jobs)
         await client.queue("contended").pause()
-        with suppress(Rejected):
-            await job.complete(effects=[Effect("kv.check", ([["key/17", None]], 60_000))])
+        check = Effect("kv.check", ([["key/17", None]], 60_000))
+        with suppress(Rejected):  # format 15: the write puts it into a conflict queue
+            await job.complete(effects=[check, Effect("delete", ("key/17",))])
 
 
 async def make_chain(client: Client) -> None:

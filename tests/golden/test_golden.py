@@ -50,7 +50,7 @@ CLUSTER_IDS = {
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
-    "format-15": "fe4151332b76e46ef241a6cd6fee0e73",
+    "format-15": "c2dcdf5e20642a7d6d4b004055b2fdb6",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -124,10 +124,16 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         check_calls_and_timers(machine)
         assert machine.connection.execute("SELECT losses FROM worker_losses").get == 1
     if machine.entry_version >= 15:
-        assert machine.connection.execute("SELECT subject FROM hazards").get == "queue:mail"
+        check_hazard_and_conflict_queue(machine)
     storage.close()
     raft_log.close()
     directory.close()
+
+
+def check_hazard_and_conflict_queue(machine: Machine) -> None:
+    """Format 15 has a hazard of a queue, and a job that has lost on a key that it writes."""
+    assert machine.connection.execute("SELECT subject FROM hazards").get == "queue:mail"
+    assert machine.connection.execute("SELECT count(*) FROM conflict_queues").get == 1
 
 
 def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
