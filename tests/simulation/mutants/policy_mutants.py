@@ -79,16 +79,22 @@ POLICY_MUTANTS += [
     )
 ]  # fmt: skip
 POLICY_MUTANTS += [
-    Mutant(plant, "quick: .* overtakes", pinned={**QUIET, "workloads": ("series",)})
-    for plant in (
-        edit(
-            "a_series_passes_a_failure",
-            InlineRunner._execute_series,
-            "if is_stopped or is_late or not isinstance(outcome, Succeeded):",
-            "outcome = outcome if isinstance(outcome, Succeeded) else Succeeded()\n"
-            "            if is_stopped or is_late:",
+    Mutant(plant, by, pinned={**QUIET, "workloads": ("series",)})
+    for by, plant in (
+        (
+            "quick: .* overtakes",
+            edit(
+                "a_series_passes_a_failure",
+                InlineRunner._execute_series,
+                "if is_stopped or is_late or not isinstance(outcome, Succeeded):",
+                "outcome = outcome if isinstance(outcome, Succeeded) else Succeeded()\n"
+                "            if is_stopped or is_late:",
+            ),
         ),
-        edit("a_cut_series_frees_a_busy_key", Scheduler.update, "if key.running:", "if False:"),
+        (
+            "cannot go from",
+            edit("a_cut_series_frees_a_busy_key", Scheduler.update, "if key.running:", "if False:"),
+        ),
     )
 ]
 
