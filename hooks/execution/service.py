@@ -532,6 +532,7 @@ class HookService:
         for service in self.worker_services:
             service.note_slowness()
         self._lanes.recheck_yielding()
+        self._jobs.reconcile()
         self.wake()
 
     def _poll_soon(self) -> None:

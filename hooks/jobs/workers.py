@@ -4,6 +4,8 @@ The hook service calls `set_handlers` whenever its handlers change. Each queue g
 `NodeExecutor`, which claims and runs its jobs. If the handlers of a queue change, the old executor
 *retires*: it finishes its jobs and takes no more, while a new one starts. Both share one limiter
 for each handler, so that together they stay within the handler's `concurrency`.
+
+A slow node also retires an executor, as long as faster workers have all of its functions.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.executor import NodeExecutor
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
+from pubsub.group_state.job_definitions import functions_by_worker
+from tremula.jobs.validation import QUEUE_PREFIX
 
 
 class Workers:
@@ -40,6 +44,8 @@ class Workers:
         self._attempts = JobAttempts(port, runners, limits, history)
         self._slots_max = limits.attempts_in_flight_max
         self._executors: list[NodeExecutor] = []
+        self._nursery: trio.Nursery | None = None
+        self._handlers: dict[str, tuple[HandlerDefinition, ...]] = {}  # by queue
         self._wanted: dict[str, tuple[HandlerDefinition, ...]] = {}
         self._is_retired = False
 
@@ -57,12 +63,22 @@ class Workers:
 
     def set_handlers(self, handlers: Iterable[HandlerDefinition], nursery: trio.Nursery) -> None:
         """Switch to these handlers. Running jobs finish with their old definition."""
-        if self._is_retired:
-            return
-        wanted: dict[str, tuple[HandlerDefinition, ...]] = {}
+        self._nursery = nursery
+        self._handlers = {}
         for handler in handlers:
             if handler.queue is not None:
-                wanted[handler.queue] = (*wanted.get(handler.queue, ()), handler)
+                self._handlers[handler.queue] = (*self._handlers.get(handler.queue, ()), handler)
+        self.reconcile()
+
+    def reconcile(self) -> None:
+        """Start and retire executors, after the handlers or the node's slowness have changed."""
+        if self._is_retired or self._nursery is None:
+            return
+        wanted = {
+            queue: handlers
+            for queue, handlers in self._handlers.items()
+            if not self._should_yield(queue)
+        }
         if wanted == self._wanted:
             return
         for executor in self._executors:
@@ -84,8 +100,19 @@ class Workers:
                     self._limiters,
                 )
                 self._executors.append(executor)
-                nursery.start_soon(self._run, executor)
+                self._nursery.start_soon(self._run, executor)
         self._wanted = wanted
+
+    def _should_yield(self, queue: str) -> bool:
+        slow = self._port.slow_nodes()
+        if self._port.node not in slow:
+            return False
+        group = QUEUE_PREFIX + queue
+        elsewhere: set[str] = set()
+        for worker, functions in functions_by_worker(self._port.connection, group).items():
+            if worker.rpartition("/")[0] not in slow:  # a node's worker is named NODE/ID
+                elsewhere.update(functions)
+        return all(each.job and each.job.text in elsewhere for each in self._handlers[queue])
 
     def retire(self) -> None:
         """Stop taking jobs."""

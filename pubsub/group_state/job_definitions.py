@@ -144,6 +144,16 @@ def add_worker(
     _elect(apply, group_id)
 
 
+def functions_by_worker(connection: apsw.Connection, group: str) -> dict[str, list[str]]:
+    """Return the job names and patterns that each member of a queue's group has registered."""
+    rows = connection.execute(
+        "SELECT member, functions FROM job_workers"
+        " WHERE group_id = (SELECT id FROM consumer_groups WHERE name = ?)",
+        (group,),
+    )
+    return {member: list(msgpack.unpackb(functions)) for member, functions in rows}
+
+
 def remove_worker(apply: Apply, group_id: int, member: str) -> None:
     """Withdraw what a member has registered, if anything."""
     removed: list[Any] = apply.connection.execute(
