@@ -329,6 +329,8 @@ class Dispatcher:
             self._window.release(call)
             if self._congestion.sent:
                 self._congestion.record_result(self.now(), call)
+            if self.link is not None and self.link.received_at < self.link.patient_until:
+                self._slow_endpoints.on_written(self.link, call)
         call.done(value)
         if call.attempts and self.link is not None:
             self.link.refusing_since = None

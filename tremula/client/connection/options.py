@@ -19,7 +19,7 @@ class ClientOptions:
     timeout: Duration | None = None  # the same as a duration; converted to `timeout_ms`
     # Timeout per node for a request that can be retried. A node cut off from its cluster must not
     # use up the whole timeout while another node could respond. Once an attempt has timed out, the
-    # client tries the next node, and gives this one ten times as long for five minutes.
+    # client tries the next node, and gives this one ten times as long until it is fast again.
     attempt_timeout_ms: int = 3_000
     # Mutations in flight. The cluster remembers the last 512 results per client
     # (docs/reference/limits.md); half of that leaves a margin for slow retries.

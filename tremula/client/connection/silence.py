@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from tremula.client.connection.call import OTHER
+from tremula.client.connection.call import OTHER, ClientCall
 from tremula.client.connection.connector import Connector, Endpoint
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
@@ -19,7 +19,10 @@ NOTICE_PAUSE_S: Final = 30.0
 """A client that has left a node at its notice ignores further ones for this long."""
 PATIENCE_S: Final = 300.0
 PATIENCE_FACTOR: Final = 10
-"""After an attempt has timed out, those at that node get this much more time, for PATIENCE_S."""
+"""After an attempt has timed out, those at that node get this much more time.
+
+That lasts for PATIENCE_S, or until the node completes a write quickly.
+"""
 
 
 class SilenceMonitor:
@@ -79,6 +82,12 @@ class SlowEndpoints:
         if self._may_leave(link):
             link.session.close(f"trying another endpoint: no result within {timeout_ms} ms")
         link.patient_until = self._patient_until[self._connector.endpoint] = now + PATIENCE_S
+
+    def on_written(self, link: Link, call: ClientCall) -> None:
+        """Return to the usual timeout after a quick write, so that the next delay is noticed."""
+        took_ms = call.timeout_ms - (call.deadline - link.received_at) * 1000
+        if took_ms < self._attempt_timeout_ms / PATIENCE_FACTOR:
+            link.patient_until = self._patient_until[self._connector.endpoint] = -inf
 
     def _on_notice(self, link: Link) -> None:
         endpoint, now = self._connector.endpoint, link.received_at

@@ -56,6 +56,25 @@ def test_a_client_leaves_a_node_whose_attempts_time_out(monkeypatch: pytest.Monk
     SimulatedCluster(0).run(scenario)
 
 
+def test_a_client_leaves_a_node_that_has_recovered_and_is_slow_again() -> None:
+    """The node sends no notice, because its probes are delayed too."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.leader
+        first, second = (name for name in cluster.names if name != leader)
+        async with client_of(cluster, first, second) as client:
+            for _ in range(3):
+                await client.put("k", b"quick")
+                slow = (await client.status())["node"]
+                for other in cluster.names:
+                    cluster.slow_link(slow, other, 6)
+                await client.put("k", b"v", timeout="5s")
+                cluster.heal()
+                await cluster.sleep(7)
+
+    SimulatedCluster(0).run(scenario)
+
+
 @pytest.mark.parametrize("others", [(), pytest.param(("nowhere",), marks=pytest.mark.full)])
 def test_a_client_that_reaches_no_other_node_is_served(others: tuple[str, ...]) -> None:
     """Each write takes longer than the usual timeout of an attempt."""
