@@ -97,6 +97,7 @@ class Consensus:
         # For admission (ADR 0088): a usual fsync here, and in the leader's fastest majority.
         self.fsync_s = 0.0  # the driver sets it
         self._quorum_fsync_s = 0.0
+        self._has_fast_majority = False  # among this leader's followers
         self._compensated_stalls = 0  # of the current election timeout
         self._stall_until = self._clock_stored_at = now
         self._stamp_floor = (0, 0)  # the applied state's clocks, kept current by the caller
@@ -113,11 +114,6 @@ class Consensus:
     def commit_fsync_s(self) -> float:
         """The usual fsync of the slowest disk that a write through this node has to wait for."""
         return max(self.fsync_s, self._quorum_fsync_s)
-
-    @property
-    def is_quorum_slow(self) -> bool:
-        """Whether every commit waits for the longest fsync that nodes report, or a longer one."""
-        return self.leader is not None and self._quorum_fsync_s >= STALL_MAX_S
 
     def receive_part(self, now: float, sender: str) -> None:
         """Count a part of a message, or of a snapshot, as a sign of life.

@@ -14,12 +14,13 @@ majority has echoed the number, the reads that waited for it are linearizable.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from math import inf
 from operator import attrgetter
 from typing import Any
 
 from cluster.core.raft.consensus import REFRESH_SHARE, Consensus
-from cluster.core.raft.messages import NUMBER_MAX, Message
+from cluster.core.raft.messages import NUMBER_MAX, STALL_MAX_S, Message
 from cluster.core.raft.reads import ReadRounds
 from cluster.core.raft.replication import BATCH_BYTES, BATCH_ENTRIES, ReplicationProgress
 
@@ -155,6 +156,17 @@ class Replicator(Consensus):
         active_since = now - self.timing.election_max
         fsyncs = sorted(peer.fsync_s for peer in self._voters if peer.active_at > active_since)
         self._quorum_fsync_s = max([self.fsync_s, *fsyncs[: self.members.quorum - 1]])
+        self._has_fast_majority = bisect_left(fsyncs, STALL_MAX_S) >= self.members.quorum
+
+    @property
+    def is_quorum_slow(self) -> bool:
+        """Whether every commit waits for the longest fsync that nodes report, or a longer one.
+
+        It is false on a leader that a faster majority could replace.
+        """
+        if self.leader is None or (self.is_leader and self._has_fast_majority):
+            return False
+        return self._quorum_fsync_s >= STALL_MAX_S
 
     # --- sending ---
 

@@ -8,7 +8,7 @@ import trio
 from cluster.core.node.hooks.port import HookPort
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.entries import Driver
-from tests.hooks.execution.membership.slow_disks import node_of, slow_down
+from tests.hooks.execution.membership.slow_disks import a_follower, node_of, slow_down, write_for
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tests.simulation.mutants.mutant import edit
 from tremula import HookContext, effects, hook
@@ -65,6 +65,26 @@ def test_hooks_continue_after_an_election(is_sudden: bool) -> None:
         cluster.heal()
 
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
+def test_a_leader_that_alone_is_slow_keeps_its_short_session() -> None:
+    """Its disk may be about to fail, and its keys would then wait four times as long."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = node_of(cluster, cluster.leader)
+        assert leader.core is not None
+        leader.core.transfer_leadership = lambda *arguments: None  # as between two handovers
+        for fsync_s in (0.11, 0.35, 2.1):
+            cluster.slow_disk(leader.name, fsync_s)
+            await write_for(cluster, 1)
+        assert leader.commit_fsync_s() >= 2
+        await cluster.sleep(0.2)
+        assert not leader.hooks.needs_long_leases()
+        cluster.crash(a_follower(cluster))
+        await cluster.eventually(leader.hooks.needs_long_leases)
+        cluster.heal()
+
+    SimulatedCluster(0).run(scenario)
 
 
 @simulated()
