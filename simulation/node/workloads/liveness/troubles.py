@@ -45,7 +45,10 @@ SLEEP_S: Final = {"slow": 4.0, "busy": 0.5, "overloaded": 1.0, "good": 0.0}
 OVERLOAD_S: Final = 30.0
 OVERLOAD_TIMEOUT_MS: Final = 4_000
 SERVED_SHARE_MIN: Final = 0.7  # of what the function could serve if commits took no time
-RUNS_PER_COMMIT_MAX: Final = 2.5
+JOB_RUNS_MAX: Final = 2.5  # for each commit, on average
+HOOK_RUNS_PER_MEMBER: Final = 2
+"""After an event's first run. Each member has its own conflict queue, so a commit can cost it a
+turn, and the next one, which builds on that."""
 COMMIT_S_MAX: Final = 0.5  # on average, for each of the conflicting transactions
 
 
@@ -63,6 +66,7 @@ class Troubles:
         self._random = random
         self._runs: Counter[str] = Counter()
         quorum = world.options.nodes // 2 + 1
+        self._hook_runs_max = 1 + HOOK_RUNS_PER_MEMBER * quorum
         self._count = quorum * BUFFER_EVENTS + random.randint(4, 16)  # more than all buffers hold
 
     def register(self, registry: Registry) -> None:
@@ -166,17 +170,19 @@ class Troubles:
 
     async def _conflicting(self, client: Client) -> None:
         await self._publish(client, "hook_commits", self._keys("conflicting", self._count))
-        await self._check_commits(client, "hook_commits")
+        await self._check_commits(client, "hook_commits", self._hook_runs_max)
 
     async def _conflicting_jobs(self, client: Client) -> None:
         await client.submit_many([effects.submit(NAME, "job_commits")] * self._count)
-        await self._check_commits(client, "job_commits")
+        await self._check_commits(client, "job_commits", JOB_RUNS_MAX)
 
-    async def _check_commits(self, client: Client, counter: str) -> None:
+    async def _check_commits(self, client: Client, counter: str, runs_max: float) -> None:
         """Check that all transactions on a counter commit in time, and with few runs."""
         await trio.sleep(self._count * COMMIT_S_MAX)
         entry = await client.get(counter)
         commits = int(entry.value or b"0") if entry else 0
         runs = self._runs[counter]
-        if commits != self._count or runs > RUNS_PER_COMMIT_MAX * commits:
-            raise Violation(f"conflicts: {commits} of {self._count} {counter}, in {runs} runs")
+        summary = f"conflicts: {commits} of {self._count} {counter}, in {runs} runs"
+        self._world.record("world", summary)
+        if commits != self._count or runs > runs_max * commits:
+            raise Violation(summary)
