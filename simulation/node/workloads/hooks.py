@@ -85,7 +85,8 @@ class Handlers(Workload):
     def _has_only_harmless_faults(self) -> bool:
         """Whether the run's faults are harmless: no node is lost, replaced or cut off."""
         options = self.world.options
-        return options.faults.keys() <= HARMLESS_FAULTS and not options.membership_rate
+        faults = {*options.faults, *options.lasting_faults}
+        return faults <= HARMLESS_FAULTS and not options.membership_rate
 
     def is_done(self) -> bool:
         return have_completed_writes(self.world.any_node(), [GROUP])

@@ -37,6 +37,8 @@ LIMITS: Final = {
     "limits.hooks.handler_events_max": BUFFER_EVENTS,  # after those two, which must fit into it
     "limits.hooks.completed_ahead_max": BUFFER_EVENTS,
     "limits.hooks.attempts_in_flight_max": 128,  # running attempts may hold slots
+}
+FEW_DEAD_LETTERS: Final = {
     "pubsub.consumer_groups.checkpoint:DEAD_LETTERS_MAX": DEAD_LETTERS_MAX,
     "hooks.control.queries:DEAD_LETTERS_MAX": DEAD_LETTERS_MAX,
 }

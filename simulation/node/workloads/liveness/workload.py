@@ -34,7 +34,12 @@ from simulation.node.workloads.liveness.bounds import (
     SESSION,
     SLOW_NODE,
 )
-from simulation.node.workloads.liveness.troubles import LIMITS, Troubles, draw_troubles
+from simulation.node.workloads.liveness.troubles import (
+    FEW_DEAD_LETTERS,
+    LIMITS,
+    Troubles,
+    draw_troubles,
+)
 from simulation.options import Options
 from simulation.violation import Violation
 from tremula import effects
@@ -74,10 +79,13 @@ def with_liveness(options: Options, random: Random) -> Options:
     if troubles:  # they need most of the minute with the tightest bounds
         abrupt = [kind for kind, seconds in SETTLES_AFTER_S.items() if not seconds]
         lasting_faults = random.choices(abrupt, k=len(lasting_faults))
+    limits = options.limits | polls | (LIMITS if troubles else {})
+    if troubles and len(options.workloads) == 1:  # the others expect their dead letters to fit
+        limits |= FEW_DEAD_LETTERS
     return replace(
         options,
         clients=2,
-        limits=options.limits | polls | (LIMITS if troubles else {}),
+        limits=limits,
         troubles=troubles,
         safety_s=options.safety_s / 3,
         faults={kind: share for kind, share in options.faults.items() if kind not in NEED_OPERATOR},
