@@ -106,6 +106,8 @@ class Scheduler:
         for key in dict.fromkeys(item.queue for item in items):
             self.conflicts.leave(key)
             key.is_repeating = True
+            if reason is KeyState.SNOOZE:  # it uses up no attempts, so another key may try
+                self.outage.retrying.discard(key)
             if key.partition.is_quiet or key.running:
                 self.update(key)
             else:

@@ -15,7 +15,7 @@ from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
 from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
-from tremula import HookContext
+from tremula import HookContext, Snooze
 from tremula.groups.assignment import partition_of
 
 HOUR: Any = {"retry_for_ms": 3_600_000}
@@ -128,6 +128,28 @@ async def test_a_new_owner_reads_only_the_waiting_events(clock: MockClock) -> No
         await seconds_to_handle(fleet, "healthy")
         assert {run.key for run in fleet.begun} == {"fails 0", "fails 1", "healthy"}
         assert len(reads) < 12
+
+
+@pytest.mark.slow
+async def test_snoozed_keys_do_not_prolong_an_outage(clock: MockClock) -> None:
+    """The service is back, but a function that polls it has no success for a long time."""
+    is_back, polled = trio.Event(), set()
+
+    async def poll(context: HookContext) -> None:
+        if not is_back.is_set():
+            raise ConnectionError
+        polled.add(context.key)
+        raise Snooze("5m")
+
+    async with running_fleet(**SMALL) as fleet:
+        declare(fleet, poll, concurrency=8, **HOUR)
+        await start(fleet, "a")
+        for number in range(60):
+            fleet.cluster.put(str(number))
+        await trio.sleep(0.5)
+        is_back.set()
+        await trio.sleep(2)
+        assert len(polled) == 60
 
 
 def test_the_design_page_has_all_states_and_transitions() -> None:
