@@ -13,6 +13,7 @@ from typing import Final
 
 from hooks.configuration.terms import OrderBy
 from hooks.execution.events.partition import PartitionWork
+from hooks.execution.events.states import KeyState
 from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.transactions.conflicts import Transactions
 from hooks.limits import SNOOZED_EVENT_BYTES, SNOOZED_EVENTS_MAX, HookLimits
@@ -59,7 +60,9 @@ class Buffer:
         events_max = self._events_max()
         count = sum(map(_unfinished_of, reading))
         if 2 * count > events_max and self._reads_ahead():
-            count = min(count, self._scheduler.turns.count_events(turn_events))
+            # Each checkpoint makes these keys ready again, so there must not be many.
+            committing = len(self._scheduler.waiting.get(KeyState.COMMIT, ()))
+            count = min(count, self._scheduler.turns.count_events(turn_events) + committing)
         self.events_left = events_max - count
         self.bytes_left = self._bytes_max - sum(map(_bytes_of, reading))
         self._partition_events_max = self._partition_limit(0)

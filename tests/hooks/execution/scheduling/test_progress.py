@@ -13,10 +13,12 @@ from hooks.limits import SNOOZED_EVENT_BYTES
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
+from tests.hooks.execution.single_partition import LIMITS, one_partition, read, take_all
 from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
-from tremula import HookContext, Snooze
+from tremula import HookContext, Snooze, put
 from tremula.groups.assignment import partition_of
+from tremula.runtime.calls.outcomes import Succeeded
 
 HOUR: Any = {"retry_for_ms": 3_600_000}
 
@@ -150,6 +152,17 @@ async def test_snoozed_keys_do_not_prolong_an_outage(clock: MockClock) -> None:
         is_back.set()
         await trio.sleep(2)
         assert len(polled) == 60
+
+
+def test_keys_that_await_a_commit_stop_the_reader() -> None:
+    """A batch that used the client holds its whole partition, so reading on would gain nothing."""
+    work = one_partition(batch_max=2, concurrency=1)
+    work.buffer.has_folds = True
+    read(work, *((1 + number, str(number)) for number in range(LIMITS.handler_events_max)))
+    (batch,) = take_all(work)
+    work.end(batch, Succeeded((put("k", b""),), used_client=True), 0, 0.0)
+    assert not take_all(work)
+    assert not work.can_read(100)
 
 
 def test_the_design_page_has_all_states_and_transitions() -> None:
