@@ -379,7 +379,10 @@ class Scheduler:
         if head not in queues and (due_ms := self.batches.fill(head, now_ms)) is not None:
             self.delay(head, KeyState.BATCH, due_ms)
             return []
-        keys = [head] if self.outage.is_on else filter(may_join, head.partition.queues.values())
+        # Thousands of waits may end together. Compare only the keys that came first.
+        keys_max = 0 if self.outage.is_on else self._limits.handler_events_max + shaped.batch_max
+        joining = islice(filter(may_join, head.partition.queues.values()), keys_max)
+        keys = dict.fromkeys([*joining, head])
         batch = batches.gather(head, keys, may_start, shaped.batch_max)
         if len(batch) < shaped.batch_max and head not in queues and not self.outage.is_on:
             due_ms = self.batches.hold(batch, self.definition.batch_wait_ms, now_ms)

@@ -18,7 +18,7 @@ from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
 from tremula import HookContext, Snooze, put
 from tremula.groups.assignment import partition_of
-from tremula.runtime.calls.outcomes import Succeeded
+from tremula.runtime.calls.outcomes import Postponed, Succeeded
 
 HOUR: Any = {"retry_for_ms": 3_600_000}
 
@@ -163,6 +163,20 @@ def test_keys_that_await_a_commit_stop_the_reader() -> None:
     work.end(batch, Succeeded((put("k", b""),), used_client=True), 0, 0.0)
     assert not take_all(work)
     assert not work.can_read(100)
+
+
+def test_a_batch_is_chosen_among_few_keys() -> None:
+    """Its cost does not grow with the keys whose snoozes have ended together."""
+    work = one_partition(batch_max=2)
+    work.buffer.has_folds = True
+    for revision in range(1, 100):
+        read(work, (revision, str(revision)))
+        work.end(work.take(0), Postponed(delay_ms=10), 0, 0.0)
+    work.wake(10)
+    checked: list[object] = []
+    batch = work.take(10, blocked=lambda item: bool(checked.append(item)))
+    assert [item.revision for item in batch] == [1, 2]
+    assert len(checked) < 2 * LIMITS.handler_events_max
 
 
 def test_the_design_page_has_all_states_and_transitions() -> None:
