@@ -9,7 +9,8 @@ older dead letters of those keys (`pubsub/group_state/failed_changes.py`). When 
 `check_redrive` looks for that mark, and for newer changes that this node has not committed yet.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 from hooks.execution.events.partition import Item, KeyQueue
@@ -53,11 +54,20 @@ class KeyChanges:
             return None
         if failed.is_superseded:
             return _SUPERSEDED
-        queued = map(_change_of, queue.events if queue else ())
-        for _, key, changed_at in (*self._handled.values(), *filter(None, queued)):
+        queued = self._newest_queued(queue, failed.key) if queue else ()
+        for _, key, changed_at in chain(self._handled.values(), queued):
             if key == failed.key and changed_at > failed.original_revision:
                 return _SUPERSEDED
         return None
+
+    def _newest_queued(self, queue: KeyQueue, key: str) -> Iterator[HandledChange]:
+        """Yield queued changes from the back, until none of the rest can be newer for this key."""
+        for change in filter(None, map(_change_of, reversed(queue.events))):
+            yield change
+            revision, changed_key, _ = change
+            redriven = self.find_redrive(revision) if changed_key == key else None
+            if redriven is not None and not redriven.is_forced:  # it has passed `check_redrive`
+                return
 
     def to_report(
         self, items: Sequence[Item], tracked_keys: Callable[[Iterable[str]], set[str]]

@@ -138,6 +138,19 @@ async def test_a_redrive_does_not_follow_a_waiting_change(
         assert mirror.letters("superseded") == [True]
 
 
+async def test_a_forced_redrive_does_not_hide_a_waiting_change(clock: MockClock) -> None:
+    """The newest change in the key's queue is then not the last one."""
+    async with mirroring() as mirror:
+        first, second, third = await mirror.write(b"1", b"2", b"3", is_down=True)
+        mirror.gate = trio.Event()
+        for revision, is_forced in ((third, False), (first, True), (second, False)):
+            mirror.fleet.cluster.do("dlq.redrive", "hook.h", [revision], is_forced)
+        await trio.sleep(0.1)
+        mirror.gate.set()
+        await mirror.fleet.until_done("h")
+        assert mirror.copied == [b"3", b"1"]
+
+
 async def test_the_next_owner_knows_that_a_redrive_is_superseded(clock: MockClock) -> None:
     """The newer change is checkpointed after the redrive, by a node that then stops."""
     async with mirroring() as mirror:
