@@ -36,6 +36,8 @@ def test_an_overloaded_queue_keeps_serving_calls(keys: int, rate: int) -> None:
                 for number in range(6 * rate):
                     nursery.start_soon(call, number)
                     await trio.sleep(1 / rate)  # sleep: the rate of arrivals, in virtual time
+                (row,) = await client.hooks.list()
+                assert [each["reason"] for each in row["long_waits"]] == ["overload"]
             assert int((await client.get("served")).value) == len(served)
 
     SimulatedCluster(1).run(scenario, hooks=[serve], nodes=1)

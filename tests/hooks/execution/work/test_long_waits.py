@@ -7,10 +7,12 @@ from trio.testing import MockClock
 from cluster.features.support.diagnosis import result_findings
 from hooks.control.in_flight import in_flight_state
 from hooks.control.queries import list_handlers
-from hooks.execution.work.long_waits import STALLED
+from hooks.execution.work.long_waits import STALLED, summarize
 from hooks.limits import SNOOZED_EVENT_BYTES
 from hooks.replicated import long_waits
 from tests.harness.waiting import until
+from tests.hooks.execution.single_partition import one_partition, read
+from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import running_fleet
 from tests.hooks.workbench import write_event
 from tremula.runtime.api.context import HookContext
@@ -91,3 +93,27 @@ async def test_the_limit_that_stops_the_reader_is_named(autojump_clock: MockCloc
         assert [each["reason"] for each in row["long_waits"]] == ["retry", "partition_events_max"]
         unread = to_delivery(write_event(revisions[-1], "retry/"))
         assert "partition_events_max" in str(in_flight_state(node.service.works[0], unread, 0))
+
+
+@pytest.mark.slow
+async def test_an_outage_is_named(autojump_clock: MockClock) -> None:
+    """The keys that keep retrying are counted separately."""
+    async with running_fleet(**SMALL) as fleet:
+        fleet.cluster.version = long_waits.SINCE
+        fleet.add_handler("h", misbehaves, on_failure="block")
+        (node,) = await fleet.start("a")
+        for number in range(40):
+            fleet.cluster.put(f"retry/{number}")
+        await trio.sleep(16)
+        (row,) = list_handlers(node.service, {})
+        counts = {each["reason"]: each["keys"] for each in row["long_waits"]}
+        assert counts["outage"] > counts["retry"] >= 8
+
+
+def test_a_wait_for_a_shutdown_is_named_at_once() -> None:
+    """Its event is not old yet."""
+    work = one_partition()
+    read(work, (1, "k"))
+    assert work.take(0)
+    assert summarize(work, 0, 0, awaits_shutdown=False) == []
+    assert summarize(work, 0, 0, awaits_shutdown=True) == [("shutdown", 1, 1)]
