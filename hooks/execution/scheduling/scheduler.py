@@ -26,6 +26,7 @@ from tremula.limits.events import INTEGER_MAX
 
 Blocked = Callable[[Item], bool]
 _CANCEL_POLL_MS: Final = 2_000  # for a hook's timer, which may be cancelled while its event waits
+_MAY_JOIN_BATCH: Final = frozenset((KeyState.READY, KeyState.BATCH, KeyState.CONFLICT))
 
 
 class Scheduler:
@@ -369,9 +370,7 @@ class Scheduler:
         now_ms, queues = self.now_ms, self.conflicts.by_key
 
         def may_join(key: KeyQueue) -> bool:
-            if key.state is KeyState.CONFLICT:
-                return queues[key] is queues.get(head)
-            return key.state in (KeyState.READY, KeyState.BATCH)
+            return key.state is not KeyState.CONFLICT or queues[key] is queues.get(head)
 
         def may_start(item: Item) -> bool:
             return shaped.event_hold(item, now_ms) is None and not (blocked and blocked(item))
@@ -381,8 +380,8 @@ class Scheduler:
             return []
         # Thousands of waits may end together. Compare only the keys that came first.
         keys_max = 0 if self.outage.is_on else self._limits.handler_events_max + shaped.batch_max
-        joining = islice(filter(may_join, head.partition.queues.values()), keys_max)
-        keys = dict.fromkeys([*joining, head])
+        others = (key for key in head.partition.queues.values() if key.state in _MAY_JOIN_BATCH)
+        keys = dict.fromkeys([*islice(filter(may_join, others), keys_max), head])
         batch = batches.gather(head, keys, may_start, shaped.batch_max)
         if len(batch) < shaped.batch_max and head not in queues and not self.outage.is_on:
             due_ms = self.batches.hold(batch, self.definition.batch_wait_ms, now_ms)
