@@ -72,7 +72,8 @@ async def test_other_keys_continue(
             hook.put(f"late{number % late_keys}" if number in late else f"k{number % 7}")
         await hook.until_others_are_done()
         assert not node.service.stalls()
-        assert fleet.cluster.connection.execute("SELECT count(*) FROM group_completions").get < 16
+        count = "SELECT count(*) FROM group_completions"
+        await until(lambda: fleet.cluster.connection.execute(count).get < 16)  # the last fold
         hook.is_ready = True
         await fleet.until_done("h")
         assert hook.handled == hook.written
