@@ -112,6 +112,13 @@ def members_of(apply: Apply, job_id: int) -> list[Member]:
     return [*map(Member._make, apply.connection.execute(query, (job_id,)))]
 
 
+def dispatch_turn(apply: Apply, job_id: int, next_turn: int) -> int:
+    """Return a ready job's position (`fairness`). A member keeps its own, as others wait for it."""
+    query = "SELECT turn FROM conflict_queues JOIN jobs ON id = job WHERE job = ? LIMIT 1"
+    kept: int | None = apply.connection.execute(query, (job_id,)).get
+    return next_turn if kept is None else min(kept, next_turn)
+
+
 def leave(apply: Apply, member: Member, updated: Iterable[str] | None = None) -> str | None:
     """Pass a member's turn on. Return its source, or None if it is no member. Hot path.
 

@@ -474,6 +474,7 @@ class Queue(CompetingGroup):
         # A job with an order key joins its rate's line in a claim, once it is first of its key.
         if job.order_key is not None or rates.admit_or_hold(self._apply, job.id):
             turn = fairness.next_turn(self._apply, self.id, job.priority, job.tenant, job.order_key)
+            turn = conflict_queues.dispatch_turn(self._apply, job.id, turn) if turn else 0
             self._apply.connection.execute(
                 "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?",
                 (READY, turn, job.id),

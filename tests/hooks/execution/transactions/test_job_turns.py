@@ -130,3 +130,14 @@ def test_a_malformed_check_may_wait_for_a_reservation(arguments: Any) -> None:
     worker.wait(TURN_MS)
     ((_, code, _),) = worker.settle(*worker.fetch("other"), [CHECK, arguments], WRITE)
     assert code == "malformed"
+
+
+def test_a_turn_does_not_wait_for_its_tenants_backlog() -> None:
+    """The whole conflict queue would wait with it."""
+    worker = Worker()
+    (first,) = worker.lose(1)
+    assert worker.fetch() == [first]
+    for tenant in ("ann", None, None):
+        worker.do("job.submit", *submit("q", "other", tenant=tenant).arguments)
+    worker.settle(first, verdict=("later", 0))
+    assert worker.fetch()[0] == first
