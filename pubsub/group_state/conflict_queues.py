@@ -18,6 +18,7 @@ import apsw
 from pubsub.apply import Apply
 from tremula.jobs.states import HELD, READY
 from tremula.limits.events import JOBS_DUE_MAX
+from tremula.limits.keys import RESERVATION_MS_MAX
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS conflict_queues(
@@ -166,18 +167,19 @@ def process_due(apply: Apply, steady_ms: int) -> int:
     execute = apply.connection.execute
     for count in range(JOBS_DUE_MAX):
         row = execute(
-            "SELECT job, step, is_waiting, state FROM conflict_queues AS q"
+            "SELECT job, step, is_waiting, turn_ms, state FROM conflict_queues AS q"
             " LEFT JOIN jobs AS j ON (id, j.group_id, j.priority) = (job, q.group_id, q.priority)"
             " WHERE q.due_ms <= ? ORDER BY q.due_ms, job, step LIMIT 1",
             (steady_ms,),
         ).get
         if row is None:
             return count
-        job_id, step, was_blocked, state = row
+        job_id, step, was_blocked, turn_ms, state = row
         member = Member(job_id, step)
         if was_blocked:
             _start(apply, member)
-        elif state == READY:  # no worker is free, so the next member could not run either
+        elif state == READY and 2 * turn_ms <= RESERVATION_MS_MAX:
+            # No worker is free, so the next member could not run either.
             changes = "due_ms = ? + 2 * turn_ms, turn_ms = 2 * turn_ms"
             statement = f"UPDATE conflict_queues SET {changes} WHERE {_ONE}"
             execute(statement, (apply.steady_ms, *member))

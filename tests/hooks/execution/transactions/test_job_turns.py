@@ -81,8 +81,8 @@ def test_a_turn_without_a_write_passes_to_two(verdict: Any) -> None:
     assert worker.fetch() == []
 
 
-def test_a_turn_expires_only_if_it_has_found_a_worker() -> None:
-    """It then passes the jobs that were cancelled or moved meanwhile."""
+def test_a_turn_is_extended_while_it_finds_no_worker() -> None:
+    """When it expires, it passes the jobs that were cancelled or moved meanwhile."""
     worker = Worker()
     first, cancelled, moved, following, _ = worker.lose(5)
     assert worker.do("job.cancel", "q", [cancelled]) == 1
@@ -141,3 +141,15 @@ def test_a_turn_does_not_wait_for_its_tenants_backlog() -> None:
         worker.do("job.submit", *submit("q", "other", tenant=tenant).arguments)
     worker.settle(first, verdict=("later", 0))
     assert worker.fetch()[0] == first
+
+
+def test_a_long_pause_does_not_prolong_a_turn() -> None:
+    """So the others do not wait for hours if its job is then delayed."""
+    worker = Worker()
+    first, second = worker.lose(2)
+    for _ in range(12):
+        worker.wait(3_600_000)
+    assert worker.do("job.change", "q", [first], {"delay_ms": 3_600_000}) == 1
+    worker.wait(60_000)
+    worker.do("group.join", "job.q", "w", 60_000)
+    assert worker.fetch() == [second]
