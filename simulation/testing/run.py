@@ -347,7 +347,8 @@ class ScenarioRun(Hosts):
             return 0
         suspended = connection.execute(
             "SELECT count(*) FROM jobs JOIN consumer_groups AS g ON g.id = group_id"
-            " WHERE g.name = ? AND state = ? AND due_ms IS NULL",
+            " WHERE g.name = ? AND state = ? AND due_ms IS NULL"
+            " AND jobs.id NOT IN (SELECT job FROM conflict_queues WHERE is_waiting)",
             (QUEUE_PREFIX + queue, SCHEDULED),
         )
         return int(suspended.get)

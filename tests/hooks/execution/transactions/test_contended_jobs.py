@@ -84,3 +84,31 @@ def test_parallel_steps_of_one_run_take_turns() -> None:
 
     SimulatedCluster(1).run(scenario, hooks=[branches], nodes=1)
     assert len(seen) <= 2.5 * 8
+
+
+def test_settle_waits_for_a_step_behind_a_reservation() -> None:
+    """Its run is suspended, but continues without any help from the test."""
+
+    async def step() -> None:
+        store = current_step().store
+        store.put("total", (await store.get("total", int) or 0) + 1)
+
+    @workflow("q")
+    async def add(run: Run) -> None:
+        await run.step("add", step)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            (older,) = await client.submit_many([submit("other", "add")])
+            worker = ["job.other", "w"]
+            await client.request("group.join", [*worker, 60_000])
+            token, *_ = await client.request("group.fetch", [*worker, 1, 1 << 20, 0])
+            unit = [older.id, [["kv.check", [[["total", b"stale"]], 5_000]]]]
+            ack = [older.id, token, "ack", None]
+            assert await client.request("group.settle", [*worker, [ack], [unit]])
+            await client.start_workflow(add)
+            await cluster.settle()
+            assert await client.get("total") is not None
+
+    SimulatedCluster(1).run(scenario, hooks=[add], nodes=1)
