@@ -6,7 +6,8 @@ range. It waits without a worker: a job is held, and a step waits in its run's j
 
 The oldest member has the *turn*: it runs, or waits for the end of an older transaction's
 reservation. A member leaves when its run ends in any other way than a loss on that key. A turn
-also has a due time, so that a queue survives whatever else happens to a job.
+also has a due time, so that a queue survives whatever else happens to a job. A member that still
+runs then is *overdue*: it has no due time, and no others wait for it.
 """
 
 from collections.abc import Iterable
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from tremula.jobs.states import HELD, READY
+from tremula.jobs.states import HELD, READY, RUNNING
 from tremula.limits.events import JOBS_DUE_MAX
 from tremula.limits.keys import RESERVATION_MS_MAX
 
@@ -46,7 +47,12 @@ HELD_BY: Final = "conflict"
 WHOLE_JOB: Final = ""
 """In place of a step's name."""
 _QUEUE: Final = "key_digest, group_id, priority, is_slow"
-_IN_ORDER: Final = f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) ORDER BY job, step"
+_IN_ORDER: Final = (
+    f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) AND (is_waiting OR due_ms NOT NULL)"
+    " ORDER BY job, step"
+)
+_LATE_WITHIN_MS: Final = 750
+"""A turn that ends this close to its due time took 250 ms more than twice its transaction."""
 _ONE: Final = "job = ? AND step = ?"
 
 
@@ -125,19 +131,22 @@ def leave(apply: Apply, member: Member, updated: Iterable[str] | None = None) ->
 
     `updated` has the keys that it has both read and written, if it has finished. If the queue's
     key is not among them, it could have run beside others. Two members then take its place, so a
-    queue that is no longer needed dissolves quickly.
+    queue that is no longer needed dissolves quickly. They also do after a late turn, which has
+    spent most of its time before its first read.
     """
     execute = apply.connection.execute
-    query = f"SELECT source, is_waiting, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
+    query = f"SELECT source, is_waiting, due_ms, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
     found = execute(query, member).get
     if found is None:
         return None
     execute(f"DELETE FROM conflict_queues WHERE {_ONE}", member)
-    source, was_waiting, *columns = found
+    source, was_waiting, due_ms, *columns = found
     queue = ConflictQueue(*columns)
     if was_waiting and member.step != WHOLE_JOB:  # its run has ended, but may be retried
         apply.jobs.resume_step(*member)
-    if was_waiting or updated is None or queue.key_digest in map(_digest, updated):
+    is_late = due_ms is None or due_ms - apply.steady_ms < _LATE_WITHIN_MS
+    needs_turns = updated is None or (not is_late and queue.key_digest in map(_digest, updated))
+    if was_waiting or needs_turns:
         _start_oldest(apply, queue)
     else:
         _start_next(apply, queue, count=2, among=JOBS_DUE_MAX)
@@ -153,6 +162,14 @@ def on_released(apply: Apply, keys: Iterable[str]) -> None:
     ).fetchall()
     for row in sorted(rows):
         _start(apply, Member(*row))
+
+
+def remove_group(apply: Apply, group_id: int) -> None:
+    """Forget the overdue members from a removed job queue. The others leave when they are due."""
+    apply.connection.execute(
+        "DELETE FROM conflict_queues WHERE group_id = ? AND NOT is_waiting AND due_ms IS NULL",
+        (group_id,),
+    )
 
 
 def next_due(connection: apsw.Connection) -> int | None:
@@ -183,6 +200,9 @@ def process_due(apply: Apply, steady_ms: int) -> int:
             changes = "due_ms = ? + 2 * turn_ms, turn_ms = 2 * turn_ms"
             statement = f"UPDATE conflict_queues SET {changes} WHERE {_ONE}"
             execute(statement, (apply.steady_ms, *member))
+        elif state == RUNNING:
+            statement = f"UPDATE conflict_queues SET due_ms = NULL WHERE {_ONE} RETURNING {_QUEUE}"
+            _start_oldest(apply, ConflictQueue(*execute(statement, member).get))
         else:
             leave(apply, member)
     return JOBS_DUE_MAX

@@ -153,3 +153,14 @@ def test_a_long_pause_does_not_prolong_a_turn() -> None:
     worker.wait(60_000)
     worker.do("group.join", "job.q", "w", 60_000)
     assert worker.fetch() == [second]
+
+
+@pytest.mark.parametrize(("took_ms", "started"), [(100, 1), (500, 2), (TURN_MS, 3)])
+def test_jobs_that_read_late_rerun_side_by_side(took_ms: int, started: int) -> None:
+    """Such a commit starts two members, also if its turn has already passed to the next."""
+    worker = Worker()
+    first, *others = worker.lose(5)
+    assert worker.fetch() == [first]
+    worker.wait(took_ms)
+    assert worker.settle(first, CURRENT, WRITE) == []
+    assert worker.fetch() == others[:started]
