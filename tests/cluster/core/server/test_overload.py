@@ -144,7 +144,7 @@ async def test_more_connections_give_a_principal_no_larger_share(autojump_clock:
 
 
 async def test_a_retry_joins_its_original(autojump_clock: MockClock) -> None:
-    """Two attempts time out, and the third gets the result of the first."""
+    """An attempt times out. The second, which has more time, gets the result of the first."""
     async with connected(1) as (node, server, (client,)):
         results: list[object] = []
         node.held = True
@@ -152,7 +152,7 @@ async def test_a_retry_joins_its_original(autojump_clock: MockClock) -> None:
         await trio.sleep(8)
         node.held = False
         await trio.sleep(1)
-        assert server.counts["timeouts"] == 2
+        assert server.counts["timeouts"] == 1
         assert (results, node.operations) == ([2], 1)
 
 
