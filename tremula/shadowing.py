@@ -13,7 +13,8 @@ a node, where ours does.
 
 import gc
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
@@ -29,16 +30,32 @@ _PACKAGES: Final = [
 _user_modules: Final[dict[str, ModuleType]] = {}  # by package name; they may not have run yet
 
 
+@contextmanager
+def pause_garbage_collection() -> Iterator[None]:
+    """Speed up imports. Their objects live until exit, so collections would only cost time."""
+    modules_before = len(sys.modules)
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_collecting:
+            # Move them to the oldest generation unscanned, unless the program has frozen its own.
+            # Counting the frozen objects visits each of them, so it is done only after an import.
+            if len(sys.modules) > modules_before and not gc.get_freeze_count():
+                gc.freeze()
+                gc.unfreeze()
+            gc.enable()
+
+
 def find(location: str) -> object:
     """Import our "module:name" or "module:". If a user's file prevents that, name the file."""
     user_files = [file for file in map(_share_with_program, _PACKAGES) if file]
     module_name, _, attribute = location.partition(":")
-    modules_before = len(sys.modules)
-    was_collecting = gc.isenabled()
-    gc.disable()  # imported objects live until exit, so collections would only cost time
     try:
-        module = import_module(module_name)
-        return getattr(module, attribute) if attribute else module
+        with pause_garbage_collection():
+            module = import_module(module_name)
+            return getattr(module, attribute) if attribute else module
     except (ImportError, AttributeError) as error:
         if files := _files_shadowing_stdlib():
             victim = "a standard library module that Tremula needs"
@@ -50,14 +67,6 @@ def find(location: str) -> object:
         raise ImportError(
             f"{' and '.join(files)} {verb} {victim}: rename yours ({error})"
         ) from error
-    finally:
-        if was_collecting:
-            # Move them to the oldest generation unscanned, unless the program has frozen its own.
-            # Counting the frozen objects visits each of them, so it is done only after an import.
-            if len(sys.modules) > modules_before and not gc.get_freeze_count():
-                gc.freeze()
-                gc.unfreeze()
-            gc.enable()
 
 
 def has_full_distribution() -> bool:

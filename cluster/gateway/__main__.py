@@ -39,6 +39,7 @@ from tremula.net.address import Address, parse_address
 from tremula.net.identity import CertificateError
 from tremula.net.reloading import ReloadingContext
 from tremula.runtime.tasks.callables import errors_in
+from tremula.shadowing import pause_garbage_collection
 
 NICENESS: Final = 5
 OOM_SCORE_ADJUSTMENT: Final = "500"
@@ -62,13 +63,15 @@ async def _run(config: dict[str, Any]) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_read_node_updates, nodes, own, view, stop)
         if not isinstance(settings, EtcdSettings):
-            from cluster.gateway import server
+            with pause_garbage_collection():
+                from cluster.gateway import server
 
             await server.serve(settings, nodes, started, stop, _report_alive, node_files)
         elif problem := missing_packages():
             raise OSError(problem)
         else:
-            from cluster.gateway.etcd.server import serve
+            with pause_garbage_collection():
+                from cluster.gateway.etcd.server import serve
 
             use_huge_pages()
             await serve(settings, nodes, view, started, stop, _report_alive, node_files)

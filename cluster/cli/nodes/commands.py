@@ -30,6 +30,7 @@ from hooks.configuration.terms import Problem
 from hooks.execution.runtime import HooksRefused
 from hooks.handlers.host import HostNotStarted
 from tremula.net.identity import CertificateError
+from tremula.shadowing import pause_garbage_collection
 
 # Errors that are not bugs. Their message says what to do, and a traceback would hide it.
 _EXPECTED_ERRORS = (
@@ -50,7 +51,8 @@ def _start(config: Config, until_eof: UntilEof = False) -> None:
     """Run a node in the foreground. SIGTERM or Ctrl-C stops it gracefully."""
 
     def run() -> None:
-        from cluster.cli.daemon import run as run_node  # only this command needs the whole node
+        with pause_garbage_collection():  # only this command needs the whole node
+            from cluster.cli.daemon import run as run_node
 
         for conflict in conflicts(distributions()):
             raise Failure(str(conflict), code=Exit.USAGE)
