@@ -50,8 +50,7 @@ def main() -> int:
         prune_tests(root)
         install_current_code(root, current)
         if options.skip_unchanged:
-            skipped = remove_unchanged(root, current, SCOPE["rewritten"])
-            command += [f"--ignore={file}" for file in skipped]
+            command += remove_unchanged(root, current, SCOPE["rewritten"])
         add_new_helpers(root, current)
         environment = {**os.environ, "PYTHONPATH": str(root)}
         return subprocess.run([*command, *arguments], cwd=root, env=environment).returncode

@@ -16,12 +16,12 @@ CODE_BLOCK: Final = re.compile(r"```.*?```", re.DOTALL)
 HELPER_FOLDERS: Final = ("benchmarks", "proofs", "tests")
 
 
-def remove_unchanged(root: Path, current: Path, rewritten: Collection[str] = ()) -> list[Path]:
-    """Disable the tests in `root` that `current` has too. Return the modules to skip entirely.
+def remove_unchanged(root: Path, current: Path, rewritten: Collection[str] = ()) -> list[str]:
+    """Disable the tests in `root` that `current` has too. Return the options that pytest needs.
 
     `rewritten` names the helpers whose source differs although they do the same.
     """
-    empty = []
+    options = []
     causes: Counter[str] = Counter()
     for file in sorted(root.glob("tests/**/test_*.py")):
         tests = [each for each in statements(file) if each.is_test]
@@ -36,14 +36,27 @@ def remove_unchanged(root: Path, current: Path, rewritten: Collection[str] = ())
             causes.update({_describe(root, change) for change in changes})
             if not changes:
                 unchanged += test.names
+            elif "parametrize('page'," in test.source:
+                name = f"{file.relative_to(root)}::{min(test.names)}"
+                pages = _unchanged_pages(root, current, changes)
+                options += [f"--deselect={name}[{page}]" for page in sorted(pages)]
         if len(unchanged) == len(tests):
-            empty.append(file)
+            options.append(f"--ignore={file}")
         else:
             with file.open("a") as module:
                 module.writelines(f"\n{name}.__test__ = False" for name in unchanged)
     for cause, count in causes.most_common(CAUSES_SHOWN):
         print(f"{count} test functions run because {cause} has changed", flush=True)
-    return empty
+    return options
+
+
+def _unchanged_pages(root: Path, current: Path, changes: list[Statement | Path]) -> set[str]:
+    """Return the names of the unchanged pages, if only folders of the manual have changed."""
+    if not all(isinstance(each, Path) and each.is_relative_to(root / "docs") for each in changes):
+        return set()
+    pages = [page for folder in changes for page in folder.rglob("*.md")]
+    changed = {page.stem for page in pages if _has_changed(root, current, page)}
+    return {page.stem for page in pages} - changed
 
 
 @cache

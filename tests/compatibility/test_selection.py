@@ -61,7 +61,8 @@ def current(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def selected(root: Path, current: Path) -> set[str]:
-    modules = set(root.rglob("test_*.py")) - set(remove_unchanged(root, current))
+    options = remove_unchanged(root, current)
+    modules = [each for each in root.rglob("test_*.py") if f"--ignore={each}" not in options]
     source = "\n".join(module.read_text() for module in modules)
     disabled = re.findall(r"test_(\w+)\.__test__", source)
     return set(re.findall(r"def test_(\w+)", source)) - set(disabled)
@@ -91,6 +92,18 @@ def test_a_change_brings_back_the_tests_that_it_can_affect(
     """The current suite runs the others as they were released."""
     (current / name).write_text(RELEASE[name].replace(old, new))
     assert selected(root, current) == set(tests.split())
+
+
+@pytest.mark.parametrize(("body", "skipped"), [("follow", ["second"]), ("skim", [])])
+def test_a_changed_page_brings_back_only_its_case(
+    root: Path, current: Path, body: str, skipped: list[str]
+) -> None:
+    """If the test itself has changed, all its cases run."""
+    test = '@pytest.mark.parametrize("page", PAGES)\ndef test_each(page): {}(ROOT / "docs", page)'
+    (root / "tests/test_pages.py").write_text(test.format("follow"))
+    (current / "tests/test_pages.py").write_text(test.format(body))
+    (current / "docs/first.md").write_text("```\nother\n```")
+    assert re.findall(r"test_each\[(\w+)", str(remove_unchanged(root, current))) == skipped
 
 
 def test_a_folder_of_test_folders_is_no_sample_project(root: Path, current: Path) -> None:
