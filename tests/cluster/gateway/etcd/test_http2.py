@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -173,7 +174,7 @@ def test_health_service(grpc: GrpcClient, service: str, check: int, status: int)
 
 
 def curl(port: LivePort, path: str, *options: str) -> tuple[int, str]:
-    if shutil.which("curl") is None:
+    if shutil.which("curl") is None and not os.environ.get("CI"):
         pytest.skip("curl is not installed")
     command = ["curl", "-sS", "--http2-prior-knowledge", "--noproxy", "*", "-w", "%{http_code}"]
     command += [*options, f"http://{HOST}:{port.etcd.port}{path}"]
