@@ -1,11 +1,14 @@
 """Schemathesis hooks that keep long-polling requests from slowing the run."""
 
+import gc
 import re
 from typing import Any
 
 import schemathesis
 
 SECONDS = re.compile("[1-9]|[1-5][0-9]|60")
+
+gc.set_threshold(100_000)  # it keeps every case, and would scan them again and again
 
 
 @schemathesis.hook
