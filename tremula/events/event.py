@@ -288,6 +288,8 @@ def decode_next(
     add, tell = events.append, unpacker.tell
     new = tuple.__new__  # a third of the cost of calling the class
     end = tell()
+    previous_meta = actor = correlation_id = causation_id = traceparent = None
+    hops = 0
     for ordinal, stored in zip(ordinals, unpacker, strict=False):
         start, end = end, tell()
         if stored is None:
@@ -295,13 +297,9 @@ def decode_next(
         topic, key, data, meta = stored
         if topic.__class__ is int:
             topic = SYSTEM_TOPICS.get(topic) or topic_name(topic)
-        actor = correlation_id = causation_id = traceparent = None
-        hops = 0
-        if meta is not None:
-            if len(meta) == 1:  # the common case: no tracing fields
-                actor = meta[0]
-            else:
-                actor, correlation_id, causation_id, hops, traceparent = expand_meta(meta)
+        if meta != previous_meta:  # the events of one request share it
+            previous_meta = meta
+            actor, correlation_id, causation_id, hops, traceparent = expand_meta(meta)
         fields = (
             first_revision + ordinal, topic, key, tuple(data), actor, correlation_id, causation_id,
             hops, traceparent, wall_ms, log_index, ordinal, end - start,

@@ -174,12 +174,8 @@ class EventReader:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
         self._addressed.clear()
         self._fed.clear()
-        time, offers = self._filters.time_slice, 0
-        for event in self._wanted(found):
-            offers += self._route(event)
-            if time.left_s <= 0 or offers >= OFFERS_MAX:
-                found = [each for each in found if each.revision <= event.revision]
-                break
+        if (last := self._route(self._wanted(found))) is not None:
+            found = [each for each in found if each.revision <= last.revision]
         in_pass = [*readers, *(work for work in self._woken[woken_before:] if work.is_in_pass)]
         if has_gap(found, position + 1):
             self._report_lost(in_pass, found)
@@ -218,30 +214,26 @@ class EventReader:
                     work.can_read(self._port.revision)
                     self._woken.append(work)
 
-    def _route(self, event: Event) -> int:
-        """Offer an event to the handlers of its topic, and return their number. Hot path."""
-        delivery: Delivery | None = None
-        topic, triggered = event.topic, False
-        if topic in ADDRESSED:
-            return self._route_redelivery(event)
-        if topic == TRIGGER_TOPIC:
-            delivery = to_delivery(event)
-            topic, triggered = delivery.topic, True
-        route = self._route_of(topic, triggered)
-        if not route:
-            return 0
-        if self._shared.followers:
-            self._wake(route, event)
-        # Most events belong to other nodes. One checksum shows that for all handlers.
-        number = partition_of(event.topic if event.key is None else event.key, PARTITIONS_MAX)
-        revision = event.revision
-        for work in route:
-            if number % work.partition_count in work.partitions:
-                delivery = delivery or Delivery(event, topic, False)
-                work.offer(delivery)
-            elif revision > work.matched_to:
-                work.matched_to = revision
-        return len(route)
+    def _route(self, events: Sequence[Event]) -> Event | None:
+        """Offer events to their handlers. Return the one that has used up the slice. Hot path."""
+        time, offers = self._filters.time_slice, 0
+        awake: dict[str, list[HandlerWork]] = {}  # the routes without followers, by topic
+        for event in events:
+            topic = event.topic
+            if topic in awake:
+                offers += _offer(awake[topic], event)
+            elif topic in ADDRESSED:
+                offers += self._route_redelivery(event)
+            else:
+                delivery = to_delivery(event) if topic == TRIGGER_TOPIC else None
+                route = self._route_of(delivery.topic if delivery else topic, bool(delivery))
+                self._wake(route, event)
+                offers += _offer(route, event, delivery)
+                if delivery is None and self._shared.followers.keys().isdisjoint(route):
+                    awake[topic] = route
+            if time.left_s <= 0 or offers >= OFFERS_MAX:
+                return event
+        return None
 
     def _route_redelivery(self, notice: Event) -> int:
         """Offer a redelivery, a call or a timer to the handler whose group `notice` names.
@@ -359,3 +351,17 @@ class EventReader:
             self._routes.clear()
         self._routes[topic, triggered] = route
         return route
+
+
+def _offer(route: Sequence[HandlerWork], event: Event, delivery: Delivery | None = None) -> int:
+    """Offer an event to the handlers of its topic, and return their number. Hot path."""
+    # Most events belong to other nodes. One checksum shows that for all handlers.
+    number = partition_of(event.topic if event.key is None else event.key, PARTITIONS_MAX)
+    revision = event.revision
+    for work in route:
+        if number % work.partition_count in work.partitions and work.is_accepting:
+            delivery = delivery or Delivery(event, event.topic, False)
+            work.offer(delivery)
+        elif revision > work.matched_to:
+            work.matched_to = revision
+    return len(route)

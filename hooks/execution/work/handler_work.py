@@ -82,6 +82,7 @@ class HandlerWork:
         self.running = 0
         self.pace = series.Pace()
         self.finished: deque[Item] = deque()  # in order of completion
+        self.is_accepting = False  # it is in a pass, and has refused none of its events
         self.is_awaited = False  # other handlers run `after` it
         self._limits = limits
         self.scheduler = Scheduler(definition, limits)
@@ -95,7 +96,6 @@ class HandlerWork:
         self._followed: SharedPosition | None = None
         self._must_check_after = False
         self._is_full_of_ready_keys = False  # at the last `wake`
-        self._in_pass = False
         self._last_revision = 0  # of the log, when the pass began
         self._stopped_at: int | None = None  # the first event that this pass could not accept
 
@@ -190,7 +190,7 @@ class HandlerWork:
 
         `is_waiting` means that its filter is still being evaluated.
         """
-        self._in_pass = False
+        self.is_accepting = False
         self._last_revision = last_revision
         self.scheduler.batches.backlog_to = 0
         if self.position >= last_revision or is_waiting:
@@ -204,8 +204,8 @@ class HandlerWork:
             for partition in reading:
                 self.scheduler.recheck_batch(partition)
         self.scheduler.batches.can_grow = has_capacity
-        self._in_pass = bool(reading) and has_capacity
-        return self._in_pass
+        self.is_accepting = bool(reading) and has_capacity
+        return self.is_accepting
 
     def offer(
         self, delivery: Delivery, guard: guards.Guard | None = None, failure: Failed | None = None
@@ -213,7 +213,7 @@ class HandlerWork:
         """Offer an event that matches the handler's pattern, in log order. Hot path."""
         if (revision := delivery.revision) > self.matched_to:
             self.matched_to = revision
-        if revision <= self.position or not self._in_pass:
+        if revision <= self.position or not self.is_accepting:
             return
         key = delivery.order_key
         partition = self.partitions.get(partition_of(key, self.partition_count))
@@ -237,7 +237,7 @@ class HandlerWork:
             or not self.accept(delivery, partition, guard, failure)
         ):
             self._stopped_at = revision
-            self._in_pass = False
+            self.is_accepting = False
 
     def accept(
         self,
@@ -280,7 +280,7 @@ class HandlerWork:
 
     def advance(self, revision: int) -> None:
         """End a pass that offered events up to `revision`, or up to the first one not accepted."""
-        self._in_pass = False
+        self.is_accepting = False
         if self._stopped_at is not None:
             revision = self._stopped_at - 1
             self._stopped_at = None
@@ -415,7 +415,7 @@ class HandlerWork:
     @property
     def is_in_pass(self) -> bool:
         """Whether `can_read` has admitted it to a pass that `advance` has not ended."""
-        return self._in_pass or self._stopped_at is not None
+        return self.is_accepting or self._stopped_at is not None
 
     @property
     def awaits_checkpoint(self) -> bool:
