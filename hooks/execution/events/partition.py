@@ -12,7 +12,16 @@ from typing import NamedTuple
 
 from hooks.execution.events.conflict import Conflict
 from hooks.execution.events.guards import Guard
-from hooks.execution.events.states import TRANSITIONS, ItemState, KeyState
+from hooks.execution.events.states import (
+    FINISHED,
+    GONE,
+    IDLE,
+    QUEUED,
+    RUNNING,
+    TRANSITIONS,
+    ItemState,
+    KeyState,
+)
 from hooks.replicated import attempt_log
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
@@ -80,7 +89,7 @@ class Item:
         self.key = queue.name  # the ordering key
         self.size_bytes = delivery.event.size_bytes
         self.partition = queue.partition
-        self.state = ItemState.QUEUED
+        self.state = QUEUED
         self.attempt = 1 if delivery.fact is None else 1 + delivery.failures  # running or next
         self.stop: Callable[[], None] | None = None  # stops the running attempt
         self.effects: tuple[Effect, ...] = ()
@@ -138,7 +147,7 @@ class Item:
         self.state = state
 
     def finish(self) -> None:
-        self.move_to(ItemState.FINISHED)
+        self.move_to(FINISHED)
         self.delivery = None
 
     def execution_row(self) -> list[object]:
@@ -160,20 +169,21 @@ class Item:
 class KeyQueue:
     """The unfinished events of one key, in order. Its state is its one reason to wait."""
 
+    # Only rarely used fields default to class attributes, which are slower to read.
     due_ms = INTEGER_MAX  # when its wait ends
-    since_ms = 0  # when its wait or attempt began; if it is repeating, its first attempt
-    is_repeating = False  # its first event has failed, was snoozed, or keeps conflicting
-    was_passed_over = False  # by a series or a batch, so it must lead its next turn
     is_overloaded = False  # a call has expired in this queue
-    held_for: KeyState | None = None  # set while outcomes before `events` are in `work/held.py`
 
     def __init__(self, partition: "PartitionWork", name: str) -> None:
         self.partition = partition
         self.name = name
         self.events: deque[Item] = deque()
-        self.state = KeyState.IDLE
+        self.state = IDLE
         self.version = 0  # counts its transitions (see `KeyHeap`)
         self.running = 0  # how many of its events are running or stale
+        self.since_ms = 0  # when its wait or attempt began; if it is repeating, its first attempt
+        self.is_repeating = False  # its first event has failed, was snoozed, or keeps conflicting
+        self.was_passed_over = False  # by a series or a batch, so it must lead its next turn
+        self.held_for: KeyState | None = None  # while earlier outcomes are in `work/held.py`
 
     def move_to(self, state: KeyState) -> None:
         """Only the `Scheduler` calls this."""
@@ -182,7 +192,7 @@ class KeyQueue:
         self.version += 1
 
     def start(self, item: Item) -> None:
-        item.move_to(ItemState.RUNNING)
+        item.move_to(RUNNING)
         self.running += 1
 
     def put_back(self, item: Item) -> None:
@@ -255,7 +265,7 @@ class PartitionWork(OwnedPartition):
 
     def add(self, delivery: Delivery, name: str, guard: Guard | None = None) -> Item:
         """Add an event to the queue of the key `name`. Hot path."""
-        key = self.queues.get(name) or self._add_key(name)
+        key = self.queue_of(name)
         item = Item(delivery, key, guard)
         key.events.append(item)
         self.open[item.revision] = item
@@ -264,10 +274,9 @@ class PartitionWork(OwnedPartition):
         return item
 
     def queue_of(self, name: str) -> KeyQueue:
-        return self.queues.get(name) or self._add_key(name)
-
-    def _add_key(self, name: str) -> KeyQueue:
-        key = self.queues[name] = KeyQueue(self, name)
+        key = self.queues.get(name)
+        if key is None:
+            key = self.queues[name] = KeyQueue(self, name)
         return key
 
     def supersede(self, item: Item, delivery: Delivery) -> Item:
@@ -303,7 +312,7 @@ class PartitionWork(OwnedPartition):
         key = item.queue
         first = key.events.popleft()
         assert first is item, "events finish out of order"
-        key.running -= item.state is ItemState.RUNNING
+        key.running -= item.state is RUNNING
         self.unfinished -= 1
         self.bytes -= item.size_bytes
         item.finish()
@@ -320,7 +329,7 @@ class PartitionWork(OwnedPartition):
         item.effects, item.effects_bytes = (), 0
         item.error = item.took_ms = item.traceparent = None
         item.skipped, item.others = False, ()
-        item.queue = self.queues.get(item.key) or self._add_key(item.key)
+        item.queue = self.queue_of(item.key)
         item.queue.events.appendleft(item)
         self.unfinished += 1
         self.bytes += item.size_bytes
@@ -370,12 +379,12 @@ class PartitionWork(OwnedPartition):
     def settle(self, floor: int, included: Sequence[int]) -> None:
         """Forget the events of a confirmed checkpoint, which the cluster now tracks."""
         for revision in included:
-            self.open.pop(revision).move_to(ItemState.GONE)
+            self.open.pop(revision).move_to(GONE)
         if floor > self.floor:
             self.unreached = 0
             self.is_folded = False
         # The retry of a failed key keeps its old revision, which is usually below the floor.
-        self.record(floor, (each for each in included if each > self.floor))
+        self.record(floor, [each for each in included if each > self.floor])
         if included:
             self.is_folded = False
         if self.failed_keys:

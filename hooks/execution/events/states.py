@@ -43,6 +43,15 @@ class HandlerHold(StrEnum):
     BREAKER = "breaker"
 
 
+# For the path that every event takes: Python 3.11 reads an enum's attribute seven times as slowly.
+QUEUED: Final = ItemState.QUEUED
+RUNNING: Final = ItemState.RUNNING
+FINISHED: Final = ItemState.FINISHED
+GONE: Final = ItemState.GONE
+IDLE: Final = KeyState.IDLE
+READY: Final = KeyState.READY
+ACTIVE: Final = KeyState.ACTIVE
+
 POLICY_WAITS: Final = (
     KeyState.DEBOUNCE,
     KeyState.THROTTLE,

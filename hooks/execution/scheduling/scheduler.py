@@ -13,7 +13,7 @@ from typing import Final
 from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
-from hooks.execution.events.states import POLICY_WAITS, HandlerHold, KeyState
+from hooks.execution.events.states import ACTIVE, IDLE, POLICY_WAITS, READY, HandlerHold, KeyState
 from hooks.execution.scheduling import batches
 from hooks.execution.scheduling.conflict_queues import ConflictQueues
 from hooks.execution.scheduling.key_heap import KeyHeap
@@ -88,7 +88,7 @@ class Scheduler:
             self.delay(key, KeyState.CONFLICT)
             self.conflicts.enqueue(key)
         else:
-            self._move(key, KeyState.READY)
+            self._move(key, READY)
             self.turns.add(key, self.now_ms, first=first)
 
     def delay(self, key: KeyQueue, reason: KeyState, due_ms: int = INTEGER_MAX) -> None:
@@ -150,7 +150,7 @@ class Scheduler:
         key.move_to(state)
 
     def _remove(self, key: KeyQueue) -> None:
-        self._move(key, KeyState.IDLE)
+        self._move(key, IDLE)
         del key.partition.queues[key.name]
         self.outage.retrying.discard(key)
         if key in self.conflicts.by_key:
@@ -322,7 +322,7 @@ class Scheduler:
         """Add an event to the turn that is starting. Hot path."""
         key = item.queue
         if not key.running:
-            self._move(key, KeyState.ACTIVE)
+            self._move(key, ACTIVE)
             if not key.is_repeating:
                 key.since_ms = self.now_ms
             if key in self.conflicts.by_key:

@@ -30,7 +30,7 @@ from hooks.configuration.terms import OrderBy
 from hooks.execution.events import guards
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
-from hooks.execution.events.states import HandlerHold, KeyState
+from hooks.execution.events.states import IDLE, HandlerHold, KeyState
 from hooks.execution.scheduling import series, suspects
 from hooks.execution.scheduling.scheduler import Blocked, Scheduler
 from hooks.execution.transactions.conflicts import Transactions
@@ -272,7 +272,7 @@ class HandlerWork:
             suspects.isolate(item, losses)
         if failure is not None:
             item.failure = failure
-        if item.queue.state is KeyState.IDLE:
+        if item.queue.state is IDLE:
             self.scheduler.update(item.queue)
         if shaped is not None:
             self.scheduler.note_arrival(item)

@@ -11,7 +11,7 @@ from typing import Final
 from hooks.execution.events import guards
 from hooks.execution.events.key_changes import KeyChanges
 from hooks.execution.events.partition import Item
-from hooks.execution.events.states import ItemState, KeyState
+from hooks.execution.events.states import FINISHED, GONE, ItemState, KeyState
 from hooks.execution.scheduling import retry, series, suspects
 from hooks.execution.scheduling.scheduler import Scheduler
 from hooks.execution.transactions.conflicts import Transactions
@@ -68,7 +68,7 @@ class Outcomes:
             self._scheduler.metrics.breaker_opened += shaped.end(
                 newest, failed, now_ms, hold_handler_ms
             )
-        if newest.state is ItemState.GONE:
+        if newest.state is GONE:
             return
         if not isinstance(outcome, Failed):
             if outcome.key_flags != newest.key_flags:
@@ -179,8 +179,9 @@ class Outcomes:
         newest = items[-1]
         # The newest event of a batch carries all of its effects and goes first, so a checkpoint
         # without space for them omits the whole batch.
-        ordered = (newest, *items[:-1]) if len(items) > 1 else items
+        ordered = items
         if len(items) > 1:
+            ordered = (newest, *items[:-1])
             newest.others = tuple(item.revision for item in items[:-1])
         if self.held.by_key and (hold := self.held.hold_of(newest)):
             self._finish_behind(hold, items)
@@ -207,7 +208,7 @@ class Outcomes:
 
     def forget_settled(self) -> None:
         """Drop the finished events that are committed, returned, or lost with their partition."""
-        unsettled = [item for item in self._finished if item.state is ItemState.FINISHED]
+        unsettled = [item for item in self._finished if item.state is FINISHED]
         self._finished.clear()
         self._finished.extend(unsettled)
         self._transactions.on_settled()

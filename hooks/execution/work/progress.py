@@ -29,7 +29,7 @@ from math import inf
 from typing import Final
 
 from hooks.execution.events.partition import Item, PartitionWork
-from hooks.execution.events.states import ItemState
+from hooks.execution.events.states import FINISHED
 from hooks.execution.work.folding import fold_of, to_fold
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.limits import CHECKPOINT_DELIVERIES_BYTES_MAX, DELIVERIES_KEPT_MAX, HookLimits
@@ -200,7 +200,7 @@ class HandlerProgress:
         for item in sent.items:
             skipped += item.skipped
             dead_letters += item.error is not None and not item.skipped
-            if item.state is ItemState.FINISHED:
+            if item.state is FINISHED:
                 revisions.setdefault(item.partition.number, []).append(item.revision)
         for partition, floor in sent.floors:
             if work.partitions.get(partition.number) is partition:  # otherwise it was lost
