@@ -195,13 +195,13 @@ class Attempts:
             cluster_id=self._port.cluster_id,
             earlier=work.transactions.uncommitted.earlier(items),
         )
-        series = RunningSeries(
+        series = first.series = RunningSeries(
             work, first, items, record, record_success, on_cut=partial(self._on_end, name)
         )
         slot = Slot()
         self._slots.add(slot, work, now_ms)
         runner = self._runners[work.definition.type]
-        slot.stop = runner.begin(replace(first, series=series), tasks, end)
+        slot.stop = runner.begin(first, tasks, end)
         for item in items:
             item.stop = slot.stop
 

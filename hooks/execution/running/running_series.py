@@ -12,7 +12,7 @@ that they run again in order.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from functools import partial
 
 from hooks.attempts.attempt import Attempt, Follower
 from hooks.execution.events.partition import Item
@@ -35,7 +35,13 @@ class RunningSeries:
         """`record` and the faster `record_success` get an outcome, and how many milliseconds after
         the series its attempt began."""
         self._work = work
-        self._first = first
+        self._new_attempt = partial(  # `dataclasses.replace` takes three times as long
+            Attempt,
+            handler=first.handler,
+            number=first.number,
+            cluster_id=first.cluster_id,
+            earlier=first.earlier,
+        )
         self._current = items[0]
         self._waiting = deque(items[1:])
         self._record = record
@@ -110,4 +116,4 @@ class RunningSeries:
 
     def _attempt_of(self, item: Item) -> Attempt:
         assert item.delivery is not None, "it is not finished"
-        return replace(self._first, deliveries=(item.delivery,), token=item.partition.token)
+        return self._new_attempt(deliveries=(item.delivery,), token=item.partition.token)
