@@ -44,7 +44,7 @@ from tremula.limits.events import (
     PARTITIONS_MAX,
     SKIPPED_MAX,
 )
-from tremula.values.arguments import is_count, malformed
+from tremula.values.arguments import are_counts, is_count, malformed
 from tremula.values.rejection import Rejection
 
 _LISTS: Final = (list, tuple)  # faster than a union
@@ -484,7 +484,7 @@ def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rej
             )
         if number in progress:
             return malformed(f"partition {number} is listed twice")
-        if not isinstance(done, _LISTS) or not all(map(is_count, done)):
+        if not isinstance(done, _LISTS) or not are_counts(done):
             return malformed("done: expected a list of revisions")
         if type(release) is not bool:
             return malformed("release: expected true or false")
@@ -550,7 +550,7 @@ def _parse_effects(
         revisions: tuple[int, ...] = (revision,)
         if optional:
             others = optional.pop(0)
-            if not isinstance(others, _LISTS) or not all(map(is_count, others)):
+            if not isinstance(others, _LISTS) or not are_counts(others):
                 return malformed("effects: expected a list of revisions for the rest of a batch")
             revisions = (revision, *others)
         for each in revisions:

@@ -10,6 +10,7 @@ and in *steps*, an estimate of the time that it takes to apply.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
+from functools import partial
 from itertools import chain, starmap
 from typing import Any, Final
 
@@ -126,7 +127,7 @@ def apply_unit(
     )
     apply.handled_revision = revision if hop else None
     problem = _hops_problem(apply, operations, hop) if hops > EFFECT_HOPS_MAX else None
-    result = problem or _run_unit(apply, revision, operations, others, member)
+    result = problem or _run_unit(apply, (revision, *others), operations, member)
     apply.handled_revision = None
     apply.meta = meta
     return result
@@ -156,18 +157,10 @@ def _hops_problem(apply: Apply, operations: Any, hop: int) -> Rejection | None:
     return chains.ChainReader(apply).check_hops()
 
 
-def _run_unit(
-    apply: Apply, revision: int, operations: Any, others: Sequence[int], member: Member | None
-) -> Any:
-    if operations and operations[0][0] == read_sets.CHECK and apply.version >= read_sets.SINCE:
-        return _run_transaction(apply, (revision, *others), operations, member)
-    return run_atomically(apply, operations)
-
-
-def _run_transaction(
-    apply: Apply, events: Sequence[int], operations: Any, member: Member | None
-) -> Any:
-    """Apply writes if the reads before them hold. A conflict changes only who goes next."""
+def _run_unit(apply: Apply, events: Sequence[int], operations: Any, member: Member | None) -> Any:
+    """Apply writes if any reads before them hold. A conflict changes only who goes next."""
+    if not operations or operations[0][0] != read_sets.CHECK or apply.version < read_sets.SINCE:
+        return run_atomically(apply, operations)
     check, *writes = operations
     problem = _reads_problem(apply, check)
     problem = problem or contention.validate(apply, events, check, writes, member)
@@ -235,7 +228,7 @@ def run_atomically(apply: Apply, operations: Sequence[Sequence[Any]]) -> Any:
     if len(operations) == 1:
         result = apply.run(*operations[0])  # a single rejected operation needs no savepoint
     else:
-        result = apply.atomically(lambda: _run_all(apply, operations))
+        result = apply.atomically(partial(_run_all, apply, operations))
     if result.__class__ is Rejection and apply.version >= NO_HINTS_SINCE:
         return Rejection(result.code, split_hint(result.detail)[0])
     return result
@@ -264,8 +257,8 @@ def _run_all(apply: Apply, operations: Sequence[Sequence[Any]]) -> Rejection | N
 
 def _are_operations(values: Iterable[Any]) -> bool:
     for value in values:
-        if not isinstance(value, _LISTS) or len(value) != 2:
-            return False
-        if not isinstance(value[0], str) or not isinstance(value[1], _LISTS):
-            return False
+        match value:
+            case [name, [*_]] if isinstance(name, str):
+                continue
+        return False
     return True

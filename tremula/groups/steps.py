@@ -25,6 +25,7 @@ _SIGNAL_STEPS: Final = 16  # it may wake a run
 _VERDICT_STEPS: Final = {"ack": SINGLE_ACK_STEPS, "nack": 6, "later": 6, "dead": 6}
 _BYTES_PER_STEP: Final = 512  # of a result or an error, which is stored up to three times
 _JOB_ITEMS: Final = ("job.submit", "workflow.signal")
+_WEIGHTED: Final = (*_JOB_ITEMS, "job.cancel", "batch", "txn")
 _LISTS: Final = (list, tuple)
 _SCALARS: Final = frozenset((str, bytes, int, type(None)))
 
@@ -45,29 +46,27 @@ def completion_steps(effects: int) -> int:
 
 def operation_steps(name: object, arguments: Sequence[Any]) -> int:
     """Estimate one operation. Jobs weigh more than keys and events: they have many indexes."""
+    if name == "put" and len(arguments) > 4 and arguments[4] is not None:  # it has a lease
+        return _leased_put_steps(arguments[0], arguments[4])
+    if name not in _WEIGHTED:
+        return 1 if _SCALARS.issuperset(map(type, arguments)) else count_operations(arguments)
     if name == "job.submit":  # argument 5 has its options
         return _submit_steps(arguments[5] if len(arguments) > 5 else None)
     if name == "workflow.signal":
         return _SIGNAL_STEPS
-    if name == "put" and len(arguments) > 4 and arguments[4] is not None:  # it has a lease
-        return _leased_put_steps(arguments[0], arguments[4])
-    if _SCALARS.issuperset(map(type, arguments)):
-        return 1
     steps = count_operations(arguments)
     if name == "job.cancel":
         return 1 + (steps - 1) * _CANCEL_STEPS
     # Each item, [name, argument, ...], has counted as one step. Add the rest for the heavier kinds.
-    if name in ("batch", "txn"):
-        steps += sum(
-            operation_steps(item[0], item[1:]) - 1
-            for branch in (arguments[1:3] if name == "txn" else arguments[:1])
-            if isinstance(branch, _LISTS)
-            for item in branch
-            if isinstance(item, _LISTS)
-            and item
-            and (item[0] in _JOB_ITEMS or (item[0] == "put" and len(item) > 5))
-        )
-    return steps
+    return steps + sum(
+        operation_steps(item[0], item[1:]) - 1
+        for branch in (arguments[1:3] if name == "txn" else arguments[:1])
+        if isinstance(branch, _LISTS)
+        for item in branch
+        if isinstance(item, _LISTS)
+        and item
+        and (item[0] in _JOB_ITEMS or (item[0] == "put" and len(item) > 5))
+    )
 
 
 def verdict_steps(verdict: object, argument: object) -> int:

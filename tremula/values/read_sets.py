@@ -40,6 +40,9 @@ RETRIED: Final = (CONFLICT, RESERVED)
 _RESERVATION_MARGIN_MS: Final = 1_000  # to start the function again, and to commit
 DIGEST_BYTES: Final = 32
 KEY_WRITES: Final = ("put", "delete", "increment")
+_NESTED_WRITES: Final = ("txn", "batch")
+WRITES: Final = frozenset((*KEY_WRITES, *_NESTED_WRITES))
+"""The operations that matter to `written_keys` and `apply_writes`."""
 _LISTS: Final = (list, tuple)
 
 Read = Sequence[Any]
@@ -152,7 +155,7 @@ def written_keys(operations: Iterable[Any]) -> list[str] | None:
     for name, arguments in operations:
         if name in KEY_WRITES and arguments and type(arguments[0]) is str:
             keys.append(arguments[0])
-        elif name in ("txn", "batch"):
+        elif name in _NESTED_WRITES:
             return None
     return keys
 
@@ -164,7 +167,7 @@ def apply_writes(values: Values, operations: Iterable[Any]) -> bool:
     """
     is_known = True
     for name, arguments in operations:
-        if name in ("txn", "batch"):
+        if name in _NESTED_WRITES:
             is_known = False
         elif name in KEY_WRITES:
             is_known &= _apply_write(values, name, *arguments)

@@ -82,11 +82,12 @@ class Uncommitted:
             self.add(item)
 
     def _add_writes(self, chain: Chain, effects: Sequence[Effect]) -> None:
-        written = read_sets.written_keys(effects)
-        for effect in effects:
-            if effect.name == "increment":
-                self._load(self._values, read_sets.written_keys([effect]) or ())
-        if not read_sets.apply_writes(self._values, effects):
+        writes = [(each.name, each.arguments) for each in effects if each.name in read_sets.WRITES]
+        written = read_sets.written_keys(writes)
+        for name, arguments in writes:
+            if name == "increment":
+                self._load(self._values, read_sets.written_keys([(name, arguments)]) or ())
+        if not read_sets.apply_writes(self._values, writes):
             chain.written = None
             for key in written or ():
                 self._values.pop(key, None)
