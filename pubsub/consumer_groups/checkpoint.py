@@ -21,8 +21,8 @@ from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
 from pubsub.consumer_groups.reported_outcomes import Execution, parse_dead_letters, parse_executed
+from pubsub.group_state import contention, inheritance
 from pubsub.group_state import group_tables as tables
-from pubsub.group_state import inheritance
 from pubsub.group_state.effect_unit import (
     EFFECTS_REFUSED_PREFIX,
     apply_unit,
@@ -358,6 +358,7 @@ def _apply_effects(
     """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
     metas = apply.metas_at([unit.revision for unit in units]) | (rules.retried if rules else {})
+    is_uncontended = bool(conflicts.positions) and contention.is_absent(apply)
     for unit in units:
         if capacity is not None:
             capacity.admit_before(unit.revision)
@@ -374,9 +375,11 @@ def _apply_effects(
             others=unit.revisions[1:],
             metas=metas,
             source=apply.source,
+            is_uncontended=is_uncontended,
         )
         if not isinstance(result, Rejection) or result.code == OBSOLETE.code:
             continue
+        is_uncontended = False  # it may have reserved keys
         if conflicts.cut(unit.revision, result):
             continue
         if capacity is None or not capacity.returns(unit.revisions, result):

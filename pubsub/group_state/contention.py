@@ -49,6 +49,10 @@ CREATE INDEX IF NOT EXISTS contenders_paused ON contenders(source) WHERE pause_m
 _RERUN_DELAY_MS: Final = 50  # before a job runs again, unless this is its first conflict
 _SEPARATE_RANGES_MAX: Final = 8  # each check of a range may have to skip many expired keys
 _OVERDUE_MS: Final = 5_000  # a run that is this much later than usual has ended in another way
+_HAS_RESERVATIONS: Final = (
+    "EXISTS(SELECT 1 FROM reservations WHERE is_range = 0 AND until_ms > ?1)"
+    " OR EXISTS(SELECT 1 FROM reservations WHERE is_range = 1 AND until_ms > ?1)"
+)
 
 
 class Starving(NamedTuple):
@@ -61,22 +65,33 @@ class Starving(NamedTuple):
     is_job: bool
 
 
+def is_absent(apply: Apply) -> bool:
+    """Return whether there is no contender and no reservation. Only a conflict adds one."""
+    query = f"SELECT EXISTS(SELECT 1 FROM contenders) OR {_HAS_RESERVATIONS}"
+    return apply.version >= SINCE and not apply.connection.execute(query, (apply.elapsed_ms,)).get
+
+
 def validate(
-    apply: Apply, events: Sequence[int], check: Any, writes: Any, member: Member | None
+    apply: Apply,
+    events: Sequence[int],
+    check: Any,
+    writes: Any,
+    member: Member | None,
+    is_uncontended: bool,
 ) -> Rejection | None:
     """Reject a transaction whose reads have changed, or whose writes are reserved. Hot path.
 
     `events` are the revisions that the transaction handles. `check` is `[operation, [reads,
     reserve_ms, positions of read-only keys]]`, of which the last two are optional. `member` is
     given for a job or a step. Unless the transaction loses, its reservations end, and so do those
-    of the newer transactions whose keys it writes.
+    of the newer transactions whose keys it writes. `is_uncontended` says that `is_absent` holds.
     """
     if apply.version < SINCE:
         rules = released_reservations if apply.version < reservations.SINCE else released_contention
         rejection: Rejection | None = rules.validate(apply, events, check, writes)
         return rejection
     revision = min(events)  # a batch that runs again may have newer events
-    has_reservations, is_contender = _look_up(apply, events)
+    has_reservations, is_contender = (False, False) if is_uncontended else _look_up(apply, events)
     overtaken: set[tuple[int, str]] = set()
     if has_reservations:
         for key in read_sets.written_keys(writes) or ():
@@ -152,9 +167,7 @@ def _look_up(apply: Apply, events: Sequence[int]) -> tuple[bool, bool]:
     """
     execute = apply.connection.execute
     until_ms, has_reservations, is_contender = execute(
-        "SELECT (SELECT min(until_ms) FROM contenders),"
-        " EXISTS(SELECT 1 FROM reservations WHERE is_range = 0 AND until_ms > ?1)"
-        "  OR EXISTS(SELECT 1 FROM reservations WHERE is_range = 1 AND until_ms > ?1),"
+        f"SELECT (SELECT min(until_ms) FROM contenders), {_HAS_RESERVATIONS},"
         " EXISTS(SELECT 1 FROM contenders WHERE revision BETWEEN ?2 AND ?3)",
         (apply.elapsed_ms, min(events), max(events)),
     ).get

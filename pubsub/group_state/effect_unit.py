@@ -96,6 +96,7 @@ def apply_unit(
     metas: Mapping[int, Meta] | None = None,
     source: str | None = None,
     member: Member | None = None,
+    is_uncontended: bool = False,
 ) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
@@ -105,6 +106,7 @@ def apply_unit(
     `metas` is the result of `Apply.metas_at`, if the caller has many units.
     `source` is the handler or group that returned them. A job's is looked up.
     `member` is the job or step, if it can wait in a conflict queue.
+    `is_uncontended` saves a query, if the caller knows that `contention.is_absent` holds.
     """
     if isinstance(operations, Rejection):
         return operations
@@ -127,7 +129,7 @@ def apply_unit(
     )
     apply.handled_revision = revision if hop else None
     problem = _hops_problem(apply, operations, hop) if hops > EFFECT_HOPS_MAX else None
-    result = problem or _run_unit(apply, (revision, *others), operations, member)
+    result = problem or _run_unit(apply, (revision, *others), operations, member, is_uncontended)
     apply.handled_revision = None
     apply.meta = meta
     return result
@@ -157,13 +159,19 @@ def _hops_problem(apply: Apply, operations: Any, hop: int) -> Rejection | None:
     return chains.ChainReader(apply).check_hops()
 
 
-def _run_unit(apply: Apply, events: Sequence[int], operations: Any, member: Member | None) -> Any:
+def _run_unit(
+    apply: Apply,
+    events: Sequence[int],
+    operations: Any,
+    member: Member | None,
+    is_uncontended: bool,
+) -> Any:
     """Apply writes if any reads before them hold. A conflict changes only who goes next."""
     if not operations or operations[0][0] != read_sets.CHECK or apply.version < read_sets.SINCE:
         return run_atomically(apply, operations)
     check, *writes = operations
     problem = _reads_problem(apply, check)
-    problem = problem or contention.validate(apply, events, check, writes, member)
+    problem = problem or contention.validate(apply, events, check, writes, member, is_uncontended)
     return problem or (run_atomically(apply, writes) if writes else None)
 
 

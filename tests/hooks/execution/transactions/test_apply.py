@@ -57,6 +57,14 @@ def test_a_reservation_stops_only_newer_transactions(version: int) -> None:
     assert owner.checkpoint({holder: [CURRENT], newer: [CURRENT, WRITE]}) == {}
 
 
+def test_a_reservation_holds_for_the_rest_of_its_checkpoint() -> None:
+    """Nothing was reserved when that began."""
+    owner = Owner()
+    holder, newer = owner.sent[:2]
+    units = {holder: [STALE], newer: [CURRENT, WRITE]}
+    assert {holder: CONFLICT, newer: RESERVED} == owner.checkpoint(units)
+
+
 @pytest.mark.parametrize("reserve_ms", [1_000, 2**62])
 def test_a_reservation_expires(reserve_ms: int) -> None:
     """Its duration has a limit."""
