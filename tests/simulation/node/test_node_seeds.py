@@ -36,8 +36,8 @@ def test_the_seeds_of_ci_run_every_workload_many_times() -> None:
     assert [name for name in WORKLOADS if runs[name] < 5 or (name,) not in selections] == []
 
 
-def test_every_slice_of_ci_has_a_liveness_phase() -> None:
-    """A slice has five consecutive seeds."""
-    for first in range(0, 50, 5):
-        subsets = [each for seed in range(first, first + 5) for each in choose_small_subsets(seed)]
+def test_every_second_slice_of_ci_has_a_liveness_phase() -> None:
+    """A slice has two consecutive seeds."""
+    for first in range(2, 50, 4):
+        subsets = [each for seed in range(first, first + 2) for each in choose_small_subsets(seed)]
         assert any("liveness" in subset for subset in subsets)
