@@ -228,6 +228,18 @@ def test_a_pairing_by_content_is_reported(kind: str, caplog: pytest.LogCaptureFi
     assert "a validator may have replaced" in caplog.text
 
 
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+def test_renumbering_moves_no_field(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Ann's new rank is Zoe's old one. Bob keeps his rank and his place."""
+    row = create_model("Row", rank=(int, ...))
+    renumber = rearranging(lambda rows: [row(rank=rank) for rank in range(len(rows))])
+    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: renumber(self.rows))
+    bob = {"rank": 0, "name": "bob"}
+    found = update({"rows": [bob, ZOE | {"rank": 2}, ANN | {"rank": 3}]}, table)
+    assert found == {"rows": [bob, {"rank": 1}, {"rank": 2}]}
+    assert "separated from their record" in caplog.text
+
+
 def test_items_with_the_same_repr_are_not_equal() -> None:
     """A class may hide a field there."""
     person = create_model("Person", name=(str, Field(repr=False)))

@@ -169,13 +169,13 @@ class StoredValues:
         own_class = type(value) if tree.is_record else None
         hint = reads[-1].hint if reads else own_class
         body, added = _add_fields(key, body, data, restoration.additions, hint)
+        if originals and originals[-1].is_incomplete:
+            _report(_UNPAIRED)  # first, because a function logs only one report of a kind
         inherited = [each.name for each in added if each.is_inherited]
         if inherited and not keep_unknown:
             _report(_INHERITED, inherited)
         if restoration.dropped:
             _report(_DROPPED, restoration.dropped)
-        if originals and originals[-1].is_incomplete:
-            _report(_UNPAIRED)
         return body
 
 

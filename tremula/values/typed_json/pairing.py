@@ -157,10 +157,12 @@ class Pairing:
             if type(record.value) is kind and record.stored is None:
                 with suppress(RecursionError):  # it contains itself
                     targets[self._content(record.value)].append(path)
+        must_stay = has_changed_records(sources, targets)
         for content, paths in targets.items():
             for target, source in _among_equals(paths, sources[content]):
-                records[target].stored = objects[source]
-                records[target].is_paired_by_content = True
+                if target == source or not must_stay:
+                    records[target].stored = objects[source]
+                    records[target].is_paired_by_content = True
 
     def _content(self, value: Any) -> Hashable:
         """Return what two reads of the same JSON have in common."""
@@ -195,6 +197,15 @@ class Pairing:
             members = {step: equal[self._content(part.value)] for step, part in node.parts.items()}
         for step, part in node.parts.items():
             self._claim_numbers(part, members.get(step), claims)
+
+
+def has_changed_records(before: Mapping[Any, object], after: Mapping[Any, object]) -> bool:
+    """Return whether a function has replaced some content with another. The keys are contents.
+
+    It may then have given a record the content of its neighbour, as by renumbering. So equal
+    content pairs only records that have also kept their places.
+    """
+    return bool(before.keys() - after.keys() and after.keys() - before.keys())
 
 
 def _by_number(twin: Any) -> dict[int, Node]:

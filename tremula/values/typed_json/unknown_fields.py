@@ -22,7 +22,13 @@ from tremula.values.exact_json import Number
 from tremula.values.typed_json import models, numbers
 from tremula.values.typed_json.decoding import ON_RECORD
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.pairing import Node, Pairing, members_of, tree_of
+from tremula.values.typed_json.pairing import (
+    Node,
+    Pairing,
+    has_changed_records,
+    members_of,
+    tree_of,
+)
 from tremula.values.typed_json.records import fields_of, is_model, is_record, stored_fields
 from tremula.values.typed_json.shapes import Path, Shape, schema_of
 
@@ -95,19 +101,15 @@ class Finder:
         """Handle a `__post_init__` that has replaced decoded records with its own."""
         decoded = {id(each): each for each in self._decoded}
         made = [each for key, each in records.items() if key not in decoded]
-        if not made:
-            return
-        removed = _by_content([each for key, each in decoded.items() if key not in records])
-        unpaired = set()
-        for content, copies in _by_content(made).items():
-            if len(copies) == len(removed.get(content, ())) == 1:
-                (source,) = removed[content]
+        for kind in set(map(type, made)):
+            copies = [each for each in made if type(each) is kind]
+            sources = [v for key, v in decoded.items() if type(v) is kind and key not in records]
+            pairs = _pair_equal(sources, copies)
+            for source, copy in pairs:
                 if unknown := self._unknown.pop(id(source), None):
-                    self._unknown[id(copies[0])] = Unknown(copies[0], unknown.fields, True)
-            else:
-                unpaired.add(type(copies[0]))
-        lost = {type(each.record) for key, each in self._unknown.items() if key not in records}
-        self._is_incomplete |= bool(lost & unpaired)
+                    self._unknown[id(copy)] = Unknown(copy, unknown.fields, True)
+            if len(pairs) < len(copies):
+                self._is_incomplete |= any(id(each) in self._unknown for each in sources)
 
     def _on_record(self, record: Any, data: Any, shape: Shape | None) -> None:
         """Hot path."""
@@ -162,11 +164,23 @@ def _content(node: Node) -> str:
     return f"{type(node.value).__name__}({','.join(members)},{extra})"
 
 
-def _by_content(records: list[Any]) -> dict[object, list[Any]]:
-    groups: dict[object, list[Any]] = defaultdict(list)
-    for record in records:
-        groups[_content(tree_of(record))].append(record)
-    return groups
+def _pair_equal(sources: list[Any], copies: list[Any]) -> list[tuple[Any, Any]]:
+    """Pair the records whose content occurs once on each side."""
+    before, after = _positions_by_content(sources), _positions_by_content(copies)
+    must_stay = has_changed_records(before, after)
+    pairs = []
+    for content, positions in after.items():
+        match before.get(content), positions:
+            case [source], [copy] if source == copy or not must_stay:
+                pairs.append((sources[source], copies[copy]))
+    return pairs
+
+
+def _positions_by_content(records: list[Any]) -> dict[str, list[int]]:
+    positions: dict[str, list[int]] = defaultdict(list)
+    for position, record in enumerate(records):
+        positions[_content(tree_of(record))].append(position)
+    return positions
 
 
 def _as_written(data: Any) -> Any:
