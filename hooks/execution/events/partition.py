@@ -171,6 +171,9 @@ class KeyQueue:
 
     # Only rarely used fields default to class attributes, which are slower to read.
     due_ms = INTEGER_MAX  # when its wait ends
+    has_snoozed = False  # it is repeating because of a snooze
+    turn_began_ms = 0  # its last turn as a repeating key
+    turn_ms = INTEGER_MAX  # if it is repeating: the duration of its last turn
     is_overloaded = False  # a call has expired in this queue
 
     def __init__(self, partition: "PartitionWork", name: str) -> None:

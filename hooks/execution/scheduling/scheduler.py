@@ -107,7 +107,8 @@ class Scheduler:
         for key in dict.fromkeys(item.queue for item in items):
             self.conflicts.leave(key)
             key.is_repeating = True
-            if reason is KeyState.SNOOZE:  # it uses up no attempts, so another key may try
+            key.has_snoozed = reason is KeyState.SNOOZE
+            if key.has_snoozed:  # it uses up no attempts, so another key may try
                 self.outage.retrying.discard(key)
             if key.partition.is_quiet or key.running:
                 self.update(key)
@@ -122,9 +123,9 @@ class Scheduler:
             may_lose = item.conflict is not None and (
                 item.conflict.is_slow or item.conflict.is_hopeless
             )
-            self.turns.end(key, self.now_ms, has_finished=not may_lose)
+            self.turns.end(key, self.now_ms, has_recovered=not may_lose)
             self.outage.retrying.discard(key)
-            key.is_repeating = False
+            key.is_repeating = key.has_snoozed = False
         if not key.running:
             key.was_passed_over = False
             self.update(key)
@@ -145,8 +146,8 @@ class Scheduler:
             del self.waiting[key.state][key]
         elif key in self.turns.ready:
             del self.turns.ready[key]
-        elif key.is_repeating:
-            self.turns.end(key, self.now_ms, has_finished=False)
+        elif key.is_repeating and key.state is KeyState.ACTIVE:
+            self.turns.end(key, self.now_ms, has_recovered=key.has_snoozed)
         key.move_to(state)
 
     def _remove(self, key: KeyQueue) -> None:
@@ -266,7 +267,7 @@ class Scheduler:
         """Let a key go first, because others wait for it and its reservation is running out."""
         item = key.events[0]
         self._move(key, KeyState.READY)
-        key.is_repeating = item.defers
+        key.is_repeating, key.has_snoozed = item.defers, False
         self.turns.add(key, self.now_ms, first=not (item.conflict and item.conflict.is_hopeless))
 
     # Starting

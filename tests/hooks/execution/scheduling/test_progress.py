@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from itertools import count
 from typing import Any
 
 import pytest
@@ -13,12 +14,12 @@ from hooks.limits import SNOOZED_EVENT_BYTES
 from tests.harness.paths import ROOT
 from tests.harness.waiting import until
 from tests.hooks.deploys.declaring import declare, start
-from tests.hooks.execution.single_partition import LIMITS, one_partition, read, take_all
+from tests.hooks.execution.single_partition import FAILURE, LIMITS, one_partition, read, take_all
 from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
 from tremula import HookContext, Snooze, put
 from tremula.groups.assignment import partition_of
-from tremula.runtime.calls.outcomes import Postponed, Succeeded
+from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed, Succeeded
 
 HOUR: Any = {"retry_for_ms": 3_600_000}
 
@@ -29,6 +30,9 @@ async def by_name(context: HookContext) -> None:
     await trio.sleep(max({"hangs": 25, "late": 2, "busy": 0.05}.get(k, 0.001) for k in kinds))
     if kinds & {"fails", "late"}:
         raise ValueError("planned")
+    if "polls" in kinds:
+        await trio.sleep(0.2)
+        raise Snooze("10ms")
 
 
 async def seconds_to_handle(fleet: Fleet, *keys: str) -> float:
@@ -45,6 +49,7 @@ async def seconds_to_handle(fleet: Fleet, *keys: str) -> float:
         ("fails", 40, 40, HOUR),
         ("fails", 1, 300, {"on_failure": "block"}),
         ("late", 6, 6, {"concurrency": 3, **HOUR}),
+        ("polls", 40, 40, {"concurrency": 2}),
         ("hangs", 2, 100, {"timeout_ms": 30_000}),
         ("busy", 3, 300, {"concurrency": 1}),
         ("limited", 20, 100, {"rate_limit_per_key": "1/m"}),
@@ -152,6 +157,40 @@ async def test_snoozed_keys_do_not_prolong_an_outage(clock: MockClock) -> None:
         is_back.set()
         await trio.sleep(2)
         assert len(polled) == 60
+
+
+@pytest.mark.parametrize(
+    ("outcome", "took_ms", "slots"),
+    [(Postponed(delay_ms=1), 5_000, 2), (FAILURE, 20, 2), (FAILURE, 5_000, 1)],
+)
+def test_only_slow_failures_leave_a_slot_free(outcome: Outcome, took_ms: int, slots: int) -> None:
+    """A hook that polls keeps its whole concurrency."""
+    work = one_partition(concurrency=2, on_failure="block")
+    read(work, (1, "a"), (2, "b"))
+    for now_ms in range(0, 4_000_000, 100_000):
+        taken = take_all(work, now_ms)
+        for items in taken:
+            work.end(items, outcome, now_ms + took_ms, 0.0)
+    assert len(taken) == slots
+
+
+def test_slow_polls_leave_half_of_the_time_to_other_keys() -> None:
+    """Taking turns would give the quick key a tenth of the only slot."""
+    work, now_ms, spent_ms = one_partition(concurrency=1), 0, Counter[str]()
+    work.buffer.has_folds = True
+    read(work, (1, "polls"), (2, "quick"))
+    revisions = count(3)
+    while now_ms < 2_000:
+        ((item,),) = take_all(work, now_ms)
+        took_ms, outcome = (100, Postponed(delay_ms=1)) if item.key == "polls" else (10, DONE)
+        now_ms += took_ms
+        spent_ms[item.key] += took_ms
+        work.end([item], outcome, now_ms, 0.0)
+        work.finished.clear()
+        if item.key == "quick":
+            item.partition.settle(item.revision, [item.revision])
+            read(work, (next(revisions), "quick"), now_ms=now_ms)
+    assert 800 < spent_ms["quick"] < 1_200
 
 
 def test_keys_that_await_a_commit_stop_the_reader() -> None:
