@@ -47,7 +47,14 @@ def in_flight_state(
         and item is None
         and (unread := _describe_unread(work, partition, now_ms))
     ):
-        return InFlight(stage=Stage.UNREAD, because=unread, attempt=1, due_in_ms=None, coalesced=0)
+        return InFlight(
+            stage=Stage.UNREAD,
+            because=unread,
+            attempt=1,
+            due_in_ms=None,
+            coalesced=0,
+            is_detail=unread != STALLED,
+        )
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
@@ -84,20 +91,21 @@ def _stage(
     match item.state:
         case ItemState.RUNNING | ItemState.STALE:
             return Stage.RUNNING, _describe_running(work, partition, item), None
-        case ItemState.HELD:
-            assert item.queue.held_for is not None
-            return Stage.ENDED, _HOLD_REASONS[item.queue.held_for], None
         case ItemState.FINISHED if item.replaced_by is not None:
             replaced = f"event {item.replaced_by} of its key supersedes it"
             return Stage.ENDED, f"it is not run: {replaced}, which is not committed yet", None
-        case ItemState.FINISHED:
+        case ItemState.FINISHED | ItemState.HELD:
             ended = "it ran out of attempts" if item.error or item.skipped else "it was handled"
-            return Stage.ENDED, f"{ended}, which is not committed yet", None
+            held_for = item.queue.held_for
+            cause = "" if held_for is None else f": {_HOLD_REASONS[held_for]}"
+            return Stage.ENDED, f"{ended}, which is not committed yet{cause}", None
     key = item.queue
     if key.events[0] is not item:
         return Stage.QUEUED, f"event {key.events[0].revision} of the same key comes first", None
     due_ms = None if key.due_ms == INTEGER_MAX else key.due_ms
     match key.state:
+        case KeyState.CONFLICT if item.conflict and item.conflict.is_hopeless and due_ms is None:
+            return Stage.HELD, _HOLD_REASONS[key.state], None
         case KeyState.CONFLICT | KeyState.ACTIVE if item.conflict is not None:
             return Stage.RETRYING, "it runs again", due_ms or now_ms
         case KeyState.SNOOZE:
@@ -123,7 +131,7 @@ def _describe_ready(work: HandlerWork, now_ms: int) -> str:
     if work.running >= work.definition.concurrency:
         return f"{work.running} attempts are running, which is the limit (concurrency)"
     if work.awaits_checkpoint:
-        return "the outcomes of other events must be committed first"
+        return "it waits for its turn: the outcomes of other events must be committed first"
     return "it waits for its turn"
 
 

@@ -312,7 +312,7 @@ def _problems(
     found |= dict.fromkeys(key_progress.problems(service.port, handler))
     for group in described if handler.definition.gets_events else ():
         if group["dead_held"] + handler.definition.batch_max > DEAD_LETTERS_MAX:
-            limit = f"keys that fail are stopped at the limit of {DEAD_LETTERS_MAX:,} dead letters"
+            limit = f"stopped at the limit of {DEAD_LETTERS_MAX:,} dead letters"
             found[f"{limit}: redrive or purge them with `cluster dlq`"] = None
     local = handler.local
     if handler.registration is None and local is not None and described:

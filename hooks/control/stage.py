@@ -85,6 +85,7 @@ class InFlight:
     attempt: int = 1  # the number of the running or next attempt
     due_in_ms: int | None = None
     coalesced: int = 0  # how many earlier events it replaced
+    is_detail: bool = False  # it only adds why an event is unread, if no other stage applies
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,7 +185,7 @@ def unsettled_stage(
     group_state: GroupEventState, switches: HandlerFlags, in_flight: InFlight | None, node: str
 ) -> tuple[Stage, str | None]:
     """Return the stage of an unfinished event, as far as `node` knows."""
-    if in_flight is not None:
+    if in_flight is not None and not in_flight.is_detail:
         return in_flight.stage, in_flight.because
     if switches.is_removed:
         return Stage.REMOVED, "no node has this handler any more"
@@ -205,7 +206,8 @@ def unsettled_stage(
         return Stage.UNOWNED, f"no node works on partition {group_state.partition} now"
     if owner != node:
         return Stage.ELSEWHERE, f"its partition belongs to node {owner}"
-    return Stage.UNREAD, f"node {node} has not reached it yet"
+    detail = "" if in_flight is None else f": {in_flight.because}"
+    return Stage.UNREAD, f"node {node} has not reached it yet{detail}"
 
 
 def explain(
@@ -233,6 +235,8 @@ def explain(
         in_flight = None
     else:
         stage, because = unsettled_stage(group_state, switches, in_flight, node)
+        if in_flight is not None and in_flight.is_detail:
+            in_flight = None
     attempt_count = local_history.attempts[-1]["attempt"] if local_history.attempts else None
     if stage in (Stage.DEAD_LETTER, Stage.SKIPPED):  # the cluster stores the attempt count
         attempt_count = (group_state.dead_letter or group_state.failure or {})["attempts"]

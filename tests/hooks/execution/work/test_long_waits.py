@@ -15,6 +15,7 @@ from tests.hooks.execution.single_partition import one_partition, read
 from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import running_fleet
 from tests.hooks.workbench import write_event
+from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.api.exceptions import Snooze
@@ -117,3 +118,16 @@ def test_a_wait_for_a_shutdown_is_named_at_once() -> None:
     assert work.take(0)
     assert summarize(work, 0, 0, awaits_shutdown=False) == []
     assert summarize(work, 0, 0, awaits_shutdown=True) == [("shutdown", 1, 1)]
+
+
+@pytest.mark.slow
+@simulated()
+async def test_an_unread_event_keeps_the_text_that_scripts_match(teams: Teams) -> None:
+    """The limit is appended to it."""
+    ordered = PACK | {"order_by": "handler", "partitions": 1}
+    await teams.start(await teams.token("shop", *SHOP), ordered, handle=hang)
+    first, count = await teams.admin.publish_batch([["shop.orders", "k", b""]] * 200)
+    await teams.cluster.sleep(1)
+    (row,) = (await teams.admin.hooks.explain(first + count - 1))["handlers"]
+    assert (row["stage"], row["attempt"]) == ("unread", None)
+    assert row["because"].startswith(f"node {row['node']} has not reached it yet: waiting events")

@@ -271,6 +271,7 @@ def test_a_hook_at_the_limit_of_dead_letters_is_reported(monkeypatch: pytest.Mon
         await cluster.sleep(2)
         (row,) = await client.hooks.list(search="desk")
         assert "stopped at the limit of 5 dead letters" in row["problem"]
+        assert row["problem"].startswith("stopped at")  # scripts match it
 
     simulated(scenario)()
 
