@@ -75,6 +75,7 @@ class Item:
     # For a hook on keys (see `work/key_hooks.py`):
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
     resumed_at = 0  # the events of its key before this were obsolete when it was read
+    dropped: set[int] | None = None  # if it is in `failed_keys`: the later events of its key
     key_flags = 0  # see `Succeeded.key_flags`
     is_filtered = False  # it is completed without an attempt
     # For a transaction (see `transactions/conflicts.py`):

@@ -103,6 +103,7 @@ def drop_later_changes(item: Item) -> None:
     """
     assert item.delivery is not None
     key, partition = item.delivery.order_key, item.partition
+    item.dropped = set()
     for later in list(item.queue.events)[1:]:
         assert later.delivery is not None
         if later.delivery.order_key != key:
@@ -112,4 +113,5 @@ def drop_later_changes(item: Item) -> None:
             # obsolete.
             return
         partition.discard(later)
+        item.dropped.add(later.revision)
     partition.failed_keys[key] = item

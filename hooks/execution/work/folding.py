@@ -44,8 +44,8 @@ def request_lagging(work: HandlerWork) -> None:
 def _can_fold(work: HandlerWork, partition: PartitionWork) -> bool:
     if not work.buffer.can_fold or partition.is_quiet or not work.buffer.waits(partition):
         return False
-    # The later events of a failed key were dropped, and are needed unless its failure commits.
-    return all(item.included and not item.kept for item in partition.failed_keys.values())
+    dropped = sum(len(item.dropped or ()) for item in partition.failed_keys.values())
+    return not partition.failed_keys or dropped < work.buffer.waiting_max
 
 
 def _is_due(work: HandlerWork, partition: PartitionWork, count: int) -> bool:
@@ -60,7 +60,12 @@ def fold_of(work: HandlerWork, partition: PartitionWork) -> Fold:
     newest = max([work.overdue.get(partition, 0), *partition.completed_above, *finished])
     mark = min(newest, work.position_of(partition))
     unconfirmed = (i for i in partition.open.values() if i.revision <= mark and not i.retry)
-    return Fold(partition.number, mark, {item.revision: slot_of(item.key) for item in unconfirmed})
+    waiting = {item.revision: slot_of(item.key) for item in unconfirmed}
+    # The later events of a failed key were dropped, and are needed unless its failure commits.
+    for key, failed in partition.failed_keys.items():
+        dropped = sorted(each for each in failed.dropped or () if each <= mark)
+        waiting |= dict.fromkeys(dropped, slot_of(key))
+    return Fold(partition.number, mark, waiting)
 
 
 def on_folded(

@@ -91,12 +91,16 @@ class KeyFeed:
             return
         connection, change = self._port.connection, KeyChange.of(event.data)
         resumed_at = key_feeds.resumed_at(connection, feed.group_id, key) if self._has_held else 0
-        failed = partition.failed_keys.get(key)
-        # Skip the event if an earlier one of its key has failed, because the retry replaces it. The
-        # cluster does not know of such a failure until the next checkpoint.
-        is_unreported = failed is not None and failed.revision >= resumed_at
         is_own = resumed_at <= revision <= self.addressees.get(change.group, 0)
-        if is_unreported or not is_own or feed.drops(revision, change):
+        if not is_own or feed.drops(revision, change):
+            return
+        # Skip the event if an earlier one of its key has failed, because the retry replaces it. The
+        # cluster does not know of such a failure until a checkpoint commits it.
+        failed = partition.failed_keys.get(key)
+        if failed is not None and failed.revision >= resumed_at:
+            assert failed.dropped is not None
+            if revision > failed.revision and len(failed.dropped) < work.buffer.waiting_max:
+                failed.dropped.add(revision)  # at that limit, the partition no longer folds
             return
         if not key.startswith(feed.prefix) and not self._port.may_read_key(key):
             return  # its worker has lost the grant for a former prefix

@@ -1,12 +1,13 @@
 """Effects that exceed a worker's quota hold only their own key."""
 
 import pytest
+import trio
 
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
 from tremula import CallExpired, CallFailed
 from tremula.effects import put
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
 
 pytestmark = pytest.mark.slow
@@ -52,3 +53,29 @@ async def test_a_held_call_expires_and_a_failure_reaches_its_caller(teams: Teams
     await teams.admin.call("shop.pack", b"", key="small", timeout="2s")
     await teams.cluster.sleep(2)
     assert (await teams.admin.hooks.info("shop.pack"))["lag"] == 0
+
+
+@simulated()
+async def test_a_failed_change_behind_a_hold_stops_no_other_key(teams: Teams) -> None:
+    """The failure is lost with its worker, so the next one gets the changes that it had dropped."""
+    outcomes = iter([Succeeded((put("shop/data", bytes(5_000)),)), Failed("down", final=True)])
+
+    async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
+        await trio.lowlevel.checkpoint()
+        return next(outcomes) if delivery.order_key == "shop/n/held" else DONE
+
+    admin, on_keys = teams.admin, {"name": "shop.copy", "keys": "shop/n/", "partitions": 1}
+    created = await admin.tokens.create("shop", SHOP, quota_bytes=2_500)
+    worker = await teams.start(created["token"], on_keys, handle=handle)
+    await teams.cluster.sleep(2)
+    await admin.batch([put("shop/n/held", value) for value in "123"])
+    await teams.cluster.sleep(1)
+    await admin.put("shop/n/held", "4")
+    for _ in range(12):  # more than `completed_ahead_max`
+        await admin.batch([put("shop/n/healthy", str(value)) for value in range(100)])
+        await teams.cluster.sleep(0.5)
+    await teams.eventually(lambda: len(worker.revisions) == 1_202)
+    await teams.drain(worker)
+    successor = await teams.start(created["token"], on_keys)
+    await teams.cluster.sleep(3)
+    assert len(successor.revisions) == 4
