@@ -20,20 +20,22 @@ from hooks.execution.work.long_waits import LONG_MS, summarize
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import long_waits
 from hooks.replicated.long_waits import Wait
+from pubsub.log import revision_at_or_after
 
 CHECK_MS: Final = 5_000
 _CHECKS_PER_REFRESH: Final = 12
+_EARLY_CHECKS: Final = 5  # in the first interval: the reports of a predecessor have left with it
 
 
 async def report_waits(
     port: ClusterPort, member: str, lanes: Lanes, runners: Mapping[HandlerType, Runner]
 ) -> None:
     """Keep `Lane.long_waits`, and the cluster's copy of it, up to date until cancelled."""
-    revisions = deque([0] * (LONG_MS // CHECK_MS))  # of the log, at the last checks
-    for number in count(1):
-        await trio.sleep(CHECK_MS / 1000)
-        revisions.append(port.revision)
-        old_revision = revisions.popleft()
+    revisions = deque[int](maxlen=1 + LONG_MS // CHECK_MS)  # of the log, at the last checks
+    for number in count(1 - _EARLY_CHECKS):
+        await trio.sleep(CHECK_MS / 1000 / (1 if number > 0 else _EARLY_CHECKS))
+        if number >= 0:
+            revisions.append(port.revision)
         checked = list(lanes.by_name.values())
         for lane in checked:
             if not lane.work.has_events:
@@ -41,12 +43,20 @@ async def report_waits(
                 continue
             runner = runners.get(lane.definition.type)
             awaits_shutdown = runner is not None and runner.awaits_shutdown(lane.definition)
+            old_revision = _old_revision(port, revisions)
             lane.long_waits = summarize(
                 lane.work, port.monotonic_ms(), old_revision, awaits_shutdown=awaits_shutdown
             )
             await trio.lowlevel.checkpoint()
         if checked and port.entry_version >= long_waits.SINCE:
             await _send(port, member, checked, with_counts=number % _CHECKS_PER_REFRESH == 0)
+
+
+def _old_revision(port: ClusterPort, revisions: deque[int]) -> int:
+    """Return the end of the log `LONG_MS` ago. Only a new member must trust its clock for that."""
+    if len(revisions) == revisions.maxlen:
+        return revisions[0]
+    return revision_at_or_after(port.connection, port.wall_ms() - LONG_MS) - 1
 
 
 async def _send(

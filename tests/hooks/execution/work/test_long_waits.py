@@ -19,6 +19,7 @@ from tests.hooks.workers.teams import PACK, SHOP, Teams, hang, simulated
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.api.delivery import to_delivery
 from tremula.runtime.api.exceptions import Snooze
+from tremula.runtime.calls.outcomes import Failed
 
 
 @pytest.mark.parametrize("keys", [1, 40], ids=["one key", "many keys"])
@@ -131,3 +132,23 @@ async def test_an_unread_event_keeps_the_text_that_scripts_match(teams: Teams) -
     (row,) = (await teams.admin.hooks.explain(first + count - 1))["handlers"]
     assert (row["stage"], row["attempt"]) == ("unread", None)
     assert row["because"].startswith(f"node {row['node']} has not reached it yet: waiting events")
+
+
+@pytest.mark.slow
+@simulated()
+async def test_a_new_worker_reports_old_events_at_once(teams: Teams) -> None:
+    """Their wait does not begin again, and a recent event is not counted."""
+
+    async def fail(*_: object) -> Failed:
+        return Failed("down")
+
+    token, blocking = await teams.token("shop", *SHOP), PACK | {"on_failure": "block"}
+    worker = await teams.start(token, blocking, handle=fail)
+    await teams.order("old")
+    await teams.cluster.sleep(11)
+    await teams.order("recent")
+    await teams.drain(worker)
+    await teams.start(token, blocking, handle=fail)
+    await teams.cluster.sleep(2)
+    (row,) = await teams.admin.hooks.list()
+    assert [(each["reason"], each["keys"]) for each in row["long_waits"]] == [("retry", 1)]
