@@ -218,6 +218,18 @@ def test_a_batch_is_chosen_among_few_keys() -> None:
     assert len(checked) < 2 * LIMITS.handler_events_max
 
 
+def test_many_waits_end_in_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rest stay due, so the event loop is not blocked."""
+    monkeypatch.setattr("hooks.execution.scheduling.scheduler._TIMERS_AT_ONCE", 2)
+    work = one_partition()
+    read(work, (1, "a"), (2, "b"), (3, "c"))
+    for items in take_all(work):
+        work.end(items, Postponed(delay_ms=10), 0, 0.0)
+    assert len(take_all(work, 10)) == 2
+    assert work.due_ms(10) == 10
+    assert len(take_all(work, 10)) == 1
+
+
 def test_the_design_page_has_all_states_and_transitions() -> None:
     """Its diagram shows the reasons to wait as one state, and its table lists them."""
     page = (ROOT / "hooks/execution/scheduling/README.md").read_text()
