@@ -9,11 +9,14 @@ The cluster stores it in the group's *inherited position*. This module does no I
 """
 
 from collections.abc import Mapping
+from typing import Final
 
 from hooks.execution.events.partition import PartitionWork
 from hooks.execution.work.handler_work import HandlerWork
 from pubsub.group_state.inheritance import Fold, GroupPosition, slot_of
 from tremula.limits.events import COMPLETIONS_MAX
+
+_LAG_PER_EXCEPTION: Final = 4  # a fold rewrites all exceptions, so many of them make it rarer
 
 
 def to_fold(work: HandlerWork) -> list[PartitionWork]:
@@ -34,10 +37,12 @@ def request_lagging(work: HandlerWork) -> None:
     The lowest mark decides which first failures the cluster can forget (`folded_rows.py`).
     """
     work.overdue = {}
+    exceptions = len(work.inherited.waiting)
+    lag_max = max(work.buffer.limits.completed_ahead_max, _LAG_PER_EXCEPTION * exceptions)
     for each in work.partitions.values():
         position = work.position_of(each)
         lag = position - max(each.floor, each.folded_to)
-        if lag >= work.buffer.limits.completed_ahead_max and _can_fold(work, each):
+        if lag >= lag_max and _can_fold(work, each):
             work.overdue[each] = position
 
 
