@@ -120,12 +120,13 @@ class Scheduler:
         """Finish the first event of a key. Its trouble ends with it. Hot path."""
         key = item.queue
         item.partition.finish(item)
-        if key.is_repeating or self.outage.retrying:
+        if self.outage.retrying:
+            self.outage.retrying.discard(key)
+        if key.is_repeating:
             may_lose = item.conflict is not None and (
                 item.conflict.is_slow or item.conflict.is_hopeless
             )
             self.turns.end(key, self.now_ms, has_recovered=not may_lose)
-            self.outage.retrying.discard(key)
             key.is_repeating = key.has_snoozed = False
         if not key.running:
             key.was_passed_over = False

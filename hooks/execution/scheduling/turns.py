@@ -11,9 +11,10 @@ _FAILING_SHARE: Final = 8
 """While other keys need the slots, keys that keep failing get at most one in so many."""
 _FAILING_FROM: Final = 32  # retries in a row that have failed
 _PAUSE_MS_MIN: Final = 25  # after each further one, because a failure also costs processor time
-_BUSY_EVENTS: Final = 50  # other keys that start so many events in _BUSY_MS need the processor
-_BUSY_MS: Final = 250
-_QUICK_MS: Final = 250  # so long another key may wait for a slot that a failing key has
+_BUSY_MS_PER_EVENT: Final = 3  # each healthy event keeps the handler *busy* for so much longer
+_BUSY_MS_MAX: Final = 1_000
+_RETRIES_WHILE_BUSY: Final = 10  # the pause spreads so many over the busy time that is left
+_QUICK_MS: Final = 250  # a key that fails within this time may take the last free slot
 _URGENT: Final = -(1 << 64)  # below any time
 
 
@@ -79,8 +80,8 @@ class Turns:
 
     def count_started(self, events: int, now_ms: int) -> None:
         """Note that keys which are not repeating have started so many events."""
-        until_ms = max(now_ms, self._busy_until_ms) + events * _BUSY_MS // _BUSY_EVENTS
-        self._busy_until_ms = min(until_ms, now_ms + _BUSY_MS)
+        until_ms = max(now_ms, self._busy_until_ms) + events * _BUSY_MS_PER_EVENT
+        self._busy_until_ms = min(until_ms, now_ms + _BUSY_MS_MAX)
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when a repeating key may get a turn that it cannot get now, or None."""
@@ -93,9 +94,13 @@ class Turns:
         if key in self._polls:
             self._polls.remove(key)
             self._snoozed_yield_until_ms = now_ms + key.turn_ms // self.concurrency
-        if key not in self._retries:
-            return
-        self._retries.remove(key)
+        elif key in self._retries:
+            self._retries.remove(key)
+            self._count_retry(key, now_ms, has_recovered)
+        else:  # its first attempt was no healthy work
+            self._busy_until_ms -= _BUSY_MS_PER_EVENT
+
+    def _count_retry(self, key: KeyQueue, now_ms: int, has_recovered: bool) -> None:
         self._failures = 0 if has_recovered else self._failures + 1
         if has_recovered:
             self._allowance = min(self.concurrency, self._allowance + 1)
@@ -104,7 +109,8 @@ class Turns:
         else:
             pause_ms = key.turn_ms * _FAILING_SHARE // self.concurrency
             if self._failures >= _FAILING_FROM:
-                pause_ms = max(pause_ms, _PAUSE_MS_MIN)
+                busy_ms = self._busy_until_ms - now_ms
+                pause_ms = max(pause_ms, _PAUSE_MS_MIN, busy_ms // _RETRIES_WHILE_BUSY)
             self._paused_until_ms = now_ms + pause_ms
 
     def count_events(self, turn_events: int) -> int:

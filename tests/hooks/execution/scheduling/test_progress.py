@@ -19,7 +19,7 @@ from tests.hooks.execution.small_buffers import SMALL
 from tests.hooks.fleet import Fleet, assert_in_order, running_fleet
 from tremula import HookContext, Snooze, put
 from tremula.groups.assignment import partition_of
-from tremula.runtime.calls.outcomes import DONE, Outcome, Postponed, Succeeded
+from tremula.runtime.calls.outcomes import DONE, Failed, Outcome, Postponed, Succeeded
 
 HOUR: Any = {"retry_for_ms": 3_600_000}
 
@@ -191,6 +191,19 @@ def test_slow_polls_leave_half_of_the_time_to_other_keys() -> None:
             item.partition.settle(item.revision, [item.revision])
             read(work, (next(revisions), "quick"), now_ms=now_ms)
     assert 800 < spent_ms["quick"] < 1_200
+
+
+@pytest.mark.parametrize(("events_per_ms", "retries"), [(0, 200), (1, 10)])
+def test_failing_keys_leave_the_processor_to_busy_ones(events_per_ms: int, retries: int) -> None:
+    """Slots are free all the time. This counts the retries of the second second."""
+    work, times = one_partition(on_failure="block"), []
+    read(work, (1, "fails"))
+    for now_ms in range(0, 2_000, 5):
+        work.scheduler.turns.count_started(5 * events_per_ms, now_ms)
+        for items in take_all(work, now_ms):
+            times.append(now_ms)
+            work.end(items, Failed("planned", retry_in_ms=1), now_ms, 0.0)
+    assert sum(each >= 1_000 for each in times) == retries
 
 
 def test_keys_that_await_a_commit_stop_the_reader() -> None:
