@@ -24,6 +24,7 @@ from tests.harness.previous_release import previous_release
 from tests.harness.waiting import until
 from tests.harness.worker_processes import SUPERVISED
 from tremula import CallExpired, Rejected, TrioClient, publish
+from tremula.limits.events import INDEX_LAG_EVENTS_MAX
 
 HOOKS = """
 from tremula import hook, put
@@ -224,6 +225,9 @@ async def healthy_rate(client: TrioClient) -> float:
 
 async def compare_failing(rounds: int, client: TrioClient) -> None:
     """The first round of each side warms it up."""
+    # The event index does no work until it lags, so the first side would be spared its cost.
+    for _ in range(INDEX_LAG_EVENTS_MAX // (2 * HEALTHY.events)):  # each event causes a put
+        await healthy_rate(client)
     alone = [await healthy_rate(client) for _ in range(1 + rounds)]
     await publish_events(client, FAILING)
     beside = [await healthy_rate(client) for _ in range(1 + rounds)]
