@@ -20,6 +20,7 @@ class Overload:
     def __init__(self) -> None:
         self.is_measuring = False  # from the first expiry on
         self._is_handler_overloaded = False
+        self._shedding_until_ms = 0  # until then, the queue may be empty only because of skips
         self._needed_ms: dict[str | None, float] = {}  # by function: from the start to the commit
         self._uncommitted: deque[tuple[Item, str | None, int]] = deque()  # with their starts
 
@@ -28,18 +29,27 @@ class Overload:
 
     def affects(self, key: KeyQueue) -> bool:
         """Return whether a key's calls are in an overloaded queue."""
-        return key.is_overloaded or (self._is_handler_overloaded and key.state is KeyState.READY)
+        awaits_turn = key.state in (KeyState.READY, KeyState.CONFLICT)
+        return key.is_overloaded or (self._is_handler_overloaded and awaits_turn)
+
+    def record_empty(self, now_ms: int) -> None:
+        """Note that no further key waits for a turn."""
+        self._is_handler_overloaded &= now_ms < self._shedding_until_ms
 
     def is_too_late(
         self, call: Item, definition: HandlerDefinition, now_ms: int, *, has_other_keys: bool
     ) -> bool:
         """Return whether to skip a call. `has_other_keys` says that those wait for a slot."""
-        self._is_handler_overloaded &= has_other_keys
         key = call.queue
-        if not self._is_handler_overloaded and (not key.is_overloaded or key.events[-1] is call):
+        delays_keys = self._is_handler_overloaded and has_other_keys
+        if not delays_keys and (not key.is_overloaded or key.events[-1] is call):
             return False
         needed_ms = self._needed_ms.get(_function_of(call, definition), 0)
-        return call.deadline_ms - now_ms < _MARGIN * needed_ms
+        in_time_ms = now_ms + round(_MARGIN * needed_ms)
+        is_late = call.deadline_ms < in_time_ms
+        if is_late and delays_keys:
+            self._shedding_until_ms = in_time_ms
+        return is_late
 
     def record_success(self, call: Item, definition: HandlerDefinition, started_ms: int) -> None:
         self._uncommitted.append((call, _function_of(call, definition), started_ms))

@@ -174,7 +174,7 @@ class Scheduler:
             return
         self._fire_timers(now_ms)
         if self.conflicts.by_key:
-            self._begin_conflict_turns(now_ms)
+            self.begin_conflict_turns(now_ms)
         if held := self.waiting.get(KeyState.OUTAGE):
             for key in self.outage.released(held):
                 key.is_repeating, key.since_ms = True, now_ms
@@ -259,7 +259,8 @@ class Scheduler:
                 delayed.append(key)
         self._resume(delayed)
 
-    def _begin_conflict_turns(self, now_ms: int) -> None:
+    def begin_conflict_turns(self, now_ms: int) -> None:
+        """Pass on the turns of conflict queues that have ended."""
         for key in reversed(self.conflicts.begin_turns(reads_committed=bool(self.awaits_commit))):
             conflict = key.events[0].conflict
             if conflict is not None and conflict.backoff_ms:
@@ -287,6 +288,8 @@ class Scheduler:
         queue = self.conflicts.by_key.get(item.queue)
         others = len(self.turns.ready) - (item.queue in self.turns.ready)
         has_others = others > 0 or (queue is not None and queue.size > 1)
+        if not has_others and not self.waiting.get(KeyState.CONFLICT):
+            self.overload.record_empty(self.now_ms)
         return self.overload.is_too_late(
             item, self.definition, self.now_ms, has_other_keys=has_others
         )

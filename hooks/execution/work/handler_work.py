@@ -336,6 +336,7 @@ class HandlerWork:
             item = key.events[0]
             if item.guard is not None and scheduler.is_useless(item):
                 self.outcomes.finish([item], now_ms)
+                scheduler.begin_conflict_turns(now_ms)  # a newer call would take the slot and lose
                 continue
             is_blocking = item.failure is not None and key.is_repeating and not item.defers
             if is_blocking and not self._refilter(item, now_ms):

@@ -44,6 +44,35 @@ def test_an_overloaded_queue_keeps_serving_calls(keys: int, rate: int) -> None:
     assert min(served.count(second) for second in (3, 4, 5)) >= 8
 
 
+@pytest.mark.parametrize(
+    ("slots", "rate", "timeout"), [(8, 15, "500ms"), (1, 30, "160ms")], ids=["contended", "urgent"]
+)
+def test_overload_outlasts_a_moment_without_ready_keys(slots: int, rate: int, timeout: str) -> None:
+    """The others wait in a conflict queue, or were all skipped. It can serve ten in a second."""
+    served: list[int] = []
+
+    @hook("add", concurrency=slots)
+    async def add(context: HookContext) -> None:
+        total = await context.store.get("total", int) or 0
+        await trio.sleep(0.1)  # sleep: the function's work, in virtual time
+        context.store.put("total", total + 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        async def call(number: int) -> None:
+            with suppress(CallExpired):
+                await client.call("add", key=str(number), timeout=timeout)
+                served.append(number // rate)
+
+        await cluster.settle()
+        async with cluster.client() as client, trio.open_nursery() as nursery:
+            for number in range(3 * rate):
+                nursery.start_soon(call, number)
+                await trio.sleep(1 / rate)  # sleep: the rate of arrivals, in virtual time
+
+    SimulatedCluster(1).run(scenario, hooks=[add], nodes=1)
+    assert served.count(2) >= 8
+
+
 @pytest.mark.parametrize("count", [100, pytest.param(1_000, marks=pytest.mark.full)])
 @pytest.mark.parametrize(("keys", "run_s"), [(1_000, 0.02), (10, 0.02), (1_000, 0)])
 def test_reruns_do_not_grow_with_the_backlog(count: int, keys: int, run_s: float) -> None:
