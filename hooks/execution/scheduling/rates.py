@@ -33,6 +33,11 @@ class SharedRate:
         self._owned_min = min(self._owned_min, partitions)
         self._level = min(self._level, self._capacity())
 
+    @property
+    def interval_ms(self) -> int:
+        """The time in which this node earns one start."""
+        return self._cost // (self.rate.starts * max(1, self._owned))
+
     def due_ms(self, now_ms: int) -> int | None:
         """Return when the next start is allowed, or None if it is allowed now."""
         self._refill(now_ms)

@@ -66,6 +66,8 @@ class Scheduler:
         """Set the number of partitions that this member owns."""
         if self.shaping is not None:
             self.shaping.set_owned(partitions)
+        rate = self.shaping and self.shaping.rate
+        self.turns.interval_ms = rate.interval_ms if rate else 0
 
     # Transitions
 

@@ -23,6 +23,7 @@ class Turns:
 
     def __init__(self, concurrency: int) -> None:
         self.concurrency = concurrency
+        self.interval_ms = 0  # between two turns, at the handler's `rate`
         self.ready: OrderedDict[KeyQueue, deque[Item]] = OrderedDict()  # unless they are repeating
         self.following = 0  # events that are in a series, and have not started
         self._snoozed = KeyHeap()
@@ -108,6 +109,7 @@ class Turns:
             self._allowance //= 2
         else:
             pause_ms = key.turn_ms * _FAILING_SHARE // self.concurrency
+            pause_ms = max(pause_ms, self.interval_ms * _FAILING_SHARE)
             if self._failures >= _FAILING_FROM:
                 busy_ms = self._busy_until_ms - now_ms
                 pause_ms = max(pause_ms, _PAUSE_MS_MIN, busy_ms // _RETRIES_WHILE_BUSY)

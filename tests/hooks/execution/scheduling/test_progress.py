@@ -71,6 +71,18 @@ async def test_healthy_keys_pass(
         assert_in_order(fleet, "h")
 
 
+@pytest.mark.slow
+async def test_failing_keys_leave_most_of_a_rate_to_the_others(clock: MockClock) -> None:
+    """Their attempts are quick, so they need hardly any of the slots' time."""
+    async with running_fleet() as fleet:
+        declare(fleet, by_name, rate_limit="10/s", **HOUR)
+        await start(fleet, "a")
+        for number in range(20):
+            fleet.cluster.put(f"fails {number}")
+        await trio.sleep(4)
+        assert await seconds_to_handle(fleet, *map(str, range(40))) < 5
+
+
 async def test_reading_resumes_when_all_ready_keys_begin_to_wait(clock: MockClock) -> None:
     """They have filled the buffer while the only slot was busy."""
     async with running_fleet(**SMALL) as fleet:
