@@ -6,9 +6,7 @@ from pubsub.apply import Apply
 from pubsub.group_state.group_tables import DeadLetter
 from tremula.groups import failures
 from tremula.groups.failures import REPORTED_SINCE
-from tremula.limits.events import (
-    EXECUTED_MAX,
-)
+from tremula.limits.events import EXECUTED_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 

@@ -112,10 +112,8 @@ class HandlerWork:
         """Switch to a new policy. A few events that the old policy selected are kept."""
         self.unfollow()
         self.matched_to = max(self.matched_to, self.position)
-        if (definition.pattern, definition.filter) != (
-            self.definition.pattern,
-            self.definition.filter,
-        ):
+        before = self.definition
+        if definition.pattern != before.pattern or definition.filter != before.filter:
             for partition in self.partitions.values():
                 self._trim(partition)
         self.definition = definition
@@ -302,9 +300,8 @@ class HandlerWork:
         """End the waits that are over."""
         self.scheduler.wake(now_ms)
         self._must_check_after = True
-        self._is_full_of_ready_keys = not self.scheduler.batches.can_grow and bool(
-            self.scheduler.turns.ready
-        )
+        is_full = not self.scheduler.batches.can_grow
+        self._is_full_of_ready_keys = is_full and bool(self.scheduler.turns.ready)
         if self.finished and self.outcomes.finished_since_ms is None:
             self.outcomes.finished_since_ms = now_ms
 

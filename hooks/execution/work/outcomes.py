@@ -153,10 +153,9 @@ class Outcomes:
         if self._scheduler.shaping is not None:
             self._scheduler.shaping.cancel(items[-1])
         if items[-1].state is not ItemState.GONE:
-            for item in items:
-                item.alone |= (
-                    self._scheduler.definition.keys is not None
-                )  # or one key would hold its batch
+            if self._scheduler.definition.keys is not None:
+                for item in items:
+                    item.alone = True  # or one key would hold its batch
             self._scheduler.repeat(items, KeyState.SNOOZE, due_ms)
 
     def _retry(self, items: Sequence[Item], due_ms: int, is_probe: bool) -> None:

@@ -240,9 +240,8 @@ class HandlerProgress:
         orders: dict[tuple[PartitionWork, str], list[Item]] = {}
         for item in items:
             if item.replaced_by is None and not item.is_filtered:
-                orders.setdefault((item.partition, "" if by_partition else item.key), []).append(
-                    item
-                )
+                key = "" if by_partition else item.key
+                orders.setdefault((item.partition, key), []).append(item)
         return list(orders.values())
 
     def _is_awaited(self) -> bool:

@@ -36,7 +36,7 @@ from tremula.client.connection.congestion import Congestion
 from tremula.client.connection.connector import Connector
 from tremula.client.connection.link import Link
 from tremula.client.connection.options import ClientOptions
-from tremula.client.connection.silence import PATIENCE_FACTOR, SilenceMonitor, SlowEndpoints
+from tremula.client.connection.silence import LONG_TIMEOUT_FACTOR, SilenceMonitor, SlowEndpoints
 from tremula.client.connection.window import SequenceWindow
 from tremula.errors import (
     CLIENT_BACKLOG,
@@ -329,7 +329,7 @@ class Dispatcher:
             self._window.release(call)
             if self._congestion.sent:
                 self._congestion.record_result(self.now(), call)
-            if self.link is not None and self.link.received_at < self.link.patient_until:
+            if self.link is not None and self.link.received_at < self.link.slow_until:
                 self._slow_endpoints.on_written(self.link, call)
         call.done(value)
         if call.attempts and self.link is not None:
@@ -459,8 +459,8 @@ class Dispatcher:
         if not pending:
             self._start_silence_timer(link)
         timeout_ms = self._attempt_timeout_ms
-        if link.received_at < link.patient_until:
-            timeout_ms *= PATIENCE_FACTOR
+        if link.received_at < link.slow_until:
+            timeout_ms *= LONG_TIMEOUT_FACTOR
         left_ms: float = call.timeout_ms - waited_ms or 1
         if call.attempts:
             left_ms = max(1, (call.deadline - self.now()) * 1000)
@@ -475,7 +475,7 @@ class Dispatcher:
     def _open_session(self, link: Link) -> None:
         if self._session_open_call is None:
             # The waiting calls have deadlines, so this one needs none.
-            timeout_ms = self._attempt_timeout_ms * PATIENCE_FACTOR
+            timeout_ms = self._attempt_timeout_ms * LONG_TIMEOUT_FACTOR
             call = ClientCall(SESSION_OPEN, [], self._session_opened, timeout_ms, inf, None)
             self._session_open_call = call
             if not self._send(link, call):

@@ -111,7 +111,7 @@ class Link:
         self.received_at = now  # also the start of the current wait for a response
         self.written_at = -inf  # when a mutation last succeeded
         self.refusing_since: float | None = None  # start of a run of temporary errors
-        self.patient_until = -inf  # until then, attempts get a longer timeout
+        self.slow_until = -inf  # until then, attempts get a longer timeout
         self.on_slow: Callable[[Link], None] = lambda link: None  # the node says that it is slow
         self.pinged = False
         self.received_bytes = 0

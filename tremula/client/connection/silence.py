@@ -17,11 +17,11 @@ A proxy that buffers them hides their progress, so a slow link looks like a dead
 """
 NOTICE_PAUSE_S: Final = 30.0
 """A client that has left a node at its notice ignores further ones for this long."""
-PATIENCE_S: Final = 300.0
-PATIENCE_FACTOR: Final = 10
+LONG_TIMEOUT_PERIOD_S: Final = 300.0
+LONG_TIMEOUT_FACTOR: Final = 10
 """After an attempt has timed out, those at that node get this much more time.
 
-That lasts for PATIENCE_S, or until the node completes a write quickly.
+That lasts for LONG_TIMEOUT_PERIOD_S, or until the node completes a write quickly.
 """
 
 
@@ -67,11 +67,11 @@ class SlowEndpoints:
     def __init__(self, connector: Connector, options: ClientOptions) -> None:
         self._connector = connector
         self._attempt_timeout_ms = int(options.attempt_timeout_ms)
-        self._patient_until: dict[Endpoint, float] = {}
+        self._slow_until: dict[Endpoint, float] = {}
         self._left_at: dict[Endpoint, float] = {}  # after a notice
 
     def link_up(self, link: Link) -> None:
-        link.patient_until = self._patient_until.get(self._connector.endpoint, -inf)
+        link.slow_until = self._slow_until.get(self._connector.endpoint, -inf)
         link.on_slow = self._on_notice
 
     def on_timeout(self, link: Link, timeout_ms: int) -> None:
@@ -81,13 +81,13 @@ class SlowEndpoints:
             return
         if self._may_leave(link):
             link.session.close(f"trying another endpoint: no result within {timeout_ms} ms")
-        link.patient_until = self._patient_until[self._connector.endpoint] = now + PATIENCE_S
+        link.slow_until = self._slow_until[self._connector.endpoint] = now + LONG_TIMEOUT_PERIOD_S
 
     def on_written(self, link: Link, call: ClientCall) -> None:
         """Return to the usual timeout after a quick write, so that the next delay is noticed."""
         took_ms = call.timeout_ms - (call.deadline - link.received_at) * 1000
-        if took_ms < self._attempt_timeout_ms / PATIENCE_FACTOR:
-            link.patient_until = self._patient_until[self._connector.endpoint] = -inf
+        if took_ms < self._attempt_timeout_ms / LONG_TIMEOUT_FACTOR:
+            link.slow_until = self._slow_until[self._connector.endpoint] = -inf
 
     def _on_notice(self, link: Link) -> None:
         endpoint, now = self._connector.endpoint, link.received_at
