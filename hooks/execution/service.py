@@ -19,7 +19,6 @@ The service guarantees the following:
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from math import inf
 from typing import Final
 
 import trio
@@ -38,7 +37,6 @@ from hooks.execution.membership.on_demand import OnDemandLanes, expects_large_fa
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.membership.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.membership.session import MemberSession
-from hooks.execution.membership.slowness import SLOW_SETTLE_MS
 from hooks.execution.membership.wait_reports import report_waits
 from hooks.execution.reading.filters import Filters, Router
 from hooks.execution.reading.idle_floors import advance_idle_floors
@@ -300,11 +298,13 @@ class HookService:
         self._jobs.stop()
         # Checkpoints cannot commit without a quorum, so limit the wait.
         with trio.move_on_after(self.limits.settle_ms_max / 1000):
-            is_slow = self._idle.is_set() and self.port.node in self.port.slow_nodes()
-            with trio.move_on_after(SLOW_SETTLE_MS / 1000 if is_slow else inf):
-                await self._checkpointed.wait()
+            await self._checkpointed.wait()
             await self._jobs.wait_ended()
             self.has_left = await self.session.leave_all()
+        if not self.has_left and self._idle.is_set() and self.port.node in self.port.slow_nodes():
+            # No checkpoint follows, and the leader gets this long before the response arrives.
+            with trio.move_on_after(self.limits.assignments_poll_ms / 1000):
+                self.has_left = await self.session.leave_all()
         if not self.has_left:
             self.port.log.warning("hooks stopped without leaving their groups", member=self.member)
         if self._nursery is not None:
@@ -395,7 +395,7 @@ class HookService:
         lane.progress.idles = self.port.advances_floors
         flush = self._flushing or now_ms < self._flush_until_ms
         checkpoint_ms = self._checkpoints.send(lane, nursery, now_ms, flush=flush)
-        if lane.is_draining and lane.is_flushed and not self._stopping:
+        if lane.is_draining and self._lanes.may_leave(lane) and not self._stopping:
             agenda.add(lane)
         is_idle = lane.is_on_demand and lane not in agenda
         idle_ms = self._on_demand.close_if_idle(lane, now_ms) if is_idle else None

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import apsw
 
 from pubsub.apply import Apply
+from pubsub.consumer_groups import membership
 from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
@@ -47,6 +48,7 @@ from tremula.limits.events import (
 from tremula.values.arguments import are_counts, is_count, malformed
 from tremula.values.rejection import Rejection
 
+LEAVES_AFTER_SINCE: Final = 15
 _LISTS: Final = (list, tuple)  # faster than a union
 
 
@@ -223,6 +225,22 @@ def record(
     return CheckpointOutcome(
         refused + conflicts.rows, [letter for _, letter in letters], skipped, executed
     )
+
+
+def leave_after(
+    apply: Apply, member: Any, group: Any, partition: Any, revision: Any
+) -> bool | Rejection:
+    """Remove a member from a group if an event is completed, and return whether it is."""
+    if not (isinstance(member, str) and is_count(partition) and is_count(revision)):
+        return malformed("expected a member, a group, a partition and a revision")
+    row = tables.load_group(apply.connection, group)
+    if row is None:
+        return unknown_group(group)
+    stored = _load(apply.connection, row, {partition: {revision}}).get(partition)
+    if stored is None or not stored.is_completed(revision):
+        return False
+    membership.leave(apply, member, group)
+    return True
 
 
 def free_dead_letters(group: Group) -> int:

@@ -143,6 +143,18 @@ def group_extend(member: str) -> t.Deadline:
 
 
 @Request(
+    "group.leave_after",
+    INTERNAL,
+    "pubsub.consumer_groups.checkpoint:leave_after",
+    "",
+    BOUNDED,
+    since=15,
+)
+def group_leave_after(member: str, group: str, partition: int, revision: int) -> bool:
+    """Remove a slow node's member from a group if its last checkpoint has completed this event."""
+
+
+@Request(
     "group.renew",
     MUTATION,
     "pubsub.consumer_groups.membership:renew",

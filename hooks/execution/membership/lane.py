@@ -5,7 +5,7 @@
     JOINING    has requested to join, starts nothing    MEMBER, OUT (rejected)
     MEMBER     works on its assigned partitions         DRAINING, OUT (session expired)
     DRAINING   starts nothing, checkpoints what ran     LEAVING, MEMBER, OUT (session expired)
-    LEAVING    has requested to leave                   OUT
+    LEAVING    has requested to leave                   OUT, DRAINING (its checkpoint is missing)
 
 This module does no I/O.
 """
@@ -19,7 +19,7 @@ from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.events.partition import Item
 from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import HandlerProgress
+from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.replicated import folds
 from hooks.replicated.long_waits import Wait
 from pubsub.groups import Assignment
@@ -57,12 +57,12 @@ class Lane:
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_yielding = False  # this node is slow, and the group has a member that is not
         self.is_flushed = False  # while draining: everything is checkpointed
+        self.left_after: Item | None = None  # the condition of its last request to leave
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
         self.is_stale = True  # its assignments must be read again
         # A handler with the scope `leader` must have one member. Any others are its *rivals*.
         self.may_have_rivals = False
         self.draining_since_ms = 0
-        self._busy_at_ms = 0
         self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
 
     @property
@@ -146,11 +146,13 @@ class Lane:
             return [assignment._replace(paused=True) for assignment in assignments]
         return []
 
-    def idle_ms(self, now_ms: int) -> int:
-        """Return for how long this draining lane has run no attempt. Call it regularly."""
-        if self.running():
-            self._busy_at_ms = now_ms
-        return now_ms - max(self._busy_at_ms, self.draining_since_ms)
+    def last_checkpoint(self) -> Checkpoint | None:
+        """Return the pending checkpoint of a draining lane, if it has all that is left to store."""
+        sent, work = self.progress.in_flight, self.work
+        if sent is None or work.running or not all(item.included for item in work.finished):
+            return None
+        records = sum(len(each.attempt_records) for each in work.partitions.values())
+        return sent if records == sum(count for _, count in sent.record_counts) else None
 
     def drain(self, now_ms: int) -> None:
         """Stop starting new attempts."""

@@ -34,14 +34,14 @@ from hooks.execution.membership.roster import (
     placement_of,
 )
 from hooks.execution.membership.session import RESIDENT_JOINS_MAX, MemberSession
-from hooks.execution.membership.slowness import SLOW_SETTLE_MS
 from hooks.execution.reading.reader import EventReader
 from hooks.execution.work.handler_work import HandlerWork
-from hooks.execution.work.progress import HandlerProgress
+from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.routing import view_warning
 from pubsub import groups
+from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
 from pubsub.group_state import former_patterns, inheritance, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
@@ -56,6 +56,11 @@ def has_member_outside(port: ClusterPort, group: str, nodes: set[str]) -> bool:
     """Return whether a group has a member, named NODE/BOOT_ID, whose node is not in `nodes`."""
     members = groups.members_of(port.connection, group)
     return any(member.rpartition("/")[0] not in nodes for member in members)
+
+
+def _witness_of(checkpoint: Checkpoint) -> Item | None:
+    """Return an event that is completed only if the checkpoint has committed."""
+    return next((item for item in checkpoint.items if not item.retry), None)
 
 
 @dataclass(eq=False, repr=False)
@@ -342,10 +347,26 @@ class Lanes:
             )
         self._changed(lane)
 
+    def may_leave(self, lane: Lane) -> bool:
+        """Return whether a draining lane can request to leave without losing an outcome.
+
+        A slow node learns late that its last checkpoint has committed, so it lets the cluster check
+        that. It tries once for each checkpoint.
+        """
+        if lane.is_flushed:
+            return True
+        if not lane.is_yielding or (sent := lane.last_checkpoint()) is None:
+            return False
+        if (witness := _witness_of(sent)) is None:
+            return not (sent.items or sent.record_counts)  # it only advances floors
+        return witness is not lane.left_after and self._port.entry_version >= LEAVES_AFTER_SINCE
+
     async def _leave(self, lane: Lane) -> None:
-        await self._session.leave(lane.placement.group)
-        lane.membership = Membership.OUT
-        lane.work.lose_all()
+        if await self._session.leave(lane.placement.group, after=lane.left_after):
+            lane.membership = Membership.OUT
+            lane.work.lose_all()
+        else:
+            lane.membership = Membership.DRAINING
         self._changed(lane)
 
     def _drain(
@@ -359,11 +380,11 @@ class Lanes:
         if lane.is_wanted and not self.is_retired:
             lane.membership = Membership.MEMBER
             self._changed(lane)
-        elif lane.is_flushed or (lane.is_yielding and lane.idle_ms(now_ms) >= SLOW_SETTLE_MS):
+        elif self.may_leave(lane):
+            sent = None if lane.is_flushed else lane.last_checkpoint()
+            lane.left_after = None if sent is None else _witness_of(sent)
             lane.membership = Membership.LEAVING
             nursery.start_soon(self._leave, lane)
-        elif lane.is_yielding:
-            return now_ms + self._limits.assignments_poll_ms
         elif lane.definition.scope is Scope.LEADER and not lane.is_dropped:
             # The new leader waits no longer than this.
             until_ms = lane.draining_since_ms + self._limits.leader_drain_ms

@@ -20,6 +20,7 @@ from typing import Any, Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition
+from hooks.execution.events.partition import Item
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import transitions
@@ -47,6 +48,7 @@ class MemberSession:
 
     def __post_init__(self) -> None:
         self._groups: dict[str, None] = {}
+        self._leaving: set[str] = set()  # it may have left these, and renews them until it knows
         self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
         self._joins_in_flight = 0
         self._extended_to_ms = 0  # the session's deadline on which the lease relies
@@ -143,19 +145,35 @@ class MemberSession:
             "group.define", [group, pattern, definition.partitions, start, version]
         )
 
-    async def leave(self, group: str) -> None:
-        """Leave one group. Its partitions are reassigned immediately."""
-        self._groups.pop(group, None)  # first, so that a keepalive does not report it as lost
-        await self.remove_member(group, self.member)
+    async def leave(self, group: str, *, after: Item | None = None) -> bool:
+        """Leave one group, whose partitions are reassigned immediately.
+
+        With `after`, stay and return False if the cluster has not completed that event.
+        """
+        if after is None:
+            self._groups.pop(group, None)  # first, so that a keepalive does not report it as lost
+            await self.remove_member(group, self.member)
+        else:
+            self._leaving.add(group)
+            arguments = [self.member, group, after.partition.number, after.revision]
+            has_left = await self._submit("group.leave_after", arguments)
+            self._leaving.remove(group)
+            if has_left is not True and group in self._groups:
+                return False
+            self._groups.pop(group, None)
         if not self._groups:
             self._lease.end()
+        return True
 
     async def remove_member(self, group: str, member: str) -> None:
-        """Remove a member from a group. Retry until the cluster responds."""
+        """Remove a member from a group."""
+        await self._submit("group.leave", [member, group])
+
+    async def _submit(self, operation: str, arguments: Sequence[object]) -> object:
+        """Retry until the cluster responds."""
         while True:
             try:
-                await self._port.submit("group.leave", [member, group])
-                return
+                return await self._port.submit(operation, arguments)
             except Unavailable:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
 
@@ -213,12 +231,13 @@ class MemberSession:
                 self._renew(sent_ms)
             # A join after the session expired starts a new session that has only that group.
             current_groups = set(groups.memberships(self._port.connection, self.member))
+            current_groups |= self._leaving
             if lost := [group for group in self._groups if group not in current_groups]:
                 self._port.log.warning("hook membership lost", member=self.member, groups=lost)
                 for group in lost:
                     del self._groups[group]
                 self.on_session_end(lost)
-        elif self._groups and memberships == self._memberships:
+        elif self._groups.keys() - self._leaving and memberships == self._memberships:
             self._port.log.warning("hook session lost", member=self.member)
             lost = list(self._groups)
             self._groups.clear()

@@ -12,8 +12,6 @@ SLOW_FROM_S: Final = 0.5
 """A node whose writes take less time than this, until it has applied them, is never slow."""
 SLOW_FACTOR: Final = 4
 """A node within this factor of its peers is not slow: a follower needs two round trips."""
-SLOW_SETTLE_MS: Final = 4_000
-"""A slow node that runs no attempt waits this long for its checkpoints, and then leaves anyway."""
 ABSENCE_REMEMBERED_S: Final = 30.0
 RECOVERY_S_FIRST: Final = 10.0
 RECOVERY_S_MAX: Final = 600.0

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from cluster.core.raft.consensus import RaftTiming
-from hooks.execution.membership.slowness import SLOW_SETTLE_MS
 from hooks.limits import HookLimits
 from tremula.client import ClientOptions
 
@@ -36,7 +35,7 @@ ELECTION: Final = Delay("an election with one split vote", 2 * RaftTiming().elec
 ATTEMPT: Final = Delay("the client's attempt", ClientOptions().attempt_timeout_ms / 1000)
 SESSION: Final = Delay("the lost member's session", HookLimits().member_ttl_ms / 1000)
 JOB_LEASE: Final = Delay("the queue's lease", 10.0)
-SLOW_NODE: Final = Delay("its last checkpoints", SLOW_SETTLE_MS / 1000)
+SLOW_NODE: Final = Delay("its last checkpoints", HookLimits().settle_ms_max / 1000)
 """A node that slows down keeps its session for this long, and may then be too slow to leave."""
 
 BOUNDS: Final = {

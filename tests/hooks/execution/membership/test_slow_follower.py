@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from pubsub import groups
 from simulation.testing import Cluster, SimulatedCluster
 from tests.hooks.execution.membership.slow_disks import a_follower, node_of
 from tests.hooks.workers.teams import PACK, SHOP, Teams, simulated
@@ -88,28 +89,34 @@ def test_a_slow_follower_gives_up_its_partitions_until_it_recovers(fault: Fault)
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
-def test_a_slow_follower_does_not_hold_its_partitions_for_its_checkpoints() -> None:
-    """Its keepalives reach the cluster, but its checkpoints get no response."""
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_slow_follower_leaves_when_its_last_checkpoint_has_committed(commits: bool) -> None:
+    """It needs no response for that, and repeats no event however long the commit takes."""
 
     async def scenario(cluster: Cluster) -> None:
-        slow = a_follower(cluster)
+        slow, everyone = a_follower(cluster), set(cluster.names)
         node = node_of(cluster, slow)
-        start = node.client.start
+        start, is_losing = node.client.start, True
 
-        def drop_checkpoints(operation: bytes, done: Callable[[object], None]) -> None:
-            if b"group.checkpoint" not in operation:
+        def lose_checkpoints(operation: bytes, done: Callable[[object], None]) -> None:
+            if not is_losing or b"group.checkpoint" not in operation:
                 start(operation, done)
+            elif commits:
+                start(operation, lambda result: None)
 
         async with client_of_leader(cluster) as client:
-            await publish_until(cluster, client, set(cluster.names))
-            node.client.start = drop_checkpoints
+            await publish_until(cluster, client, everyone)
+            node.client.start = lose_checkpoints
             await client.publish_batch([["orders.placed", key, b""] for key in "abcdefghijkl"])
             slow_link(cluster, slow)
             await cluster.eventually(node.hooks.slow_nodes)
-            await cluster.sleep(3)
-            assert slow in await owners(client)
-            await cluster.sleep(2)
-            assert slow not in await owners(client)
+            await cluster.sleep(0.5 if commits else 6)
+            assert (slow not in await owners(client)) == commits
+            is_losing = False
+            await publish_until(cluster, client, everyone - {slow})
+            await cluster.sleep(1)
+            handled = [each.key for each in cluster.attempts("somewhere")]
+            cluster.assert_exactly_once("orders.placed", handled)
 
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
@@ -246,3 +253,24 @@ async def test_a_worker_is_sent_away_once_and_then_works_only_if_it_is_alone(tea
     await teams.drain(other)
     revision = await teams.order()
     await teams.eventually(lambda: returned.revisions == [revision])
+
+
+@simulated(nodes=3)
+async def test_a_worker_whose_checkpoint_has_no_response_leaves_when_it_ends(teams: Teams) -> None:
+    """Its partitions do not also wait for its session to expire."""
+    token, slow = await teams.token("shop", *SHOP), a_follower(teams.cluster)
+    worker = await teams.start(token, PACK, node=slow)
+    node = node_of(teams.cluster, slow)
+    start = node.client.start
+
+    def lose_responses(operation: bytes, done: Callable[[object], None]) -> None:
+        start(operation, (lambda result: None) if b"group.checkpoint" in operation else done)
+
+    node.client.start = lose_responses
+    revision = await teams.order()
+    await teams.eventually(lambda: worker.revisions == [revision])
+    slow_link(teams.cluster, slow)
+    leader = node_of(teams.cluster, teams.cluster.leader)
+    assert groups.members_of(leader.hooks.connection, "hook.shop.pack")
+    await teams.eventually(lambda: worker.has_ended)
+    assert not groups.members_of(leader.hooks.connection, "hook.shop.pack")
