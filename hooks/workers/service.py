@@ -72,6 +72,7 @@ class WorkerService(HookService):
         )
         # `_jobs` runs job queues on the node, which this service must not do.
         self._jobs.retire()
+        self._lanes.has_siblings = True
         self._checkpoints.on_given_up = runner.report_given_up
         self._checkpoints.read_quota = read_quota
 

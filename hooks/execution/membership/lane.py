@@ -25,6 +25,7 @@ from hooks.replicated.long_waits import Wait
 from pubsub.groups import Assignment
 
 SLOW_NODE: Final = "this node applies writes much later than its peers, and leaves hooks to them"
+RESTARTED: Final = "this node joins when the session from before its restart has expired"
 
 
 class Membership(Enum):
@@ -55,7 +56,7 @@ class Lane:
         self.is_over_quota = False  # its last checkpoint exceeded the quota of its worker
         self.long_waits: list[Wait] = []  # as of the last check (`wait_reports`)
         self.is_dropped = False  # being removed; another lane may replace it
-        self.is_yielding = False  # this node is slow, and the group has a member that is not
+        self.yield_reason: str | None = None  # why it leaves the group to other nodes
         self.is_flushed = False  # while draining: everything is checkpointed
         self.left_after: Item | None = None  # the condition of its last request to leave
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
@@ -87,7 +88,7 @@ class Lane:
     @property
     def is_wanted(self) -> bool:
         """Whether this node should be a member of the group."""
-        return self.is_eligible and not self.is_yielding
+        return self.is_eligible and not self.yield_reason
 
     @property
     def must_check_group(self) -> bool:
@@ -125,8 +126,8 @@ class Lane:
     @property
     def delay(self) -> str | None:
         """Why the handler waits for a deploy to progress or its node to recover, if it does."""
-        if self.is_eligible and self.is_yielding:
-            return SLOW_NODE
+        if self.is_eligible and self.yield_reason:
+            return self.yield_reason
         return self.obstacle if self.is_wanted else self.placement.standby
 
     def running(self) -> list[Item]:

@@ -9,6 +9,7 @@ keeps the lanes in line with the cluster in three steps:
 3. `reconcile` joins the lane's group, or finishes its attempts and leaves the group.
 
 A lane on a slow node *yields*: it leaves its group if that has a member on a node that is not slow.
+After a crash, it yields until the node's earlier member has expired.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,7 +26,7 @@ from hooks.configuration.terms import Scope
 from hooks.execution.events.partition import Item
 from hooks.execution.events.selection import DecideFilter
 from hooks.execution.membership.agenda import Agenda
-from hooks.execution.membership.lane import Lane, Membership
+from hooks.execution.membership.lane import RESTARTED, SLOW_NODE, Lane, Membership
 from hooks.execution.membership.roster import (
     ActiveConfig,
     NodeInfo,
@@ -89,6 +90,7 @@ class Lanes:
         self.agenda = Agenda()
         self.may_join = False  # set once the cluster's registrations are known
         self.is_retired = False  # another service is replacing this one, so join no more groups
+        self.has_siblings = False  # its groups may have other live members on this node
         self._is_leader = False
         self._to_redefine: list[HandlerDefinition] = []  # their groups still have an old pattern
 
@@ -155,8 +157,8 @@ class Lanes:
     def refresh(self, lane: Lane) -> list[Item]:
         """Apply a lane's assignments. Return the events whose attempts must be stopped."""
         lane.is_stale = False
-        lane.is_yielding = self._should_yield(lane)
-        lane.is_dropped |= lane.is_yielding and lane.is_on_demand
+        lane.yield_reason = self._reason_to_yield(lane)
+        lane.is_dropped |= lane.yield_reason is not None and lane.is_on_demand
         connection, group = self._port.connection, lane.placement.group
         owned = groups.assignments(connection, self._session.member, group)
         if owned and is_paused(connection):
@@ -181,13 +183,30 @@ class Lanes:
 
     def recheck_yielding(self) -> None:
         lanes = self.by_name.values()
-        self.mark_stale(lane for lane in lanes if lane.is_yielding != self._should_yield(lane))
+        self.mark_stale(lane for lane in lanes if lane.yield_reason != self._reason_to_yield(lane))
 
-    def _should_yield(self, lane: Lane) -> bool:
-        slow = self._port.slow_nodes()
-        if self._port.node not in slow or lane.definition.scope is Scope.LEADER:
+    def _reason_to_yield(self, lane: Lane) -> str | None:
+        port, group, slow = self._port, lane.placement.group, self._port.slow_nodes()
+        if lane.definition.scope is Scope.LEADER:
+            return None
+        if port.node in slow and has_member_outside(port, group, slow):
+            return SLOW_NODE
+        if lane.membership is Membership.OUT and self._awaits_earlier_run(lane):
+            return RESTARTED
+        return None
+
+    def _awaits_earlier_run(self, lane: Lane) -> bool:
+        """Return whether other nodes should inherit from a member that has crashed on this one.
+
+        In a crash loop, its partitions would otherwise pass from one dead member to the next.
+        """
+        if self.has_siblings or lane.is_on_demand:
             return False
-        return has_member_outside(self._port, lane.placement.group, slow)
+        session = self._session
+        members = groups.members_of(self._port.connection, lane.placement.group)
+        are_local = members_to_evict(members, session.member, session.predecessor).values()
+        # A join that changes the group's definition must not wait.
+        return any(are_local) and not all(are_local) and session.is_defined(lane.definition)
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
         """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
@@ -355,7 +374,7 @@ class Lanes:
         """
         if lane.is_flushed:
             return True
-        if not lane.is_yielding or (sent := lane.last_checkpoint()) is None:
+        if not lane.yield_reason or (sent := lane.last_checkpoint()) is None:
             return False
         if (witness := _witness_of(sent)) is None:
             return not (sent.items or sent.record_counts)  # it only advances floors

@@ -102,7 +102,7 @@ class MemberSession:
         group = definition.group_of(self._port.node)
         while True:
             try:
-                is_new = defines and not self._is_defined(definition)
+                is_new = defines and not self.is_defined(definition)
                 result: object = None
                 if is_new:
                     result = self._find_obstacle(definition) or await self.define(definition)
@@ -192,7 +192,8 @@ class MemberSession:
             return False
         return True
 
-    def _is_defined(self, definition: HandlerDefinition) -> bool:
+    def is_defined(self, definition: HandlerDefinition) -> bool:
+        """Return whether the handler's group exists, and needs no change."""
         row = load_group(self._port.connection, definition.group_of(self._port.node))
         has_pattern = row is not None and row.pattern == definition.pattern.text
         return has_pattern and self._group_in_transition(definition) is None

@@ -141,6 +141,26 @@ def test_a_follower_that_is_cut_off_again_gives_up_its_partitions(has_quorum: bo
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
+def test_a_follower_that_crashes_again_does_not_inherit_its_own_partitions() -> None:
+    """They would wait for a second session to expire. It takes its share once it stays up."""
+
+    async def scenario(cluster: Cluster) -> None:
+        crashing, everyone = a_follower(cluster), set(cluster.names)
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, everyone)
+            cluster.crash(crashing)
+            await cluster.sleep(2)
+            cluster.restart(crashing)
+            await cluster.sleep(3)
+            cluster.crash(crashing)
+            await cluster.sleep(5.5)
+            assert await owners(client) == everyone - {crashing}
+            cluster.restart(crashing)
+            await publish_until(cluster, client, everyone)
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
 def test_a_follower_with_a_slow_cpu_stays_out_while_it_is_idle() -> None:
     """Its probes are writes, so they are slow without any events."""
 
