@@ -93,7 +93,6 @@ class SlowNodes:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_log, core, delays)
             nursery.start_soon(self._watch_leadership, core, delays)
-            nursery.start_soon(self._watch_absences, core)
             await self._run_probes(core)
 
     def _suspect(self) -> None:
@@ -101,7 +100,7 @@ class SlowNodes:
         self._suspected_as_leader.set()
 
     async def _watch_log(self, core: Core, delays: Delays) -> None:
-        """Suspect this node if it is late with the writes of others.
+        """Suspect this node if it is late with the writes of others, or keeps missing them.
 
         Each probe needs a new revision, or the nodes' probes would cause each other for ever.
         """
@@ -109,8 +108,10 @@ class SlowNodes:
         last_indexes = deque([0], maxlen=round(SLOW_FROM_S / SAMPLE_EVERY_S))
         revision = node.machine.revision
         was_late = False
+        absences = Absences(election_s=2 * core.timing.election_max)
         while True:
             await trio.sleep(SAMPLE_EVERY_S)
+            self._check_absences(core, absences)
             lags = core.applied_index < last_indexes[0]
             if lags:
                 self._suspected_as_leader.set()
@@ -122,15 +123,13 @@ class SlowNodes:
                 was_late = False
                 self._suspect()
 
-    async def _watch_absences(self, core: Core) -> None:
-        absences = Absences(election_s=2 * core.timing.election_max)
-        while True:
-            await trio.sleep(SAMPLE_EVERY_S)
-            if core.leader is not None:
-                absences.record_leader(core.clock.elapsed_ms, trio.current_time())
-            elif absences.is_absent_again(trio.current_time()):
-                self._update_verdict(inf, SLOW_FROM_S)
-                self._suspect()
+    def _check_absences(self, core: Core, absences: Absences) -> None:
+        now = trio.current_time()
+        if core.leader is not None:
+            absences.record_leader(core.clock.elapsed_ms, now)
+        if absences.is_absent_again(now):
+            self._update_verdict(inf, SLOW_FROM_S)
+            self._suspect()
 
     async def _watch_leadership(self, core: Core, delays: Delays) -> None:
         while True:
