@@ -127,7 +127,8 @@ class SlowNodes:
         now = trio.current_time()
         if core.leader is not None:
             absences.record_leader(core.clock.elapsed_ms, now)
-        if absences.is_absent_again(now):
+        absences.record_running(core.clock.elapsed_ms, now)
+        if absences.is_paused_again or absences.is_absent_again(now):
             self._update_verdict(inf, SLOW_FROM_S)
             self._suspect()
 

@@ -3,6 +3,7 @@
 A slow node leaves its leadership, clients and partitions to the other nodes (ADR 0089).
 """
 
+from collections import deque
 from collections.abc import Collection
 from math import inf
 from statistics import median_high
@@ -13,6 +14,8 @@ SLOW_FROM_S: Final = 0.5
 SLOW_FACTOR: Final = 4
 """A node within this factor of its peers is not slow: a follower needs two round trips."""
 ABSENCE_REMEMBERED_S: Final = 30.0
+PAUSED_FROM_S: Final = 2.0
+"""More than the elapsed clock advances in a pause that includes the leader."""
 RECOVERY_S_FIRST: Final = 10.0
 RECOVERY_S_MAX: Final = 600.0
 
@@ -33,7 +36,7 @@ def _next_period_s(period_s: float, calm_s: float) -> float:
 
 
 class Absences:
-    """Whether this node keeps losing a leader that its peers still have.
+    """Whether this node keeps losing a leader that its peers still have, or keeps being paused.
 
     Such a node can renew its session whenever it returns, and yet finish no work. Probes do not
     show that: they are either lost or fast.
@@ -44,6 +47,24 @@ class Absences:
         self._led_at = inf  # when it last had a leader
         self._elapsed_ms = 0  # at that time
         self._returned_at = -inf
+        self.is_paused_again = False  # it has just resumed, and not for the first time
+        self._samples: deque[tuple[float, int]] = deque(maxlen=3)  # with the elapsed clock
+        self._resumed_at = -inf
+
+    def record_running(self, elapsed_ms: int, now: float) -> None:
+        """Record that the process runs. Call it several times a second.
+
+        Only the second call after a pause is sure to know whether the cluster went on meanwhile.
+        """
+        self._samples.append((now, elapsed_ms))
+        if len(self._samples) < 3:
+            return
+        (first_at, first_ms), (previous_at, previous_ms), _ = self._samples
+        missed_ms = max(previous_ms - first_ms, elapsed_ms - previous_ms)
+        if min(previous_at - first_at, missed_ms / 1000) >= PAUSED_FROM_S:
+            self._resumed_at = previous_at
+        is_recent = previous_at - self._resumed_at < ABSENCE_REMEMBERED_S
+        self.is_paused_again = is_recent and now - previous_at >= PAUSED_FROM_S
 
     def record_leader(self, elapsed_ms: int, now: float) -> None:
         """Record the cluster's elapsed clock, which stops while no node leads."""

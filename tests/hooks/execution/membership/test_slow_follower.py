@@ -141,6 +141,26 @@ def test_a_follower_that_is_cut_off_again_gives_up_its_partitions(has_quorum: bo
     SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
 
 
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_a_follower_that_is_paused_again_gives_up_its_partitions(is_alone: bool) -> None:
+    """Its probes are fast while it runs. Pauses of the whole cluster do not count."""
+
+    async def scenario(cluster: Cluster) -> None:
+        paused, everyone = a_follower(cluster), set(cluster.names)
+        async with client_of_leader(cluster) as client:
+            await publish_until(cluster, client, everyone)
+            for _ in range(2):
+                assert await owners(client) == everyone
+                for name in [paused] if is_alone else cluster.names:
+                    cluster.freeze(name, 2.5)
+                await cluster.sleep(3.5)
+            slow = {paused} if is_alone else set()
+            assert node_of(cluster, paused).hooks.slow_nodes() == slow
+            assert await owners(client) == everyone - slow
+
+    SimulatedCluster(0).run(scenario, hooks=[sys.modules[__name__]])
+
+
 def test_a_follower_that_crashes_again_does_not_inherit_its_own_partitions() -> None:
     """They would wait for a second session to expire. It takes its share once it stays up."""
 
