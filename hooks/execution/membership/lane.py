@@ -126,8 +126,8 @@ class Lane:
     @property
     def delay(self) -> str | None:
         """Why the handler waits for a deploy to progress or its node to recover, if it does."""
-        if self.is_eligible and self.yield_reason:
-            return self.yield_reason
+        if self.is_eligible and self.yield_reason == SLOW_NODE:  # a restart must not fail `doctor`
+            return SLOW_NODE
         return self.obstacle if self.is_wanted else self.placement.standby
 
     def running(self) -> list[Item]:

@@ -172,6 +172,8 @@ def test_a_follower_that_crashes_again_does_not_inherit_its_own_partitions() -> 
             await cluster.sleep(2)
             cluster.restart(crashing)
             await cluster.sleep(3)
+            async with cluster._run.open_client(101, Random(1), first=crashing) as local:
+                assert not any(row["problem"] for row in await local.hooks.list())
             cluster.crash(crashing)
             await cluster.sleep(5.5)
             assert await owners(client) == everyone - {crashing}
