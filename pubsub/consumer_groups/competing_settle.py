@@ -171,7 +171,7 @@ def _run_again(apply: Apply, row: CompetingGroup, event: PendingEvent, code: str
     """Deliver an event again whose transaction has lost, without counting this delivery."""
     job = Member(event.revision, WHOLE_JOB)
     if isinstance(row, Queue) and conflict_queues.is_waiting(apply, job):
-        row.hold_for_turn(event)
+        row.wait_for_turn(event)
     else:
         row.postpone(event, contention.rerun_delay_ms(apply, event.revision, code))
 

@@ -2,7 +2,7 @@
 
 Only one of the transactions that read and write a key can commit, so running them all again would
 waste more runs the more there are. Instead, a loser joins the *conflict queue* of that key or
-range. It waits without a worker: a job is held, and a step waits in its run's journal.
+range. It waits without a worker: a job is scheduled, and a step waits in its run's journal.
 
 The oldest member has the *turn*: it runs, or waits for the end of an older transaction's
 reservation. A member leaves when its run ends in any other way than a loss on that key. A turn
@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from tremula.jobs.states import HELD, READY, RUNNING
+from pubsub.group_state.job_tables import CONFLICT, record_ready_time
+from tremula.jobs.states import READY, RUNNING
 from tremula.limits.events import JOBS_DUE_MAX
 from tremula.limits.keys import RESERVATION_MS_MAX
 
@@ -42,8 +43,6 @@ CREATE INDEX IF NOT EXISTS conflict_queues_by_due ON conflict_queues(due_ms)
 CREATE INDEX IF NOT EXISTS conflict_queues_blocked ON conflict_queues(key_digest)
     WHERE is_waiting AND due_ms IS NOT NULL;
 """
-HELD_BY: Final = "conflict"
-"""The `held_by` of a job that waits for its turn."""
 WHOLE_JOB: Final = ""
 """In place of a step's name."""
 _QUEUE: Final = "key_digest, group_id, priority, is_slow"
@@ -237,11 +236,14 @@ def _start(apply: Apply, member: Member) -> None:
 
 def _resume_job(apply: Apply, job_id: int) -> bool:
     apply.connection.execute(
-        "UPDATE jobs SET state = ?, held_by = NULL WHERE id = ? AND state = ? AND held_by = ?",
-        (READY, job_id, HELD, HELD_BY),
+        "UPDATE jobs SET state = ?, held_by = NULL WHERE id = ? AND held_by = ?",
+        (READY, job_id, CONFLICT),
     )
+    if not apply.connection.changes():
+        return False
+    record_ready_time(apply.connection, job_id, apply.wall_ms)
     apply.wakeups.ready_jobs += 1
-    return apply.connection.changes() > 0
+    return True
 
 
 def _digest(key: str) -> bytes:

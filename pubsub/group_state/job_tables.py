@@ -44,6 +44,9 @@ from tremula.limits.events import (
 SLICED_BY_BYTES_SINCE: Final = 10
 LARGE_RESULTS_SINCE: Final = 13
 SUMMARIZED_FROM_BYTES: Final = 16 * 1024
+CONFLICT: Final = "conflict"
+"""In `held_by`, it marks a scheduled job whose conflict queue will start it. It has no due time."""
+IS_SUSPENDED: Final = f"(state = {SCHEDULED} AND due_ms IS NULL AND held_by IS NULL)"
 # How the content of a job begins after its data was erased: the msgpack header of an array of five
 # items, an empty payload, and a special content type.
 _ERASED_CONTENT: Final = b"\x95" + msgpack.packb(b"") + msgpack.packb(ERASED_TYPE)
@@ -190,12 +193,17 @@ class JobRow(NamedTuple):
     limit_jobs: int
     # What blocks a held job: "=" and its order key, "#" and its concurrency key, "~" and the bucket
     # of its rate, ">" and the id of another debounced job, "@" and a function at its limit, or
-    # "expired".
+    # "expired". See also `CONFLICT`.
     held_by: str | None
     unique_key: str | None
     submitted_ms: int
     started_ms: int | None
     ended_ms: int | None
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it waits for other jobs or for a limit, and not for a time or a worker."""
+        return self.state == HELD or self.held_by == CONFLICT
 
     def describe(self, offset_ms: int) -> dict[str, Any]:
         """Return the fields for clients.
@@ -211,7 +219,14 @@ class JobRow(NamedTuple):
         ended = self.ended_ms is not None
         fields["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
         fields["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
+        if self.held_by == CONFLICT:  # to clients, no due time means a suspended run
+            fields.update(held_by=None, waits_for=CONFLICT, due_ms=self.started_ms)
         return fields
+
+
+def record_ready_time(connection: apsw.Connection, job_id: int, wall_ms: int) -> None:
+    """Store when a job that has waited became ready."""
+    connection.execute("INSERT OR REPLACE INTO job_ready_times VALUES(?, ?)", (job_id, wall_ms))
 
 
 def running_state(connection: apsw.Connection, job_id: int) -> tuple[bool, bool]:

@@ -38,7 +38,7 @@ from pubsub.group_state import (
 from pubsub.group_state import job_tables as tables
 from pubsub.group_state.claims import Claims
 from pubsub.group_state.competing_tables import CompetingGroup, PendingEvent, PendingFields
-from pubsub.group_state.conflict_queues import HELD_BY, WHOLE_JOB, Member
+from pubsub.group_state.conflict_queues import WHOLE_JOB, Member
 from pubsub.group_state.effect_unit import TRACED_SINCE
 from pubsub.group_state.group_tables import DeadLetter
 from pubsub.group_state.job_errors import store_error
@@ -260,7 +260,7 @@ class Queue(CompetingGroup):
             query = (
                 "SELECT count(*) FROM jobs INDEXED BY jobs_started WHERE group_id = ?"
                 " AND limit_key = ? AND started_ms NOT NULL AND ended_ms IS NULL"
-                f" AND (state != {HELD} OR held_by GLOB '{MARK}*' OR held_by = '{HELD_BY}')"
+                f" AND (state != {HELD} OR held_by GLOB '{MARK}*')"
             )
         return int(execute(query, (self.id, limit_key)).get)
 
@@ -384,15 +384,15 @@ class Queue(CompetingGroup):
                 return
         self._schedule(job, chosen_ms, job.attempt - 1)
 
-    def hold_for_turn(self, event: PendingEvent) -> None:
-        """Hold a job until its conflict queue resumes it, without counting the attempt."""
+    def wait_for_turn(self, event: PendingEvent) -> None:
+        """Postpone a job until its conflict queue resumes it, without counting the attempt."""
         job = self.job(event.revision)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
         self._schedule(job, None, job.attempt - 1)
-        statement = "UPDATE jobs SET state = ?, held_by = ? WHERE id = ?"
-        self._apply.connection.execute(statement, (HELD, HELD_BY, job.id))
+        statement = "UPDATE jobs SET held_by = ? WHERE id = ?"
+        self._apply.connection.execute(statement, (tables.CONFLICT, job.id))
 
     def dead_letter(self, event: PendingEvent, error: str) -> None:
         """Dead-letter a job that its worker has failed permanently."""
@@ -476,13 +476,11 @@ class Queue(CompetingGroup):
             turn = fairness.next_turn(self._apply, self.id, job.priority, job.tenant, job.order_key)
             turn = conflict_queues.dispatch_turn(self._apply, job.id, turn) if turn else 0
             self._apply.connection.execute(
-                "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?",
+                "UPDATE jobs SET state = ?, due_ms = NULL, held_by = NULL, turn = ? WHERE id = ?",
                 (READY, turn, job.id),
             )
         if self._apply.version >= READY_TIME_SINCE:
-            self._apply.connection.execute(
-                "INSERT OR REPLACE INTO job_ready_times VALUES(?, ?)", (job.id, self._apply.wall_ms)
-            )
+            tables.record_ready_time(self._apply.connection, job.id, self._apply.wall_ms)
 
     def _exceeds_max_age(self, job: JobRow, policy: dict[str, Any], delay_ms: int) -> bool:
         """Check whether a job will exceed its maximum age after this delay."""

@@ -21,7 +21,7 @@ from pubsub.group_state import job_tables as tables
 from pubsub.group_state.job_tables import JobRow
 from pubsub.group_state.queue import Queue
 from tremula.jobs.defaults import UNIQUENESS, with_defaults
-from tremula.jobs.states import COMPLETED, HELD, READY, RUNNING, SCHEDULED, priority_of, rank_of
+from tremula.jobs.states import COMPLETED, READY, RUNNING, SCHEDULED, priority_of, rank_of
 from tremula.jobs.validation import NO_DEFAULTS, NO_DEFAULTS_SINCE, POLICY
 from tremula.limits.events import (
     DELAY_MS_MAX,
@@ -163,7 +163,7 @@ def _place(apply: Apply, queue: Queue, job: JobRow, options: dict[str, Any]) -> 
     key = options.get("key")
     tenant = options.get("tenant")
     priority = rank_of(options.get("priority") or _NORMAL)
-    state = READY if job.state == HELD else job.state
+    state = READY if job.is_blocked else job.state
     # `leads` marks the job that has the order key. Two such jobs would wait for each other.
     if key != job.order_key:
         execute(

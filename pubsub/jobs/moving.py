@@ -67,7 +67,7 @@ def _move(apply: Apply, source: Queue, target: Queue, job: JobRow) -> None:
     """
     execute = apply.connection.execute
     rates.withdraw(apply, job.id)
-    state = READY if job.state == HELD else job.state
+    state = READY if job.is_blocked else job.state
     turn = 0
     if state == READY:
         turn = fairness.next_turn(apply, target.id, job.priority, job.tenant, job.order_key)

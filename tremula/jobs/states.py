@@ -1,8 +1,8 @@
 """The states and priorities of a job. docs/reference/jobs.md lists all transitions.
 
-SCHEDULED   waits for its start time, a backoff or the end of a snooze
+SCHEDULED   waits for its start time, a backoff, the end of a snooze, or its turn after a conflict
 READY       waits for a worker
-HELD        is due, but waits for another job of its key, for its rate, or after a conflict
+HELD        is due, but waits for another job of its key, or for its rate
 RUNNING     is leased to a worker
 COMPLETED   has succeeded
 DEAD        has failed its last attempt; a retry makes it ready again

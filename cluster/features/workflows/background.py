@@ -25,8 +25,9 @@ from cluster.features.workflows import (
 )
 from cluster.features.workflows.table import EntryRow, Task
 from pubsub import chains
+from pubsub.group_state.job_tables import IS_SUSPENDED
 from pubsub.jobs.changes import cancel_one, load_job
-from tremula.jobs.states import CANCELLED, COMPLETED, DEAD, SCHEDULED
+from tremula.jobs.states import CANCELLED, COMPLETED, DEAD
 from tremula.limits.events import NEW_CHAIN_DELAY_MS_MIN
 from tremula.limits.workflows import WORKFLOW_SLICE_MAX
 from tremula.values.arguments import is_count, malformed
@@ -119,8 +120,8 @@ def _advance(apply: ApplyContext, task: int, run_id: int, number: int, after: in
 def _interrupt(apply: ApplyContext, run_id: int) -> int:
     """Cancel the waiting entries of a run that has ended or is suspended, and return how many."""
     has_ended, is_suspended = apply.execute(
-        "SELECT state IN (?, ?), state = ? AND due_ms IS NULL FROM jobs WHERE id = ?",
-        (COMPLETED, CANCELLED, SCHEDULED, run_id),
+        f"SELECT state IN (?, ?), {IS_SUSPENDED} FROM jobs WHERE id = ?",
+        (COMPLETED, CANCELLED, run_id),
     ).get or (False, False)
     if not (has_ended or is_suspended):
         # A function that continues may have abandoned its waits, so its next entry is cancelled.

@@ -28,9 +28,8 @@ from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import EntryRow, RunRow, Task
 from cluster.features.workflows.wait_index import WaitIndex
 from pubsub.group_state.group_tables import truncate_error
-from pubsub.group_state.job_tables import IS_ERASED
+from pubsub.group_state.job_tables import IS_ERASED, IS_SUSPENDED
 from pubsub.jobs.changes import load_job
-from tremula.jobs.states import SCHEDULED
 from tremula.limits.events import NAME_BYTES_MAX
 from tremula.limits.workflows import (
     ENTRIES_WAITING_MAX,
@@ -203,8 +202,8 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         "UPDATE workflow_runs SET is_woken = 1, size_bytes = size_bytes + ? WHERE id = ?",
         (added_bytes, run_id),
     )
-    query = "SELECT state = ? AND due_ms IS NULL FROM jobs WHERE id = ?"
-    is_suspended = apply.execute(query, (SCHEDULED, run_id)).get
+    query = f"SELECT {IS_SUSPENDED} FROM jobs WHERE id = ?"
+    is_suspended = apply.execute(query, (run_id,)).get
     found = load_job(apply, run_id) if is_suspended else None
     if found is not None:
         queue, job = found

@@ -14,7 +14,7 @@ from cluster.core.node.plugin import NodePlugin
 from cluster.core.node.timers import LeaderTimer
 from cluster.features.workflows import background
 from cluster.features.workflows.permissions import RULES
-from tremula.jobs.states import SCHEDULED
+from pubsub.group_state.job_tables import IS_SUSPENDED
 from tremula.jobs.validation import QUEUE_PREFIX
 
 _METRICS: Final = {
@@ -30,11 +30,10 @@ _METRICS: Final = {
 
 def _collect(connection: apsw.Connection, wall_ms: int, elapsed_ms: int) -> Iterator[Sample]:
     rows = connection.execute(
-        "SELECT g.name, sum(state = ? AND due_ms IS NULL), sum(next_number - first_number),"
+        f"SELECT g.name, sum({IS_SUSPENDED}), sum(next_number - first_number),"
         " sum(r.size_bytes), sum((SELECT count(*) FROM workflow_signals WHERE run = r.id))"
         " FROM workflow_runs AS r CROSS JOIN jobs USING(id)"
-        " CROSS JOIN consumer_groups AS g ON g.id = group_id GROUP BY 1 ORDER BY 1",
-        (SCHEDULED,),
+        " CROSS JOIN consumer_groups AS g ON g.id = group_id GROUP BY 1 ORDER BY 1"
     )
     for position, (group, *values) in enumerate(rows):
         for name, value in zip(_METRICS, values, strict=True):

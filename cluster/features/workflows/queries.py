@@ -61,7 +61,7 @@ def timeline(
         "name": job.name,
         "unique_key": job.unique_key,
         "state": NAMES[job.state],
-        "is_waiting": job.state == SCHEDULED and job.due_ms is None,
+        "is_waiting": job.state == SCHEDULED and job.due_ms is None and not job.is_blocked,
         "is_cancelling": table.is_cancelling(job, run),
         "parent": parent,
         "parent_queue": parent_queue,

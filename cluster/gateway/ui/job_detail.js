@@ -59,6 +59,7 @@ export function jobDetail(view, { job, run }, onChange) {
       ["attempt", !isRun && number(job.attempt)],
       ["submitted", formatTime(job.submitted_ms)],
       ["starts", isDelayed && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
+      ["waits for", job.waits_for],
       ["started", !isRun && job.started_ms && formatTime(job.started_ms)],
       ["run time", !isRun && runTime(job) !== null && duration(runTime(job))],
       ["priority", job.priority !== "normal" && job.priority],

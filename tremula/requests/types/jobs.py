@@ -132,8 +132,9 @@ class Job(TypedDict):
     order_key: Annotated[str | None, Doc("The option `key`.")]
     limit_key: Annotated[str | None, Doc("The option `concurrency_key`.")]
     limit_jobs: Annotated[int | None, Doc("The option `concurrency`.")]
-    held_by: Annotated[
-        str | None, Doc("The key, rate or function that it waits for, or `conflict`.")
+    held_by: Annotated[str | None, Doc("The key, rate or function that keeps it from starting.")]
+    waits_for: NotRequired[
+        Annotated[str, Doc("`conflict` if it stays scheduled past `due_ms`, until its turn.")]
     ]
     unique_key: str | None
     submitted_ms: Time

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pubsub.jobs import changes
+from pubsub.jobs import changes, listing
 from tests.harness.entries import Driver
 from tremula import submit
 from tremula.values.read_sets import CHECK, reservation_ms
@@ -57,6 +57,20 @@ def test_losers_run_one_at_a_time_and_oldest_first() -> None:
         assert worker.fetch() == [job_id]
         assert worker.settle(job_id, CURRENT, WRITE) == []
     assert not worker.connection.execute("SELECT * FROM conflict_queues").fetchall()
+
+
+@pytest.mark.parametrize("version", [14, 15])
+def test_a_waiting_loser_is_scheduled(version: int) -> None:
+    """It has a due time, and can be started at once."""
+    worker = Worker(version=version)
+    first, second, third = worker.lose(3)
+    found: Any = listing.listing(worker.connection, "q", {"state": "scheduled"})
+    assert [job["id"] for job in found] == [second, third]
+    assert all(job["due_ms"] and job["held_by"] is None for job in found)
+    assert found[0].get("waits_for") == ("conflict" if version == 15 else None)
+    assert worker.do("job.retry", "q", [third]) == 1
+    assert worker.fetch() == [first, third]
+    assert "waits_for" not in listing.show(worker.connection, "q", third)
 
 
 @pytest.mark.parametrize(("version", "effects"), [(15, [STALE]), (14, [STALE, WRITE])])
