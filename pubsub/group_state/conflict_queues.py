@@ -8,6 +8,10 @@ The oldest member has the *turn*: it runs, or waits for the end of an older tran
 reservation. A member leaves when its run ends in any other way than a loss on that key. A turn
 also has a due time, so that a queue survives whatever else happens to a job. A member that still
 runs then is *overdue*: it has no due time, and no others wait for it.
+
+A function may work for long before it reads the key, and that work can overlap. So once a member
+runs, its turn lasts only for a *head start*: long enough to commit before the next member reads.
+The head start grows with each loss. A member that has reserved the key gets its whole turn.
 """
 
 from collections.abc import Iterable
@@ -17,10 +21,12 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from pubsub.apply import Apply
-from pubsub.group_state.job_tables import CONFLICT, record_ready_time
+from pubsub.group_state.job_tables import CONFLICT, record_ready_time, running_state
+from pubsub.group_state.reservations import Conflict
 from tremula.jobs.states import READY, RUNNING
 from tremula.limits.events import JOBS_DUE_MAX
 from tremula.limits.keys import RESERVATION_MS_MAX
+from tremula.values.read_sets import reservation_ms
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS conflict_queues(
@@ -33,6 +39,8 @@ CREATE TABLE IF NOT EXISTS conflict_queues(
     source TEXT NOT NULL,         -- of its reservations
     is_waiting INTEGER NOT NULL,
     turn_ms INTEGER NOT NULL,     -- how long its turn lasts
+    head_start_ms INTEGER NOT NULL,
+    overtaken INTEGER NOT NULL,   -- commits of other members while it was overdue, up to 2
     due_ms INTEGER,               -- on the steady clock; NULL while it waits for another member
     PRIMARY KEY(job, step)
 ) STRICT, WITHOUT ROWID;
@@ -42,7 +50,10 @@ CREATE INDEX IF NOT EXISTS conflict_queues_by_due ON conflict_queues(due_ms)
     WHERE due_ms IS NOT NULL;
 CREATE INDEX IF NOT EXISTS conflict_queues_blocked ON conflict_queues(key_digest)
     WHERE is_waiting AND due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS conflict_queues_overdue ON conflict_queues(key_digest)
+    WHERE NOT is_waiting AND due_ms IS NULL;
 """
+IS_MEMBER: Final = "EXISTS(SELECT 1 FROM conflict_queues WHERE job = jobs.id)"
 WHOLE_JOB: Final = ""
 """In place of a step's name."""
 _QUEUE: Final = "key_digest, group_id, priority, is_slow"
@@ -50,8 +61,9 @@ _IN_ORDER: Final = (
     f"conflict_queues WHERE ({_QUEUE}) = (?, ?, ?, ?) AND (is_waiting OR due_ms NOT NULL)"
     " ORDER BY job, step"
 )
-_LATE_WITHIN_MS: Final = 750
-"""A turn that ends this close to its due time took 250 ms more than twice its transaction."""
+_HEAD_START_MS_MIN: Final = 5
+"""Passing a turn on also takes two commits, so slow disks and links need no allowance."""
+_HEAD_START_GROWTH: Final = 4
 _ONE: Final = "job = ? AND step = ?"
 
 
@@ -79,31 +91,43 @@ def queue_for(apply: Apply, member: Member, key: str, *, is_slow: bool) -> Confl
 
 
 def join(
-    apply: Apply,
-    queue: ConflictQueue,
-    member: Member,
-    source: str,
-    *,
-    turn_ms: int,
-    blocked_ms: int,
+    apply: Apply, queue: ConflictQueue, member: Member, conflict: Conflict, blocked_ms: int
 ) -> bool:
     """Add a transaction that has lost, and return whether it must wait.
 
     `blocked_ms` is what remains of the reservation that has stopped it, or 0.
     """
     execute = apply.connection.execute
-    previous = execute(f"SELECT {_QUEUE} FROM conflict_queues WHERE {_ONE}", member).get
+    query = f"SELECT head_start_ms, overtaken, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
+    last_ms, overtaken, *previous = execute(query, member).get or (0, 0)
+    turn_ms = max(conflict.reserve_ms, reservation_ms(0))
+    head_start_ms = _head_start_ms(conflict, last_ms, overtaken)
+    if overtaken and not blocked_ms and head_start_ms < turn_ms:
+        blocked_ms = _HEAD_START_MS_MIN  # a reservation would spoil the runs of all newer members
+        apply.wakeups.leader_work += 1
     oldest = execute(f"SELECT job, step FROM {_IN_ORDER} LIMIT 1", queue).get
     is_behind = oldest is not None and oldest < member
     must_wait = is_behind or blocked_ms > 0
     due_ms = None if is_behind else apply.steady_ms + (blocked_ms or turn_ms)
+    head_start_ms = min(head_start_ms, turn_ms) if must_wait else turn_ms
     execute(
-        "INSERT OR REPLACE INTO conflict_queues VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        (*member, *queue, source, must_wait, turn_ms, due_ms),
+        "INSERT OR REPLACE INTO conflict_queues VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)",
+        (*member, *queue, conflict.source, must_wait, turn_ms, head_start_ms, due_ms),
     )
-    if previous is not None and previous != queue:
+    if previous and tuple(previous) != queue:
         _start_oldest(apply, ConflictQueue(*previous))
     return must_wait
+
+
+def _head_start_ms(conflict: Conflict, last_ms: int, overtaken: int) -> int:
+    """Return a loser's next head start. `last_ms` is 0 after its first loss.
+
+    A transaction's duration counts from its first read, so it may be far too long for a later one.
+    It then applies only after a trial in which no two members have committed side by side.
+    """
+    reads_early = conflict.first_read in conflict.changed or (last_ms > 0 and overtaken < 2)
+    exposed_ms = max(conflict.run_ms, 0) if reads_early else 0
+    return max(_HEAD_START_MS_MIN + 2 * exposed_ms, _HEAD_START_GROWTH * last_ms)
 
 
 def is_waiting(apply: Apply, member: Member) -> bool:
@@ -125,27 +149,43 @@ def dispatch_turn(apply: Apply, job_id: int, next_turn: int) -> int:
     return next_turn if kept is None else min(kept, next_turn)
 
 
+def on_running(apply: Apply, job_id: int) -> None:
+    """Begin the head starts of a job or run that a worker has."""
+    apply.connection.execute(
+        "UPDATE conflict_queues SET due_ms = ? + head_start_ms"
+        " WHERE job = ? AND NOT is_waiting AND due_ms IS NOT NULL",
+        (apply.steady_ms, job_id),
+    )
+    apply.wakeups.leader_work += 1
+
+
 def leave(apply: Apply, member: Member, updated: Iterable[str] | None = None) -> str | None:
     """Pass a member's turn on. Return its source, or None if it is no member. Hot path.
 
     `updated` has the keys that it has both read and written, if it has finished. If the queue's
     key is not among them, it could have run beside others. Two members then take its place, so a
-    queue that is no longer needed dissolves quickly. They also do after a late turn, which has
-    spent most of its time before its first read.
+    queue that is no longer needed dissolves quickly. They also do if it has committed beside
+    several others.
     """
     execute = apply.connection.execute
-    query = f"SELECT source, is_waiting, due_ms, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
+    query = f"SELECT source, is_waiting, overtaken, {_QUEUE} FROM conflict_queues WHERE {_ONE}"
     found = execute(query, member).get
     if found is None:
         return None
     execute(f"DELETE FROM conflict_queues WHERE {_ONE}", member)
-    source, was_waiting, due_ms, *columns = found
+    source, was_waiting, overtaken, *columns = found
     queue = ConflictQueue(*columns)
     if was_waiting and member.step != WHOLE_JOB:  # its run has ended, but may be retried
         apply.jobs.resume_step(*member)
-    is_late = due_ms is None or due_ms - apply.steady_ms < _LATE_WITHIN_MS
-    needs_turns = updated is None or (not is_late and queue.key_digest in map(_digest, updated))
-    if was_waiting or needs_turns:
+    has_updated = queue.key_digest in map(_digest, updated or ())
+    if has_updated:
+        execute(
+            "UPDATE conflict_queues INDEXED BY conflict_queues_overdue"
+            " SET overtaken = overtaken + 1"
+            " WHERE key_digest = ? AND NOT is_waiting AND due_ms IS NULL AND overtaken < 2",
+            (queue.key_digest,),
+        )
+    if was_waiting or updated is None or (has_updated and overtaken < 2):
         _start_oldest(apply, queue)
     else:
         _start_next(apply, queue, count=2, among=JOBS_DUE_MAX)
@@ -224,6 +264,7 @@ def _start_next(apply: Apply, queue: ConflictQueue, *, count: int, among: int) -
 
 def _start(apply: Apply, member: Member) -> None:
     """Let a member run. If it no longer waits, as after its deletion, its turn is overdue."""
+    is_running, _ = running_state(apply.connection, member.job)
     if member.step == WHOLE_JOB:
         is_resumed = _resume_job(apply, member.job)
     else:
@@ -232,6 +273,8 @@ def _start(apply: Apply, member: Member) -> None:
         f"UPDATE conflict_queues SET is_waiting = 0, due_ms = iif(?, ? + turn_ms, 0) WHERE {_ONE}",
         (is_resumed, apply.steady_ms, *member),
     )
+    if is_resumed and is_running:
+        on_running(apply, member.job)
 
 
 def _resume_job(apply: Apply, job_id: int) -> bool:

@@ -98,7 +98,7 @@ def validate(
             for holder in sorted(reservations.holders(apply.connection, key, apply.elapsed_ms)):
                 if holder.revision < revision:
                     if member is not None:
-                        _wait_for(apply, member, holder, check[1])
+                        _wait_for(apply, member, key, holder, check[1])
                     detail = f'the key "{key}" is reserved for an older transaction'
                     return Rejection(read_sets.RESERVED, detail)
                 overtaken.add((holder.revision, holder.source))
@@ -198,20 +198,20 @@ def _on_conflict(apply: Apply, conflict: Conflict, writes: Any, member: Member |
         conflict_queues.leave(apply, member)
 
 
-def _wait_for(apply: Apply, member: Member, holder: Holder, check: Sequence[Any]) -> None:
+def _wait_for(apply: Apply, member: Member, key: str, holder: Holder, check: Sequence[Any]) -> None:
     """Queue a job or step behind a reservation. The arguments of its check are not validated."""
     reserve_ms = min(check[1], RESERVATION_MS_MAX) if len(check) > 1 and is_count(check[1]) else 0
-    conflict = Conflict(_source(apply), member.job, reserve_ms, writable=set(), changed=set())
+    reads = check[0] if check and read_sets.are_reads(check[0]) else ()
+    spans = [*map(_span_of, reads)]
+    reserved = {span for span in spans if span.contains_any([key])}
+    conflict = Conflict(_source(apply), member.job, reserve_ms, set(), reserved, _first_read(spans))
     _join(apply, member, holder.start, conflict, blocked_ms=holder.until_ms - apply.elapsed_ms)
 
 
 def _join(apply: Apply, member: Member, key: str, conflict: Conflict, blocked_ms: int = 0) -> bool:
     """Join a key's conflict queue, and return whether to wait. A waiting member holds no keys."""
     queue = conflict_queues.queue_for(apply, member, key, is_slow=conflict.is_slow)
-    turn_ms = max(conflict.reserve_ms, read_sets.reservation_ms(0))
-    must_wait = conflict_queues.join(
-        apply, queue, member, conflict.source, turn_ms=turn_ms, blocked_ms=blocked_ms
-    )
+    must_wait = conflict_queues.join(apply, queue, member, conflict, blocked_ms)
     if must_wait:
         keys = set(reservations.release(apply, conflict.source, [member.job], apply.elapsed_ms))
         conflict_queues.on_released(apply, keys - {key})
@@ -243,7 +243,13 @@ def _describe_conflict(
         reserve_ms=min(reserve_ms or 0, RESERVATION_MS_MAX),
         writable={span for at, span in enumerate(spans) if at not in unwritable},
         changed=_changed(apply, distinct) or set(spans),
+        first_read=_first_read(spans),
     )
+
+
+def _first_read(spans: Sequence[KeySpan]) -> KeySpan | None:
+    """Return what was read first, if that is known. A read set lists keys before ranges."""
+    return spans[0] if spans and spans[0].is_range == spans[-1].is_range else None
 
 
 def _changed(apply: Apply, reads: dict[KeySpan, read_sets.Read]) -> set[KeySpan]:

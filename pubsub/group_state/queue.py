@@ -163,7 +163,7 @@ class Queue(CompetingGroup):
                     " CASE WHEN (SELECT cancel_ms FROM job_deadlines AS d"
                     f"  WHERE d.id = jobs.id AND kind = {deadlines.EXPIRY}) <= ? THEN 'expired'"
                     "  WHEN id IN (SELECT id FROM job_rates) THEN 'rate' END,"
-                    f" {debounce_order.IS_DEBOUNCED}"
+                    f" {debounce_order.IS_DEBOUNCED}, {conflict_queues.IS_MEMBER}"
                     " FROM jobs LEFT JOIN job_ready_times USING(id)"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
                     (self._apply.steady_ms, self.id, priority, count),
@@ -185,7 +185,7 @@ class Queue(CompetingGroup):
         plain: list[tuple[int, int]] = []  # jobs without keys, which start in one statement
         now_ms = self._apply.wall_ms
         queue = self.queue
-        for *row, is_debounced in rows:
+        for *row, is_debounced, has_conflicted in rows:
             job_id, attempt, size_bytes, order_key, limit_key, limit, name, ready_ms, check = row
             if claims.is_outdated:
                 break
@@ -220,6 +220,8 @@ class Queue(CompetingGroup):
             else:
                 self._start([(now_ms, job_id)])
             claims.add((job_id, attempt + 1, size_bytes, keyed))
+            if has_conflicted:
+                conflict_queues.on_running(self._apply, job_id)
             if claims.worker.free:
                 claims.worker.take(name)
             self._apply.job_statistics.record_start(queue, name, ready_ms, now_ms)
@@ -517,7 +519,7 @@ class Queue(CompetingGroup):
         rows: list[Any] = connection.executemany(
             "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops,"
             f" started_ms, {debounce_order.IS_DEBOUNCED},"
-            " EXISTS(SELECT 1 FROM conflict_queues WHERE job = id) FROM jobs WHERE id = ?",
+            f" {conflict_queues.IS_MEMBER} FROM jobs WHERE id = ?",
             [(job_id,) for job_id in job_ids],
         ).fetchall()
         due_ms = None

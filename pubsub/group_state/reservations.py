@@ -83,6 +83,7 @@ class Conflict(NamedTuple):
     reserve_ms: int
     writable: set[KeySpan]  # what it has read, and has the permission to write
     changed: set[KeySpan]
+    first_read: KeySpan | None
 
     @property
     def run_ms(self) -> int:

@@ -112,3 +112,21 @@ def test_settle_waits_for_a_step_behind_a_reservation() -> None:
             assert await client.get("total") is not None
 
     SimulatedCluster(1).run(scenario, hooks=[add], nodes=1)
+
+
+def test_work_before_the_read_overlaps() -> None:
+    """All jobs but one lose their first run. One at a time, they would need 6 virtual seconds."""
+
+    @job("q", max_attempts=1, concurrency=JOBS)
+    async def add(context: HookContext) -> None:
+        await trio.sleep(0.2)  # sleep: work, in virtual time
+        context.store.put("total", 1 + (await context.store.get("total", int) or 0))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.settle()
+        async with cluster.client() as client:
+            await client.submit_many([submit(add)] * JOBS)
+            await cluster.sleep(2)
+            assert int((await client.get("total")).value) == JOBS
+
+    SimulatedCluster(1).run(scenario, hooks=[add], nodes=1)

@@ -103,9 +103,9 @@ def test_a_turn_is_extended_while_it_finds_no_worker() -> None:
     worker.do("queue.define", "other")
     assert worker.do("job.move", "q", [moved], "other") == 1
     worker.wait(TURN_MS)
-    assert worker.fetch() == [first]
     assert changes.next_due(worker.connection) == worker.wall_ms + 2 * TURN_MS
-    worker.wait(2 * TURN_MS)
+    assert worker.fetch() == [first]
+    worker.wait(TURN_MS)
     assert worker.fetch() == [following]
 
 
@@ -169,12 +169,36 @@ def test_a_long_pause_does_not_prolong_a_turn() -> None:
     assert worker.fetch() == [second]
 
 
-@pytest.mark.parametrize(("took_ms", "started"), [(100, 1), (500, 2), (TURN_MS, 3)])
-def test_jobs_that_read_late_rerun_side_by_side(took_ms: int, started: int) -> None:
-    """Such a commit starts two members, also if its turn has already passed to the next."""
+def overlap(worker: Worker, jobs: list[int]) -> None:
+    """Commit the job that has the reservation, and start the others, each after a head start."""
+    assert worker.settle(*worker.fetch(), CURRENT, WRITE) == []
+    for job_id in jobs[1:]:
+        assert worker.fetch() == [job_id]
+        assert worker.fetch() == []
+        worker.wait(5)
+
+
+@pytest.mark.parametrize("is_overtaken", [True, False])
+def test_losing_to_another_member_reserves_nothing(is_overtaken: bool) -> None:
+    """So the members that run beside it can still commit. Losing to another writer does."""
     worker = Worker()
-    first, *others = worker.lose(5)
-    assert worker.fetch() == [first]
-    worker.wait(took_ms)
-    assert worker.settle(first, CURRENT, WRITE) == []
-    assert worker.fetch() == others[:started]
+    _, second, third, fourth = jobs = worker.lose(4)
+    overlap(worker, jobs)
+    if is_overtaken:
+        assert worker.settle(third, CURRENT, WRITE) == []
+    assert worker.settle(second, STALE, WRITE)
+    assert (worker.settle(fourth, CURRENT, WRITE) == []) == is_overtaken
+    worker.wait(5)
+    assert worker.fetch() == [second]
+
+
+@pytest.mark.parametrize(("earlier_reads", "head_start_ms"), [([], 405), ([["other", None]], 5)])
+def test_a_head_start_covers_the_work_after_the_read(
+    earlier_reads: Any, head_start_ms: int
+) -> None:
+    """Its duration is known only for the first read."""
+    worker = Worker()
+    worker.lose(3, [CHECK, [[*earlier_reads, ["total", b"stale"]], reservation_ms(200)]], WRITE)
+    worker.settle(*worker.fetch(), CURRENT, WRITE)
+    worker.fetch()
+    assert changes.next_due(worker.connection) == worker.wall_ms + head_start_ms
