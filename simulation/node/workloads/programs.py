@@ -15,6 +15,9 @@ After the faults, four *probes* check that transactions make progress:
 3. A timer must start its program promptly when it is due.
 4. In some runs, a *stuck* program takes longer than a reservation lasts, so it keeps conflicting.
    It must not block another program that writes its key.
+
+Three races are rare among random programs, so each run ends by provoking them: a call outlasts its
+deadline, conditional writes compete, and a program conflicts after later ones of its key have run.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ HANDLERS: Final[dict[str, dict[str, Any]]] = {
     "single": {"partitions": 4},
     "in_batches": {"partitions": 2, "batch_max": 4},
 }
+CHAINED: Final = "chained"
+"""A handler that never uses its client, so its events do not wait for the commit before them."""
 GROUP: Final = "group"
 FUNCTIONS: Final = ("group.a", "group.b")
 CALLS: Final = 4  # programs that are called in each round
@@ -71,6 +76,7 @@ QUICK: Final = "quick"
 TIMER_MS: Final = 100
 TIMER_POLL_S: Final = 0.1  # for the leader to notice a new timer
 TIMER_PROBES_MAX: Final = 8
+LATE: Final = "late"
 STUCK: Final = "stuck"
 STUCK_PROBABILITY: Final = 0.3
 STUCK_S: Final = 1.1 * WRITE_DELAY_MS_MAX / 1000  # longer than a reservation may delay a write
@@ -107,7 +113,7 @@ class Programs(ClientsWorkload):
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
         common: dict[str, Any] = {"start": "earliest", "retry_count": 10}
-        for name, options in HANDLERS.items():
+        for name, options in (HANDLERS | {CHAINED: {"partitions": 1}}).items():
             declare = hook(programs.TOPICS + name, name=name, **common, **options)
             registry.add(declare(self._function(name)))
         group = HookGroup(GROUP, partitions=2, **common)
@@ -124,6 +130,13 @@ class Programs(ClientsWorkload):
             self.runs[context.key] += 1
             if context.key == STUCK and self.is_stuck:
                 await trio.sleep(STUCK_S)
+            elif name == CHAINED:
+                # The first reader to finish starts a checkpoint. Whole chains gather for the next.
+                if programs.steps_of(context.events[0]):
+                    await trio.sleep(SLOW_S + self.random.random() * self.world.options.fsync_s[0])
+            elif context.key == LATE:
+                with trio.CancelScope(shield=True):  # like a thread, which cannot be stopped
+                    await trio.sleep(4 * SLOW_S)
             elif context.key == PROBE or self.random.random() < SLOW_PROBABILITY:
                 await trio.sleep(SLOW_S)
             result: Any = returned[-1].arguments[2]  # the payload of the published result
@@ -154,7 +167,7 @@ class Programs(ClientsWorkload):
         committed = programs.check_serial_order(log)
         published = [event for event in events if event.topic.startswith(programs.TOPICS)]
         connection = self.world.final_node().machine.connection
-        for name in (*HANDLERS, GROUP):
+        for name in (*HANDLERS, CHAINED, GROUP):
             done = [(e.key, e.revision) for e in committed if programs.handler_of(e) == name]
             check_key_order(name, done)
             sent = {e.revision: e for e in published if programs.handler_of(e) == name}
@@ -270,7 +283,21 @@ class ProgramWriter(RoundsClient[Programs]):
                 nursery.start_soon(self._repeat, client, call)
         if self.workload.is_stuck:
             await self._probe_stuck(client)
+        await self._provoke_races(client)
         return True
+
+    async def _provoke_races(self, client: Client) -> None:
+        await self._call(client, self._new_call([], LATE, int(2_000 * SLOW_S)))
+        guard = [["guard", programs.GUARDED[0]]]
+        rivals = [effects.publish(programs.TOPICS + name, guard, key=PROBE) for name in HANDLERS]
+        chain = [
+            effects.publish(programs.TOPICS + CHAINED, program, key=key)
+            for key in "klmn"
+            for program in ([["read", programs.KEYS[0]]], [])
+        ]
+        await self.send(client, "txn", [], effects.items(rivals + chain), [])
+        for _ in range(2):
+            await self._change(client, WRITE_PAUSE_S)
 
     def _two_commits_s(self) -> float:
         options = self.world.options
