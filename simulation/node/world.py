@@ -40,6 +40,7 @@ from simulation.node.models.plain import PlainState, check_caches
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload, damage
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
+from simulation.node.workloads.contended_jobs import ContendedJobs
 from simulation.node.workloads.controls import Controls
 from simulation.node.workloads.defrags import Defrags
 from simulation.node.workloads.delayed import DelayedEvents
@@ -146,10 +147,11 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
 }
 """The workloads that a run may have in addition to the registers."""
 NAMED_WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
+    "contended_jobs": ContendedJobs,
     "damage": damage.Damage,
     "liveness": Liveness,
 }
-"""These run only if they are named, because they need fixed members and their own limits."""
+"""These run only if they are named. The last two need fixed members and their own limits."""
 INTERFERENCE: dict[str, Callable[[World, Random], Workload]] = {
     "resends": Resends,
     "rollbacks": Rollbacks,

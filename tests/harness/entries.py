@@ -70,6 +70,7 @@ TABLES = (
     "key_reservations",
     "reservations",
     "contenders",
+    "conflict_queues",
     "removed_groups",
     "replays",
     "replay_state",

@@ -13,7 +13,7 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import HandlerProgress
 from pubsub.consumer_groups.checkpoint import _apply_effects, _Progress
 from pubsub.consumer_groups.conflicts import Conflicts
-from pubsub.group_state import reservations
+from pubsub.group_state import conflict_queues, reservations
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.webhook_mutants import QUIET
 from tremula.runtime.api import store
@@ -79,3 +79,10 @@ PROGRAM_MUTANTS = [
          "if has_failed:", "if False:", "cannot commit, and holds"),
     )
 ]  # fmt: skip
+PROGRAM_MUTANTS.append(
+    Mutant(
+        edit("a_turn_is_not_passed_on", conflict_queues._start_next, "in rows:", "in ():"),
+        "ContendedJobs",
+        pinned={**QUIET, "workloads": ("contended_jobs",)},
+    )
+)
