@@ -47,6 +47,10 @@ class DiskLatency:
         return median_low(list(self._samples)[-3:]) if self._samples else 0.0
 
     @property
+    def last_s(self) -> float:
+        return self._samples[-1] if self._samples else 0.0
+
+    @property
     def hang_s(self) -> float:
         """The time after which a commit hangs."""
         after_stall_s = min(HANG_S + HANG_FACTOR * max(self._samples, default=0.0), HANG_S_MAX)

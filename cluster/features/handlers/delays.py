@@ -62,6 +62,7 @@ class Delays:
         core, storage = self._core, self._node.storage
         assert storage is not None, "the node is serving"
         began, stored_index = trio.current_time(), core.log.persisted_index
+        appended_index = core.log.last.index
         self._request_id += 1
         self._replies = {}
         self._send_to_voters({"type": "delay", "id": self._request_id})
@@ -69,8 +70,13 @@ class Delays:
         trip_s = trio.current_time() - began
         await trio.sleep(SLOW_FROM_S)  # for the replies
         stall_s = max(self._stalls_s)
+        own_fsync_s = max(storage.disk.current_s, storage.disk.last_s)
+        if core.log.persisted_index < appended_index and own_fsync_s < SLOW_FROM_S:
+            # Finished commits understate a disk that is slowing down, also those of the peers.
+            own_fsync_s, stored_index = SLOW_FROM_S, appended_index
         # An earlier release reports only its fsync, so the rest counts as no better than here.
-        unknown = {"stall": stall_s, "trip": trip_s}
+        # This node's own fsync may have caused its stall.
+        unknown = {"stall": max(0.0, stall_s - own_fsync_s), "trip": trip_s}
         peers_s = {}
         for name, peer in core.progress().items():
             keeps_up = peer.match >= stored_index and peer.connected and core.is_responsive(name)
@@ -80,7 +86,7 @@ class Delays:
                 if fsync_s >= STALL_MAX_S:  # reports end there
                     fsync_s = inf
                 peers_s[name] = max(fsync_s, reply["stall"]) + reply["trip"]
-        return max(storage.disk.current_s, stall_s) + trip_s, peers_s
+        return max(own_fsync_s, stall_s) + trip_s, peers_s
 
     def _send_to_voters(self, message: Message) -> None:
         for name in filter(self._core.is_connected, self._core.members.voters):

@@ -1,7 +1,6 @@
 """How long healthy work may wait. docs/concepts/guarantees.md shows this table.
 
-Each allowance is a sum of the product's default timeouts, or of a slow node's fsyncs. If a run
-exceeds one, fix the product.
+Each allowance is a sum of the product's default timeouts. If a run exceeds one, fix the product.
 """
 
 from __future__ import annotations
@@ -9,8 +8,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from cluster.core.raft.consensus import RaftTiming
+from cluster.features.handlers.slow_nodes import HANDOVER_MEASUREMENTS
 from hooks.limits import HookLimits
-from simulation.node.lasting_faults import FSYNC_S_LAST
 from tremula.client import ClientOptions
 
 
@@ -37,9 +36,8 @@ ELECTION: Final = Delay("an election with one split vote", 2 * RaftTiming().elec
 ATTEMPT: Final = Delay("the client's attempt", ClientOptions().attempt_timeout_ms / 1000)
 SESSION: Final = Delay("the lost member's session", HookLimits().member_ttl_ms / 1000)
 JOB_LEASE: Final = Delay("the queue's lease", 10.0)
-SLOW_NODE: Final = Delay(f"two fsyncs of {FSYNC_S_LAST:g} s", 2 * FSYNC_S_LAST)
-"""A leader that hands over sends its next keepalive only when it has stored the new term, after the
-running commit. Its session then lasts until it has sent its last checkpoint, or expires."""
+SLOW_NODE: Final = Delay("the measurements that find it slow", 1.0 + HANDOVER_MEASUREMENTS)
+"""A node that slows down keeps its session for this long, and may then be too slow to leave."""
 
 BOUNDS: Final = {
     "put": Bound("A put is acknowledged", 0.5, (ELECTION, ATTEMPT)),

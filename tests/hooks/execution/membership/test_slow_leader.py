@@ -4,6 +4,7 @@ from functools import partial
 from random import Random
 
 import pytest
+import trio
 
 from cluster.features.handlers.slow_nodes import SlowNodes
 from simulation.testing import Cluster, SimulatedCluster
@@ -65,6 +66,23 @@ async def replace_leader(fault: str, has_old_peers: bool, cluster: Cluster) -> N
 def test_a_slow_leader_hands_over(fault: str, nodes: int, has_old_peers: bool) -> None:
     """Its client follows. The cluster has no hooks, so the node writes nothing itself."""
     SimulatedCluster(0).run(partial(replace_leader, fault, has_old_peers), nodes=nodes)
+
+
+def test_a_leader_hands_over_while_its_disk_still_slows_down() -> None:
+    """Its finished commits were quicker than the running one, and must not delay the verdict."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader = cluster.leader
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_for, cluster, 6, leader)
+            for fsync_s in (0.11, 0.22, 0.48, 1.05, 2.3, 5, 5):
+                cluster.slow_disk(leader, fsync_s)
+                await cluster.sleep(1)
+            await cluster.sleep(0.5)
+            assert handovers(cluster) == 1
+            cluster.heal()
+
+    SimulatedCluster(0).run(scenario)
 
 
 @FULL
