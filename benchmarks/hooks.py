@@ -97,7 +97,7 @@ def busy_handler(context): time.sleep(0.1)
 TROUBLED_NAMES = ("mixed", "busy_key", "busy_handler")
 HEALTHY = Workload("mixed", 10_000, target=0.8)
 FAILING = Workload("mixed", 5_000, keys=5_000, prefix="failing")
-HEALTHY_S_MAX = 6  # a round ends then, even if the handler has stalled
+HEALTHY_S_MAX = 30  # a round ends then, even if the handler has stalled
 ARRIVALS_PER_S = (15, 100)
 CALL_TIMEOUT_S = 2
 OVERLOAD_S = 7  # first to fill the queue until calls expire, and then to count
@@ -212,15 +212,19 @@ async def healthy_rate(client: TrioClient) -> float:
     async def count_completed() -> int:
         return int((await client.group("hook.mixed").describe())["completed"])
 
+    async def read_revision() -> int:
+        return (await client.range(prefix="absent/")).revision
+
     before = await count_completed()
+    last_revision = await read_revision() + 2 * HEALTHY.events  # each event causes a put
     began = time.monotonic()
     await publish_events(client, HEALTHY)
-    while True:
-        completed = await count_completed() - before
-        took_s = time.monotonic() - began
-        if completed >= HEALTHY.events or took_s > HEALTHY_S_MAX:
-            return completed / took_s
-        await trio.sleep(0.05)
+    # Polling `describe` would load the node, because it counts the waiting events each time.
+    with trio.move_on_after(HEALTHY_S_MAX):
+        while await read_revision() < last_revision:  # noqa: ASYNC110
+            await trio.sleep(0.05)
+    took_s = time.monotonic() - began
+    return (await count_completed() - before) / took_s
 
 
 async def compare_failing(rounds: int, client: TrioClient) -> None:
