@@ -461,11 +461,14 @@ class Queue(CompetingGroup):
         if job.state not in (SCHEDULED, READY, HELD):
             return False
         if priority is not None:
+            is_new = rank_of(priority) != job.priority
             job = job._replace(priority=rank_of(priority))
             self._apply.connection.execute(
                 "UPDATE jobs SET priority = ? WHERE id = ?", (job.priority, job.id)
             )
             rates.reorder(self._apply, job.id)
+            if is_new and job.held_by == tables.CONFLICT:  # its conflict queue has the old priority
+                self.make_ready(job)
         if delay_ms is not None:
             self.reschedule(job, delay_ms)
         return True

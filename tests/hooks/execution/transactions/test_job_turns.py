@@ -202,3 +202,15 @@ def test_a_head_start_covers_the_work_after_the_read(
     worker.settle(*worker.fetch(), CURRENT, WRITE)
     worker.fetch()
     assert changes.next_due(worker.connection) == worker.wall_ms + head_start_ms
+
+
+def test_a_new_priority_ends_the_wait() -> None:
+    """An urgent job does not stay behind the others, which keep their order."""
+    worker = Worker()
+    first, second, third, urgent = worker.lose(4)
+    assert worker.do("job.change", "q", [third], {"priority": "normal"}) == 1
+    assert worker.do("job.change", "q", [urgent], {"priority": "high"}) == 1
+    assert worker.fetch() == [urgent, first]
+    for job_id in (first, urgent):
+        assert worker.settle(job_id, CURRENT, WRITE) == []
+    assert worker.fetch() == [second]
