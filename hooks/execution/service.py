@@ -181,7 +181,7 @@ class HookService:
         return runner is not None and runner.ignores(handler, delivery)
 
     async def wait_settled(self) -> None:
-        """Wait for `is_settled`. Joining a group is a write, so the node has then caught up."""
+        """Wait for `is_settled`. Registering is a write, so the node has then caught up."""
         while not self.is_settled:
             await self.changed.wait()
 
