@@ -68,9 +68,9 @@ _KEYS: dict[str, _Keys] = {
     "probe": {"id": _INT, "slow": _BOOL},
     "probe_reply": {"id": _INT, "seconds": _NUMBER},
     "delay": {"id": _INT},
-    "delay_reply": {"id": _INT, "stall": _NUMBER, "trip": _NUMBER},
+    "delay_reply": {"id": _INT, "stall": _NUMBER, "trip": _NUMBER, "others": _NUMBER},
     "echo": {"id": _INT},
-    "echo_reply": {"id": _INT},
+    "echo_reply": {"id": _INT, "delay": _NUMBER},
     "expedite": {"handler": (str,), "revision": _INT},
     "compare_request": {"id": _INT, "paced": _BOOL},
     "compare": {

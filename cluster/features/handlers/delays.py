@@ -26,12 +26,13 @@ SAMPLE_EVERY_S: Final = SLOW_FROM_S / 2
 
 @dataclass(slots=True)
 class _Echo:
-    """A follower's round trip to a majority, which it times for its leader."""
+    """A follower's round trip to a majority without its leader, for which it times that."""
 
     leader: str
     id: int
     began_at: float
     missing: int  # replies
+    others_s: float = 0.0  # the longest fsync or stall of those that have replied
 
 
 class Delays:
@@ -58,7 +59,10 @@ class Delays:
         return max(self._core.fsync_s, self._stalls_s[-1])
 
     async def measure(self) -> tuple[float, dict[str, float]]:
-        """Return the delay of this leader, and those of the voters that keep up with its log."""
+        """Return the delay of this leader, and those of the voters that keep up with its log.
+
+        For a voter that it cannot reach, it relies on the majority that another one has found.
+        """
         core, storage = self._core, self._node.storage
         assert storage is not None, "the node is serving"
         began, stored_index = trio.current_time(), core.log.persisted_index
@@ -86,6 +90,11 @@ class Delays:
                 if fsync_s >= STALL_MAX_S:  # reports end there
                     fsync_s = inf
                 peers_s[name] = max(fsync_s, reply["stall"]) + reply["trip"]
+        replies = [reply for name, reply in self._replies.items() if name in peers_s]
+        through_peer_s = min((each["others"] + each["trip"] for each in replies), default=inf)
+        for name in core.progress():
+            if name in core.members.voters and not core.is_responsive(name):
+                peers_s[name] = through_peer_s
         return max(own_fsync_s, stall_s) + trip_s, peers_s
 
     def _send_to_voters(self, message: Message) -> None:
@@ -98,15 +107,19 @@ class Delays:
         self._send_to_voters({"type": "echo", "id": message["id"]})
 
     def _on_echo(self, sender: str, message: Message) -> None:
-        self._node.transport.send(sender, {"type": "echo_reply", "id": message["id"]})
+        delay_s = max(self._core.fsync_s, *self._stalls_s)
+        reply = {"type": "echo_reply", "id": message["id"], "delay": delay_s}
+        self._node.transport.send(sender, reply)
 
     def _on_echo_reply(self, sender: str, message: Message) -> None:
         echo = self._echo
-        if echo is None or echo.id != message["id"]:
+        if echo is None or echo.id != message["id"] or sender == echo.leader:
             return
         echo.missing -= 1
+        echo.others_s = max(echo.others_s, message["delay"])
         if not echo.missing:
             times = {"stall": max(self._stalls_s), "trip": trio.current_time() - echo.began_at}
+            times["others"] = echo.others_s
             self._node.transport.send(echo.leader, {"type": "delay_reply", "id": echo.id, **times})
 
     def _on_reply(self, sender: str, message: Message) -> None:

@@ -154,7 +154,8 @@ class SlowNodes:
         if core.term != term or not core.is_leader:
             return
         slow = self.names()
-        target = min(peers_s, key=lambda name: (name in slow, peers_s[name]))
+        reachable = set(filter(core.is_responsive, core.progress()))
+        target = min(peers_s, key=lambda name: (name not in reachable, name in slow, peers_s[name]))
         self._node.log.warning("this leader is much slower than its peers", successor=target)
         core.transfer_leadership(trio.current_time(), target, lambda outcome: None)
         self._slowness.record_handover(trio.current_time())

@@ -8,7 +8,7 @@ import trio
 
 from cluster.features.handlers.slow_nodes import SlowNodes
 from simulation.testing import Cluster, SimulatedCluster
-from tests.hooks.execution.membership.slow_disks import node_of, slow_down, write_for
+from tests.hooks.execution.membership.slow_disks import a_follower, node_of, slow_down, write_for
 from tests.simulation.mutants.mutant import edit
 
 pytestmark = pytest.mark.slow
@@ -66,6 +66,23 @@ async def replace_leader(fault: str, has_old_peers: bool, cluster: Cluster) -> N
 def test_a_slow_leader_hands_over(fault: str, nodes: int, has_old_peers: bool) -> None:
     """Its client follows. The cluster has no hooks, so the node writes nothing itself."""
     SimulatedCluster(0).run(partial(replace_leader, fault, has_old_peers), nodes=nodes)
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_slow_leader_asks_about_a_voter_that_it_cannot_reach(is_alive: bool) -> None:
+    """It hands over only if the other two are a majority without it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        leader, hidden = cluster.leader, a_follower(cluster)
+        if is_alive:
+            cluster.cut(leader, hidden)
+        else:
+            cluster.crash(hidden)
+        await slow_down(cluster, [leader], 1)
+        await write_for(cluster, 7, via=leader)
+        assert handovers(cluster) == is_alive
+
+    SimulatedCluster(0).run(scenario)
 
 
 def test_a_leader_hands_over_while_its_disk_still_slows_down() -> None:
