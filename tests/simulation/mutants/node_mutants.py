@@ -89,7 +89,7 @@ def votes_are_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 def a_sync_does_nothing(patch: pytest.MonkeyPatch) -> None:
     """The disk reports success for a sync that it has not done."""
-    patch.setattr(NodeDisk, "sync", lambda self, book: None)
+    patch.setattr(NodeDisk, "sync", lambda self, path, book: None)
 
 
 def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
