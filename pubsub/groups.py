@@ -30,6 +30,7 @@ from pubsub.group_state import (
     failed_changes,
     first_failures,
     group_settings,
+    handovers,
     inheritance,
     job_definitions,
     job_tables,
@@ -64,6 +65,7 @@ SCHEMA: Final = (
     tables.SCHEMA
     + group_settings.SCHEMA
     + membership.SCHEMA
+    + handovers.SCHEMA
     + competing_tables.SCHEMA
     + dead_letter_copies.SCHEMA
     + purging.SCHEMA
@@ -93,6 +95,7 @@ _TABLES_BY_GROUP: Final = (
     *tables.TABLES_BY_GROUP,
     *group_settings.TABLES_BY_GROUP,
     *membership.TABLES_BY_GROUP,
+    *handovers.TABLES_BY_GROUP,
     *competing_tables.TABLES_BY_GROUP,
     *dead_letter_copies.TABLES_BY_GROUP,
     *replays.TABLES_BY_GROUP,
@@ -117,6 +120,10 @@ class Assignment(NamedTuple):
     floor: int
     releasing: bool  # drain, then checkpoint with release: another member is waiting for it
     paused: bool = False  # start nothing new, because the group is paused or held
+    # Only `hooks/replicated/holdings.py` sets these:
+    first_token: int | None = None  # attempts since this earlier token remain valid
+    is_former: bool = False  # it has moved, but the member still holds keys
+    others: tuple[handovers.Handover, ...] = ()  # what former owners hold
 
 
 def define(
@@ -242,6 +249,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
         token += 1
         moved.append(partition._replace(floor=floor, token=token))
     tables.store_partitions(apply.connection, row.id, moved)
+    handovers.fence(apply.connection, row.id, moved)
     tables.store_token(apply.connection, row.id, token)
     tables.record_change(apply, row.name)
     return floor

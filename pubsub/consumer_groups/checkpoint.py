@@ -2,7 +2,8 @@
 
 A checkpoint is what Kafka calls an offset commit, and it is atomic. It is rejected unless the
 member owns every named partition under the named fencing token. This fences a member that was
-paused and does not yet know that it has been replaced.
+paused and does not yet know that it has been replaced. A former owner may commit while it has a
+handover (`handovers`).
 
 A partition's *floor* is the revision up to which all of its events are completed. Events that
 finish out of order are stored as *completions* above the floor. `record` has the steps: parse the
@@ -22,7 +23,7 @@ from pubsub.consumer_groups.capacity import Capacity, dead_letters_full
 from pubsub.consumer_groups.conflicts import Conflicts
 from pubsub.consumer_groups.guarded_failures import settle_failure
 from pubsub.consumer_groups.reported_outcomes import Execution, parse_dead_letters, parse_executed
-from pubsub.group_state import contention, inheritance
+from pubsub.group_state import contention, handovers, inheritance
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.effect_unit import (
     EFFECTS_REFUSED_PREFIX,
@@ -317,8 +318,9 @@ def _refusal(
     letters = sum(len(unit.revisions) for unit in units)
     for item in progress.values():
         before = stored.get(item.partition)
-        owner = before.row.owner if before else None
-        if before is None or owner is None or (owner, before.row.token) != (member, item.token):
+        if before is None or not handovers.may_commit(
+            apply, row.id, before.row, member, item.token
+        ):
             return Rejection(
                 "fenced", f'partition {item.partition} of group "{row.name}" has another owner now'
             )
@@ -477,7 +479,8 @@ def _store_progress(
         for revision in item.done:
             if revision > after.floor and not before.is_completed(revision):
                 added.append((group.id, item.partition, revision))
-        if item.release and after.next_owner is not None:
+        if item.release and after.next_owner is not None and item.token == after.token:
+            handovers.delete(connection, group.id, item.partition, after.owner)
             token += 1
             after = after._replace(owner=after.next_owner, token=token, next_owner=None)
         if after != before.row:

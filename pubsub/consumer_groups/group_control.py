@@ -13,7 +13,7 @@ from typing import Any, Final
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings, inheritance, leasing_groups
+from pubsub.group_state import group_settings, handovers, inheritance, leasing_groups
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.competing_tables import CompetingGroup
 from pubsub.group_state.group_tables import Group, unknown_group
@@ -110,7 +110,9 @@ def _skip_partitioned(apply: Apply, row: Group, revision: int) -> bool | Rejecti
     skipped = _complete_above(apply, row.id, number, revision)
     if skipped is not True:
         return skipped
-    tables.store_partitions(connection, row.id, [partition._replace(token=row.token + 1)])
+    fenced = [partition._replace(token=row.token + 1)]
+    tables.store_partitions(connection, row.id, fenced)
+    handovers.fence(connection, row.id, fenced)
     connection.execute(
         "UPDATE consumer_groups SET token = token + 1, completed = completed + 1 WHERE id = ?",
         (row.id,),

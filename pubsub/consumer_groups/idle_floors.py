@@ -18,6 +18,7 @@ import apsw
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.group_state import group_tables as tables
+from pubsub.group_state.handovers import IS_SHARED_SQL
 from tremula.limits.events import ADVANCED_GROUPS_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
@@ -50,8 +51,9 @@ def advance(apply: Apply, to: Any, readers: Any) -> int | Rejection:
 def behind(connection: apsw.Connection, to: int, readers: Sequence[Idle]) -> list[Idle]:
     """Return the readers whose floors `advance` would move."""
     query = (
-        "SELECT 1 FROM consumer_groups JOIN group_partitions ON group_id = id WHERE name = ?"
-        " AND pattern = ? AND owner IS ? AND floor >= ? AND floor < ? LIMIT 1"
+        "SELECT 1 FROM consumer_groups JOIN group_partitions AS p ON group_id = id WHERE name = ?"
+        " AND pattern = ? AND owner IS ? AND floor >= ? AND floor < ?"
+        f" AND NOT {IS_SHARED_SQL} LIMIT 1"
     )
     return [each for each in readers if connection.execute(query, (*each, to)).get]
 
@@ -70,8 +72,9 @@ def _advance(connection: apsw.Connection, reader: Idle, to: int) -> bool:
         if not connection.changes():
             return False
     connection.execute(
-        "UPDATE group_partitions SET floor = ?1"
-        " WHERE group_id = ?2 AND floor >= ?3 AND floor < ?1 AND owner IS ?4",
+        "UPDATE group_partitions AS p SET floor = ?1"
+        " WHERE group_id = ?2 AND floor >= ?3 AND floor < ?1 AND owner IS ?4"
+        f" AND NOT {IS_SHARED_SQL}",  # a former owner may have another pattern
         (*values, reader.member),
     )
     has_moved = connection.changes() > 0

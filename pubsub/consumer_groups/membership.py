@@ -10,13 +10,14 @@ live members only after the cooldown since the last move. So a rolling restart t
 the running members.
 
 A member that replaces another names it when it joins. The predecessor is then leaving: it keeps its
-partitions until it releases them, and gets no new ones.
+partitions until it releases them, and gets no new ones. Members that have declared the same policy
+need no release (`handing_over`).
 
 Leaving thousands of groups at once would stall the state machine. One operation therefore handles
 only a bounded *slice* of them, and leaves the rest to `expire` or `rebalance`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, Final
 
@@ -24,9 +25,10 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing_leases, sleeping
-from pubsub.group_state import group_settings, job_definitions
+from pubsub.group_state import group_settings, handovers, job_definitions
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state.group_tables import Group, unknown_group
+from pubsub.group_state.handovers import Declaration, Status
 from tremula.events.topics import validate_name
 from tremula.groups.assignment import Partition, assign
 from tremula.limits.events import (
@@ -71,12 +73,15 @@ def join(
     ttl_ms: Any,
     predecessor: Any = None,
     if_absent: Any = None,
+    *,
+    inherit: Callable[[Group], Group] | None = None,
 ) -> int | Rejection:
     """Add `member` to a group, and return the deadline of its session.
 
     Joining means that the process has started. Joining again fences the previous run under this
     name, with new tokens for the partitions that it owns. `predecessor` is the member that this one
-    replaces. If it is still in the group, it is asked to release all its partitions.
+    replaces. If it is still in the group, it is asked to release all its partitions. `inherit`
+    replaces the fencing, and returns the group with its new token.
     """
     problem = validate_name(member, "member")
     if problem is None and predecessor is not None:
@@ -96,7 +101,7 @@ def join(
         # The session has expired but is not deleted yet, and must not be revived.
         _leave_all_now(apply, member)
         row = tables.load_group(apply.connection, group) or row  # leaving issues tokens
-    others = _members(apply.connection, row.id)
+    others = members_of(apply.connection, row.id)
     if if_absent is True and member in others:
         return Rejection("already_joined", f'group "{group}" already has a member "{member}"')
     if member not in others and len(others) >= MEMBERS_MAX:
@@ -112,9 +117,11 @@ def join(
         execute("INSERT OR IGNORE INTO group_leavers VALUES(?, ?)", (row.id, predecessor))
     # The first member of a group that was suspended while idle gets all partitions at once.
     if not sleeping.activate(apply, row, owner=member):
-        if member in others or _owns_any(apply, row, member):
+        if inherit is not None:
+            row = inherit(row)
+        elif member in others or _owns_any(apply, row, member):
             row = _fence_previous_run(apply, row, member)
-        _rebalance(apply, row)
+        reassign(apply, row)
     _release_leases(apply)
     return deadline_ms
 
@@ -169,7 +176,7 @@ def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
         groups = groups_of(apply.connection, member)
     else:
         named = tables.load_group(apply.connection, group)
-        groups = [named] if named and member in _members(apply.connection, named.id) else []
+        groups = [named] if named and member in members_of(apply.connection, named.id) else []
     immediate = groups if apply.version < SLICED_SINCE else groups[:EXPIRE_MEMBERSHIPS_MAX]
     immediate = _within_partitions(apply, immediate, REASSIGNED_PARTITIONS_MAX)
     _leave_groups(apply, member, immediate, left=True)
@@ -219,7 +226,7 @@ def rebalance(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         (min(up_to_elapsed_ms, apply.elapsed_ms), REBALANCED_GROUPS_MAX),
     ).fetchall()
     for row in rows:
-        _rebalance(apply, Group(*row))
+        reassign(apply, Group(*row))
     return len(rows)
 
 
@@ -262,7 +269,7 @@ def session_deadline(connection: apsw.Connection, member: Any) -> int | None:
     return None if value is None else int(value)
 
 
-def _members(connection: apsw.Connection, group_id: int) -> list[str]:
+def members_of(connection: apsw.Connection, group_id: int) -> list[str]:
     rows = connection.execute(
         "SELECT member FROM group_members WHERE group_id = ? ORDER BY member", (group_id,)
     )
@@ -281,7 +288,17 @@ def _leave_groups(apply: Apply, member: str, groups: Sequence[Group], *, left: b
     for row in groups:
         _remove(apply, member, row, left=left)
         if not sleeping.try_sleep(apply, row):
-            _rebalance(apply, row)
+            reassign(apply, row)
+    _end_unused_session(apply, member)
+
+
+def remove_unassigned(apply: Apply, member: str, row: Group) -> None:
+    """Remove a member whose partitions the caller reassigns."""
+    _remove(apply, member, row, left=True)
+    _end_unused_session(apply, member)
+
+
+def _end_unused_session(apply: Apply, member: str) -> None:
     apply.connection.execute(
         "DELETE FROM group_sessions WHERE member = ?1"
         " AND NOT EXISTS (SELECT 1 FROM group_members WHERE member = ?1)",
@@ -313,6 +330,7 @@ def _remove(apply: Apply, member: str, row: Group, *, left: bool) -> None:
         apply.connection.execute(
             f"DELETE FROM {table} WHERE member = ? AND group_id = ?", (member, row.id)
         )
+    handovers.forget_member(apply.connection, row.id, member)
     competing_leases.end_leases(apply, row.id, member, left=left)
     job_definitions.remove_worker(apply, row.id, member)
     if apply.version >= tables.CHANGES_NAMED_SINCE:  # its stream may be idle
@@ -339,6 +357,7 @@ def _fence_previous_run(apply: Apply, row: Group, member: str) -> Group:
     connection = apply.connection
     competing_leases.end_leases(apply, row.id, member, left=False)
     job_definitions.remove_worker(apply, row.id, member)
+    handovers.forget_member(connection, row.id, member)
     token = row.token
     changed: list[Partition] = []
     for partition in tables.load_partitions(connection, row.id):
@@ -356,13 +375,13 @@ def _fence_previous_run(apply: Apply, row: Group, member: str) -> Group:
     return row._replace(token=token)
 
 
-def _rebalance(apply: Apply, row: Group) -> None:
+def reassign(apply: Apply, row: Group) -> None:
     """Assign a group's partitions to its current members."""
     connection = apply.connection
     settings = group_settings.load(connection, row.id)
     if settings.is_competing:
         return
-    members = _members(connection, row.id)
+    members = members_of(connection, row.id)
     leaving = _leaving(connection, row.id)
     before = tables.load_partitions(connection, row.id)
     moved_ms = None
@@ -371,13 +390,20 @@ def _rebalance(apply: Apply, row: Group) -> None:
             "SELECT moved_ms FROM group_moves WHERE group_id = ?", (row.id,)
         ).get
     may_move = moved_ms is None or apply.elapsed_ms - moved_ms >= settings.cooldown_ms
-    after, token = assign(row.name, before, members, row.token, leaving=leaving, may_move=may_move)
+    if declared := handovers.declarations(connection, row.id):
+        after, token = _hand_over(
+            apply, row, before, _statuses(members, leaving, declared), declared
+        )
+    else:
+        after, token = assign(
+            row.name, before, members, row.token, leaving=leaving, may_move=may_move
+        )
     changed = [new for old, new in zip(before, after, strict=True) if new != old]
     if changed:
         tables.store_partitions(connection, row.id, changed)
         tables.store_token(connection, row.id, token)
         tables.record_change(apply, row.name)
-    if settings.cooldown_ms:
+    if settings.cooldown_ms and not declared:
         if any(map(_has_moved, before, after)):
             moved_ms = apply.elapsed_ms
         is_balanced = assign(row.name, after, members, token, leaving=leaving)[0] == after
@@ -387,6 +413,34 @@ def _rebalance(apply: Apply, row: Group) -> None:
         )
     else:  # it may have had a cooldown before
         connection.execute("DELETE FROM group_moves WHERE group_id = ?", (row.id,))
+
+
+def _statuses(
+    members: list[str], leaving: list[str], declared: dict[str, Declaration]
+) -> dict[str, int]:
+    statuses = {each: declared[each].status if each in declared else 0 for each in members}
+    return statuses | {each: max(statuses[each], Status.ASIDE) for each in leaving}
+
+
+def _hand_over(
+    apply: Apply,
+    row: Group,
+    before: list[Partition],
+    statuses: dict[str, int],
+    declared: dict[str, Declaration],
+) -> tuple[list[Partition], int]:
+    """Like `assign`, but move partitions at once between members with the same policy."""
+    best = min(statuses.values())
+    leaving = [member for member, status in statuses.items() if status > best]
+    after, token = assign(
+        row.name, before, [*statuses], row.token, leaving=leaving, may_move=best == Status.SERVING
+    )
+    for each in after:
+        if each.next_owner and handovers.agree(declared, each.owner, each.next_owner):
+            token += 1
+            after[each.number] = handovers.move(apply, row.id, each, each.next_owner, token)
+    handovers.end_overlapping(apply.connection, row.id, after, declared)
+    return after, token
 
 
 def _has_moved(before: Partition, after: Partition) -> bool:

@@ -13,6 +13,7 @@ A *sleeping* group is idle and has no partition rows.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -42,7 +43,9 @@ _OPERATIONS = (
 _ROWS = """
 SELECT g.id, g.name, g.token, completed, dead, partition, p.token, owner, floor,
     (SELECT count(*) FROM group_completions AS c
-     WHERE c.group_id = g.id AND c.partition = p.partition)
+     WHERE c.group_id = g.id AND c.partition = p.partition),
+    (SELECT json_group_object(member, first_token) FROM group_handovers AS h
+     WHERE h.group_id = g.id AND h.partition = p.partition)
 FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id
 WHERE g.id NOT IN (SELECT group_id FROM job_queues) ORDER BY g.id, partition
 """
@@ -59,6 +62,7 @@ class PartitionColumns(NamedTuple):
     owner: str | None
     floor: int
     completions: int  # above the floor
+    handovers: str = "{}"  # JSON: the first token of each member that has one
 
 
 class GroupColumns(NamedTuple):
@@ -294,7 +298,13 @@ def _advances(
 
 
 def _is_valid(claim: Claim, before: PartitionColumns) -> bool:
-    """Return whether the claim can be the owner's. A later token may stem from the same step."""
+    """Return whether the claim can be that of an owner, or of a former one that holds keys.
+
+    A later token may stem from the same step.
+    """
+    first_token = json.loads(before.handovers).get(claim.member)
+    if first_token is not None and claim.token >= first_token:
+        return True
     if claim.token == before.token:
         return claim.member == before.owner
     return claim.token > before.token

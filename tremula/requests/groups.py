@@ -155,6 +155,37 @@ def group_leave_after(member: str, group: str, partition: int, revision: int) ->
 
 
 @Request(
+    "group.enter", INTERNAL, "pubsub.consumer_groups.handing_over:enter", "", BOUNDED, since=15
+)
+def group_enter(
+    group: str,
+    member: str,
+    ttl_ms: Count,
+    predecessor: str | None,
+    declaration: list[Count],
+    earlier: list[str],
+    keys: list[Count],
+) -> list[int]:
+    """Join with a declaration, and replace the earlier members of the same worker."""
+
+
+@Request(
+    "group.declare", INTERNAL, "pubsub.consumer_groups.handing_over:declare", "", BOUNDED, since=15
+)
+def group_declare(
+    group: str, member: str, declaration: list[Count] | None, held: list[list[Count]]
+) -> None:
+    """Change a member's status, or narrow its handovers to the keys that it still holds."""
+
+
+@Request(
+    "group.suspect", INTERNAL, "pubsub.consumer_groups.handing_over:suspect", "", BOUNDED, since=15
+)
+def group_suspect(memberships: list[list[str]]) -> int:
+    """Move the partitions of members that seem to have failed."""
+
+
+@Request(
     "group.renew",
     MUTATION,
     "pubsub.consumer_groups.membership:renew",

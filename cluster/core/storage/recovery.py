@@ -43,6 +43,8 @@ _MEMBERSHIP: Final = bytes([operations.MEMBERSHIP])
 _COUNTERS: Final = (
     ("consumer_groups", "token"),
     ("group_partitions", "token"),  # this also fences the members of the old cluster
+    ("group_handovers", "first_token"),
+    ("group_handovers", "token"),
     ("meta", "next_client_id"),
     ("delayed_totals", "next_id"),
     ("replay_state", "next_replay_id"),
