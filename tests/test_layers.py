@@ -39,7 +39,7 @@ IO_MODULES = {
     "cluster/features/etcd": "declaration supervisor",
     "cluster/features/forwarding": "handler",
     "cluster/features/handlers": (
-        "call_requests delays deployer requests slow_nodes timer_warnings worker_port"
+        "call_requests delays deployer requests slow_nodes suspicions timer_warnings worker_port"
         " worker_session workers"
     ),
     "cluster/features/jobs": "findings node_plugin node_worker waiting",
@@ -56,7 +56,9 @@ IO_MODULES = {
     "hooks/conditions": "evaluator worker_main",
     "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "file_watch generation runtime service",
-    "hooks/execution/membership": "checkpoints lanes registration session wait_reports",
+    "hooks/execution/membership": (
+        "checkpoints handovers lanes registration resumption session wait_reports"
+    ),
     "hooks/execution/reading": "filters idle_floors",
     "hooks/execution/running": "attempts",
     "hooks/handlers": "cancellation file_runner file_updater host host_code host_main"
@@ -66,7 +68,7 @@ IO_MODULES = {
     "hooks/processes": "command watchdog",
     "hooks/templates": "renderer worker_main",
     "hooks/webhooks": "failure_reports sending verification",
-    "hooks/workers": "runner service",
+    "hooks/workers": "runner service survivors",
     "tremula": "lazy_imports pytest_plugin",
     "tremula/records": "tuples",  # converts UUIDs
     "tremula/runtime/api": "context decorators",

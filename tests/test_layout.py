@@ -22,6 +22,7 @@ SUBJECT_FOLDERS = {
     "cluster/core/raft/transport",
     "cluster/features/handlers/calls",
     "hooks/deploys",
+    "hooks/execution/handovers",
     "simulation/derived",
     "simulation/mutants",
 }

@@ -56,6 +56,8 @@ class Runner(Protocol):
     reads_traceparents: bool = True
     """Whether the runner takes the trace context from the event if the attempt has none. The later
     events of a series (see `attempt`) depend on this."""
+    is_lost: bool = False
+    """Whether its connection has closed. Its attempts may still run."""
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt. Cancelling the call stops it."""
@@ -76,6 +78,14 @@ class Runner(Protocol):
     def awaits_shutdown(self, handler: HandlerDefinition) -> bool:
         """Return whether a handler's attempts wait for the `@on_shutdown` of an old process."""
         return False
+
+    def is_stalled(self, handler: HandlerDefinition) -> bool:
+        """Return whether the code of a further attempt could not begin now."""
+        return False
+
+    def recall(self, handler: HandlerDefinition) -> None:
+        """End a handler's attempts whose code has not begun, without an outcome."""
+        return None
 
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""

@@ -148,7 +148,7 @@ class HandlerDefinition:
     concurrency: int = setting(
         integer(1, lambda limits: limits.concurrency_max),
         8,
-        "Concurrent attempts on each node. Attempts for the same key never overlap.",
+        "Concurrent attempts on each node. Each key has one at a time.",
     )
     rate_limit: Rate | None = setting(
         handler_parsers.rate,
@@ -216,6 +216,12 @@ class HandlerDefinition:
         integer(1, lambda limits: limits.shaping_ms_max),
         30_000,
         "How long an open breaker blocks attempts before it allows one probe.",
+    )
+    overlap: bool = setting(
+        boolean,
+        False,
+        "After a failure of a node or worker, run its events again without waiting for its lease."
+        " Two attempts for one key may then overlap, of which only one commits.",
     )
     max_hops: int = setting(
         integer(EFFECT_HOPS_MAX, DECLARED_HOPS_MAX),
@@ -288,6 +294,19 @@ class HandlerDefinition:
         return self.queue is None or self.submits_jobs
 
     @property
+    def hands_over_keys(self) -> bool:
+        """Whether two members can work in one partition while it moves (docs/adr/0109)."""
+        return (
+            self.type in (HandlerType.IN_PROCESS, HandlerType.SHELL)
+            and self.scope is Scope.CLUSTER
+            and self.partitions > 1
+            and self.keys is None
+            and self.queue is None
+            and self.batch_max == 1
+            and not (self.submits_jobs or self.debounce_ms or self.throttle_ms)
+        )
+
+    @property
     def copies_state(self) -> bool:
         """Whether the handler keeps a file or a mirror current, and so ignores `publish_topics`."""
         is_mirror = isinstance(self.settings, ForwardSettings) and self.settings.keys is not None
@@ -339,6 +358,7 @@ class HandlerDefinition:
         policy["type"] = self.registered_type.value
         if self.is_stored:  # it must match the policies that earlier releases stored
             del policy["renamed_from"], policy["keys"], policy["max_hops"], policy["on_reset"]
+            del policy["overlap"]
             if self.retry_for_ms is None:
                 del policy["retry_for_ms"]
         if self.defined_in is not None:

@@ -20,6 +20,10 @@ _GROUP_KEYS: Final = {
     hook_groups.FUNCTIONS: _KEYS["pattern"]._replace(parser=hook_groups.functions),
     "renamed_from": _KEYS["renamed_from"]._replace(parser=hook_groups.renamed_from),
 }
+_NO_OVERLAP: Final = (
+    'requires a function or command with scope = "cluster" and several partitions, and without'
+    " keys, batches, debounce, throttle or jobs"
+)
 
 
 def parse_handler(
@@ -60,7 +64,11 @@ def parse_handler(
     if after := values.get("after"):
         values["after"] = tuple(name.removeprefix(IN_WORKER) for name in after)
         values["after_workers"] = tuple(name for name in values["after"] if name not in after)
-    return HandlerDefinition(**values), []
+    handler = HandlerDefinition(**values)
+    if handler.overlap and not handler.hands_over_keys:
+        reader.problem("overlap", _NO_OVERLAP)
+        return None, reader.problems
+    return handler, []
 
 
 HANDLERS: Final = TableArray(

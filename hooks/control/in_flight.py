@@ -25,6 +25,7 @@ _HOLD_REASONS = {
     KeyState.OUTAGE: "all attempts fail, so only a few further keys are tried until one succeeds",
     KeyState.DEAD_LETTERS: "an outcome of its key needs a dead letter, and those are full",
     KeyState.QUOTA: "an outcome of its key exceeds the worker's daily quota",
+    KeyState.HANDOVER: "its partition has moved, and the former owner may still run its key",
     HandlerHold.RATE: "rate is used up",
     HandlerHold.BREAKER: "the breaker is open: too many attempts in a row failed on this node",
 }

@@ -32,6 +32,7 @@ _AWAITED: Final[dict[str, str]] = {
     KeyState.COMMIT: "the commit of outcomes",
     KeyState.DEAD_LETTERS: "space for dead letters: redrive or purge some with `cluster dlq`",
     KeyState.QUOTA: "the worker's daily quota to be renewed or raised",
+    KeyState.HANDOVER: "a former owner to finish an event, or for the end of its lease",
     HandlerHold.RATE: "`rate`",
     HandlerHold.BREAKER: "the breaker to close",
     "attempt": "a long attempt",

@@ -38,7 +38,7 @@ from hooks.control.stage import (
 )
 from hooks.control.waiters import LOG, Waiters
 from hooks.execution.events.partition import Item
-from hooks.execution.events.states import ItemState
+from hooks.execution.events.states import ItemState, KeyState
 from hooks.execution.service import HookService
 from hooks.replicated import key_feeds
 from tremula.runtime.api.delivery import Delivery
@@ -89,6 +89,8 @@ async def flush(service: HookService, waiters: Waiters, name: str, revision: int
             lane = member.lane_of(name)
             for partition in lane.work.partitions.values() if lane else ():
                 if lane is not None and (item := partition.open.get(revision)):
+                    if item.state is ItemState.QUEUED and item.queue.state is KeyState.HANDOVER:
+                        continue  # the attempt was not this member's
                     lane.work.transactions.hold_keys()
                     member.visit(name)
                     while item.state is ItemState.FINISHED or _may_succeed(item):

@@ -111,16 +111,9 @@ class HookService:
         self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self.wake)
         self._reader = EventReader(port, limits, self._filters)
         self._lanes = Lanes(
-            port,
-            self.session,
-            self.handlers,
-            problems,
-            limits,
-            self.history,
-            self._reader,
-            self._poll_soon,
-            self._decide_filter,
-        )
+            port, self.session, self.handlers, problems, limits, self.history, self._reader,
+            self._poll_soon, self._decide_filter, runners,
+        )  # fmt: skip
         self._on_demand = OnDemandLanes(
             port, self._lanes, self.webhooks, self.history, limits, self.session.predecessor
         )
@@ -136,6 +129,7 @@ class HookService:
         self._blocked: dict[str, Blocked] = {}  # by handler: whether `after` delays an event
         self._placed_for: tuple[object, ...] | None = None  # the cluster state of the placements
         self._assignments_version = -1
+        self._polled_state: object = None
         self._may_start = False  # whether the last turn could start attempts
         self._poll_due_ms = 0
         self._needs_poll = True  # an entry was applied since the last `_poll_cluster`
@@ -290,6 +284,7 @@ class HookService:
         self._stopping = True
         self.registrar.retire()
         self._jobs.retire()
+        self._lanes.mark_stale(lane for lane in self.lanes if lane.work.running)
         self.wake()
         with trio.move_on_after(self.limits.drain_ms_max / 1000):
             await self._idle.wait()
@@ -357,6 +352,8 @@ class HookService:
                 if lane.is_on_demand:
                     self._on_demand.refresh(lane)
                 self._attempts.stop(lanes.refresh(lane))
+            if lane.holdings.handovers:
+                lanes.handovers.give_up_unstarted(lane, now_ms, self._stopping)
         if not self._stopping:
             for lane in turn:
                 if (due_ms := lanes.reconcile(lane, nursery, self._attempts.stop)) is not None:
@@ -395,6 +392,7 @@ class HookService:
         lane.progress.idles = self.port.advances_floors
         flush = self._flushing or now_ms < self._flush_until_ms
         checkpoint_ms = self._checkpoints.send(lane, nursery, now_ms, flush=flush)
+        status_ms = self._lanes.handovers.reconcile(lane, nursery, now_ms, self._stopping)
         if lane.is_draining and self._lanes.may_leave(lane) and not self._stopping:
             agenda.add(lane)
         is_idle = lane.is_on_demand and lane not in agenda
@@ -403,7 +401,7 @@ class HookService:
             return
         feed = None if self._stopping else self._reader.key_feeds.get(work)
         feed_ms = None if feed is None else feed.due_ms()
-        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms, feed_ms):
+        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms, feed_ms, status_ms):
             if due_ms is not None:
                 agenda.add_at(lane, due_ms)
         is_full = self._attempts.in_flight >= self.limits.attempts_in_flight_max
@@ -419,14 +417,16 @@ class HookService:
     def _poll_cluster(self) -> None:
         """Apply changes to registrations, leadership and assignments, a few times a second."""
         now_ms = self.port.monotonic_ms()
-        if now_ms < self._poll_due_ms and not guards.is_poll_urgent(self.port, self._placed_for):
+        # A snapshot replaces the connection, and may have moved partitions before `_on_applied`.
+        is_early = now_ms < self._poll_due_ms and self.port.connection is self._polled_state
+        if is_early and not guards.is_poll_urgent(self.port, self._placed_for):
             return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False
-        connection = self.port.connection
+        connection = self._polled_state = self.port.connection
         registrar = self.registrar
         if registrar.is_settled:
-            seen = (registrations.change_count(connection), self._node_info())
+            seen = (registrations.change_count(connection), NodeInfo.of(self.port))
             if seen != self._placed_for:
                 self._placed_for = seen
                 self._sync_webhooks()
@@ -484,22 +484,12 @@ class HookService:
             self.handlers = self._lanes.handlers = handlers
             self.registrar.set_handlers(handlers)
 
-    def _node_info(self) -> NodeInfo:
-        port = self.port
-        return NodeInfo(
-            name=port.node,
-            labels=port.labels,
-            is_leader=port.is_leader,
-            has_jobs=port.has_jobs,
-            has_deploys=port.has_deploys,
-        )
-
     def _apply_placements(self, active: ActiveConfig) -> None:
         """Decide from the active registrations which handlers run on this node."""
         port = self.port
         # The group of a closed lane may be that of a webhook which now runs on demand.
         self._on_demand.note_changes(self._lanes.close_gone())
-        self._lanes.apply_placements(active, self._node_info())
+        self._lanes.apply_placements(active, NodeInfo.of(self.port))
         works = [lane.work for lane in self._lanes.resident.values() if not lane.placement.standby]
         self._reader.set_publish_topics(active.publish_topics)
         self._after_rules.update(active, works)
@@ -567,7 +557,7 @@ class HookService:
         lanes = self._lanes.by_name.values()
         if not any(lane.running() for lane in lanes if lane.definition.scope is Scope.LEADER):
             self.leader_scope_idle.set()
-        if self._attempts.in_flight:
+        if self._is_running():
             return
         self._idle.set()
         if not self._flushing:
@@ -575,6 +565,9 @@ class HookService:
             self._lanes.mark_stale(lanes)
         if not self._lanes.agenda.has_ready and all(lane.progress.is_settled for lane in lanes):
             self._checkpointed.set()
+
+    def _is_running(self) -> bool:
+        return self._attempts.in_flight > 0
 
     def _stop_attempts(self) -> None:
         self._attempts.stop_all()

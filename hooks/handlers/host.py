@@ -302,6 +302,12 @@ class PythonRunner(Runner, Observer):
         plan = self.plan_of(code.handler_id) if isinstance(code, PythonSettings) else None
         return plan is not None and plan.placement == "none" and self.hooks.awaits_shutdown
 
+    def is_stalled(self, handler: HandlerDefinition) -> bool:
+        return self.hooks.is_stalled(handler.name) or self.problem_of(handler) is not None
+
+    def recall(self, handler: HandlerDefinition) -> None:
+        self.hooks.recall(handler.name)
+
     async def wait_ready(self) -> None:
         """Wait for a limited time while the process of the hooks is being replaced."""
         until = trio.current_time() + HOOK_WAIT_S_MAX

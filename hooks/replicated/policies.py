@@ -51,6 +51,11 @@ def conflicting_keys(policy: Mapping[str, Any], active: Mapping[str, Any]) -> li
     return sorted(key for key in shared if policy[key] != active[key])
 
 
+def shared_items(policy: Mapping[str, Any]) -> list[tuple[str, Any]]:
+    """Return the shared keys with their values, in order."""
+    return [(key, policy[key]) for key in sorted(policy.keys() - _LOCAL_KEYS)]
+
+
 def has_other_source(policy: Mapping[str, Any], active: Mapping[str, Any]) -> bool:
     """Return whether two policies are known to come from different modules or files."""
     return (

@@ -28,6 +28,7 @@ KEPT: Final = "kept by the cluster"
 """The placeholder for a file name whose content is in the replicated state."""
 RESERVED_KEYS: Final = (
     "name", "type", "version", "renamed_from", "enabled", "required", "max_hops", "on_reset",
+    "overlap",
 )  # fmt: skip
 """Keys that the cluster sets itself, and that a stored definition may not have."""
 _NO_KEYS: Final = (  # a stored policy has no place for it, and an owner's grants do not cover it

@@ -20,9 +20,10 @@ from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.configuration.definition import HandlerDefinition
+from hooks.execution.events.survivors import Survivor
 from hooks.execution.scheduling.series import SERIES_EVENTS_MAX
-from hooks.limits import HookLimits
-from tremula.groups.worker_session import GAVE_UP
+from hooks.limits import WORKER_BUFFERED_BYTES_MAX, HookLimits
+from tremula.groups.worker_session import GAVE_UP, RECALL
 from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.limits import within_limits
@@ -81,6 +82,10 @@ class WorkerRunner(Runner):
         self._unsent: dict[int, _SentAttempt] = {}
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self.has_old_process = False  # attempts wait for its `@on_shutdown`
+        self.is_silent = False  # a heartbeat is overdue
+        self.stalled: Sequence[object] = ()  # the handlers whose code the worker cannot run
+        self.survivors: dict[int, Survivor] = {}  # those whose end it has not reported, by id
+        self._survivors_bytes = 0
         self._last_id = 0
         self._is_draining = False
 
@@ -118,6 +123,25 @@ class WorkerRunner(Runner):
     def awaits_shutdown(self, handler: HandlerDefinition) -> bool:
         return self.has_old_process
 
+    def is_stalled(self, handler: HandlerDefinition) -> bool:
+        return self.is_silent or handler.name in self.stalled
+
+    def recall(self, handler: HandlerDefinition) -> None:
+        if not self.is_silent:
+            self._send((RECALL, handler.name), 0)
+
+    def expect(self, handler: str, revision: int, token: int, is_running: bool) -> Survivor:
+        """Add the next of the attempts that the worker has listed when it attached."""
+        call_id = -1 - len(self.survivors)
+        stop = partial(self._send, (STOP, call_id), 0) if is_running else None
+        self.survivors[call_id] = Survivor(handler, revision, token, stop)
+        return self.survivors[call_id]
+
+    def _end_survivor(self, survivor: Survivor, outcome: Outcome | None) -> None:
+        if isinstance(outcome, Succeeded) and not survivor.is_discarded:
+            self._survivors_bytes += sum(effect.size_bytes for effect in outcome.effects)
+        survivor.end(outcome if self._survivors_bytes <= WORKER_BUFFERED_BYTES_MAX else None)
+
     def running(self) -> dict[str, list[int]]:
         """Return the revisions that the worker may be running, by handler."""
         found: dict[str, set[int]] = {}
@@ -144,6 +168,8 @@ class WorkerRunner(Runner):
     def finish(self, call_id: int, wire: Any, output: str) -> None:
         """End an attempt with the outcome that the worker has reported. Hot path."""
         if (call := self._calls.pop(call_id, None)) is None:
+            if call_id in self.survivors:
+                self._end_survivor(self.survivors.pop(call_id), self._checked(wire, output))
             return
         outcome = self._checked(wire, output)
         if not call.allows_effects and isinstance(outcome, Succeeded) and outcome.effects:
@@ -190,7 +216,7 @@ class WorkerRunner(Runner):
     def abandon_all(self) -> None:
         """End all attempts without an outcome, because the worker no longer runs them."""
         self.withdraw_unsent()
-        for call_id in list(self._calls):
+        for call_id in (*self._calls, *self.survivors):
             self.finish(call_id, None, "")
 
     def _stop(self, call_id: int) -> None:

@@ -11,6 +11,7 @@ do, and each has its own slots and buffers.
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -18,6 +19,7 @@ import trio
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.execution.events.states import KeyState
 from hooks.execution.membership.registration import Registrar
+from hooks.execution.membership.resumption import Resumption
 from hooks.execution.service import HookService
 from hooks.execution.work.held import Quota
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX
@@ -25,6 +27,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import worker_hooks
 from hooks.routing import Decision, RoutingVerdict
 from hooks.workers.runner import WorkerRunner
+from pubsub.group_state import handovers
 from tremula.runtime.api.delivery import Delivery
 
 _NAME_LENGTH: Final = 48  # of the part of a member's name that the worker chooses
@@ -56,17 +59,20 @@ class WorkerService(HookService):
         worker: str,
         owner: str,
         read_quota: Callable[[], Quota | None],
+        resumption: Resumption,
     ) -> None:
         self._owner = owner
         self._redact = runner.redact
+        self._runner = runner
         self._siblings = parent.worker_services
         name = re.sub(r"[^A-Za-z0-9._-]", "-", worker[:_NAME_LENGTH])
+        suffix = resumption.suffix or f"{int(port.random() * 2**32):08x}"
         buffered_bytes = min(parent.limits.buffered_bytes_max, WORKER_BUFFERED_BYTES_MAX)
         super().__init__(
             port,
             handlers,
             {HandlerType.IN_PROCESS: runner},
-            boot_id=f"{name}.{int(port.random() * 2**32):08x}",
+            boot_id=f"{name}.{suffix}",
             limits=replace(parent.limits, buffered_bytes_max=buffered_bytes),
             history=parent.history,
         )
@@ -75,6 +81,9 @@ class WorkerService(HookService):
         self._lanes.has_siblings = True
         self._checkpoints.on_given_up = runner.report_given_up
         self._checkpoints.read_quota = read_quota
+        self._lanes.handovers.resumption = resumption
+        for survivor in runner.survivors.values():
+            survivor.on_end.append(partial(self.visit, survivor.handler))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._siblings.append(self)
@@ -86,6 +95,25 @@ class WorkerService(HookService):
     def stop_starting(self) -> None:
         """Start no attempt between now and the call of `stop`."""
         self._stopping = True
+
+    def recheck_worker(self) -> None:
+        """Note that the worker may have become able or unable to run code."""
+        self._lanes.mark_stale(self.lanes)
+        self.wake()
+
+    @property
+    def can_move(self) -> bool:
+        """Whether the service of another node could adopt all running attempts."""
+        is_supported = self.port.entry_version >= handovers.SINCE
+        return is_supported and all(w.definition.hands_over_keys for w in self.works if w.running)
+
+    def _is_running(self) -> bool:
+        return super()._is_running() or bool(self._runner.survivors)
+
+    def _stop_attempts(self) -> None:
+        super()._stop_attempts()
+        for survivor in self._runner.survivors.values():
+            survivor.discard()
 
     @property
     def needs_membership(self) -> bool:

@@ -18,6 +18,7 @@ import trio
 from tremula.client import Client
 from tremula.client.api.jobs.work.hook_attachment import HookAttachment
 from tremula.client.api.jobs.work.hook_session import HookSession, Message
+from tremula.client.connection.link import Link
 from tremula.errors import TremulaError
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.api.earlier import Earlier, SeriesState
@@ -30,6 +31,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import SupervisedCall
 
 Handle = Callable[[AttemptRequest, Delivery], Awaitable[Outcome]]
+_STARTED_WORKERS = trio.lowlevel.RunVar[int]("started_workers", 0)
 
 log.addHandler(logging.NullHandler())  # lost nodes are expected, and the trace has the faults
 
@@ -41,6 +43,8 @@ class _TaskExecutor:
 
     def __init__(self, handle: Handle, ignores_stop: bool) -> None:
         self.nursery: trio.Nursery | None = None  # while its worker runs
+        self.blocked_until = -inf  # no attempt begins before this time
+        self._unstarted: dict[SupervisedCall, None] = {}
         self._handle = handle
         self._ignores_stop = ignores_stop
         self._scopes: dict[SupervisedCall, trio.CancelScope] = {}
@@ -56,6 +60,15 @@ class _TaskExecutor:
         if not self._ignores_stop:
             self._scopes[call].cancel()
 
+    def is_stalled(self, hook: str) -> bool:
+        return trio.current_time() < self.blocked_until
+
+    def recall(self, hook: str) -> None:
+        for call in self._unstarted:
+            if call.request.handler == hook:
+                call.is_stopped = True
+                self._scopes[call].cancel()
+
     async def _run(self, call: SupervisedCall) -> None:
         outcome = None
         with self._scopes[call]:
@@ -63,9 +76,14 @@ class _TaskExecutor:
                 nursery.start_soon(self._kill_after_lease, call)
                 if call.request.following:
                     nursery.start_soon(_cut_slow_series, call)
+                if self.is_stalled(call.request.handler):
+                    self._unstarted[call] = None
+                    await trio.sleep_until(self.blocked_until)
+                    del self._unstarted[call]
                 outcome = await self._run_series(call)
                 nursery.cancel_scope.cancel()
         del self._scopes[call]
+        self._unstarted.pop(call, None)
         call.on_end(outcome)
 
     async def _run_series(self, call: SupervisedCall) -> Outcome | None:
@@ -139,6 +157,8 @@ class HookWorker(HookAttachment):
         executor = _TaskExecutor(handle, ignores_stop)
         super().__init__(by_name, _plan_of, executor, keeps_trying=True, name=name)
         self.has_ended = False
+        _STARTED_WORKERS.set(_STARTED_WORKERS.get() + 1)
+        self._secret = b"%d" % _STARTED_WORKERS.get()  # a seed must send the same bytes again
 
     async def serve(self, client: Client) -> None:
         """Work through one node after another, until it has drained."""
@@ -151,6 +171,7 @@ class HookWorker(HookAttachment):
         self._has_deployed = is_resumed
         async with trio.open_nursery() as self._executor.nursery:
             await self._run_session(client.dispatcher)
+            await self._calls.stop_all()
         self.has_ended = True
 
     @property
@@ -178,6 +199,10 @@ class HookWorker(HookAttachment):
         assert self._session is not None, "it runs"
         self._session.send(*message)
 
+    def block(self, seconds: float) -> None:
+        """Begin no attempt for a while, like a program whose event loop is blocked."""
+        self._executor.blocked_until = trio.current_time() + seconds
+
     def fall_silent(self) -> None:
         """Lose all further reports of this session, although its connection works."""
         if self._session is not None:
@@ -186,6 +211,21 @@ class HookWorker(HookAttachment):
     def disconnect(self) -> None:
         if self._session is not None and self._session.link is not None:
             self._session.link.session.close()
+
+
+class _OldSession(_ObservedSession):
+    def link_up(self, link: Link) -> None:
+        link.node_info.pop("resumes_workers", None)
+        super().link_up(link)
+
+    def report_stalls(self) -> None:
+        pass
+
+
+class OldHookWorker(HookWorker):
+    """Like a worker of 0.7, it stops its attempts with its session, and reports no stalls."""
+
+    _session_type = _OldSession
 
 
 def _plan_of(name: str) -> FunctionPlan:

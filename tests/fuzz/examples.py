@@ -247,7 +247,12 @@ EXAMPLES: dict[str, list[Any]] = {
     "hook.dismiss": ["gone"],
     "hook.dismiss_hazards": ["gone"],
     "job.hazard": ["mail", "send", "null_value", "use delete"],
-    "hooks.attach": ["w", [{"name": "own", "pattern": "unused.b", "timeout": "1s"}], False],
+    "hooks.attach": [
+        "w",
+        [{"name": "own", "pattern": "unused.b", "timeout": "1s"}],
+        False,
+        [b"secret", 1, [["own", 1, 1, False]]],
+    ],
     "hooks.report": [1, [["heartbeat", 1]]],
     "hooks.info": [Id.HOOK],
     "hooks.metrics": [Id.HOOK],

@@ -33,7 +33,14 @@ from hooks.webhooks import failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, history, log, retention_rules
 from pubsub.apply import Apply
-from pubsub.consumer_groups import dead_letters, group_control, idle_floors, membership, replays
+from pubsub.consumer_groups import (
+    dead_letters,
+    group_control,
+    handing_over,
+    idle_floors,
+    membership,
+    replays,
+)
 from pubsub.group_state import failed_changes
 from pubsub.retention_rules import CAP, record_trim
 from tests.hooks.workbench import CLUSTER_ID, ListLog
@@ -84,6 +91,8 @@ class FakeCluster:
         self._operations: dict[str, Callable[..., Any]] = {
             "group.define": transitions.define,
             "group.join": membership.join,
+            "group.enter": handing_over.enter,
+            "group.declare": handing_over.declare,
             "group.keepalive": membership.keepalive,
             "group.leave": membership.leave,
             "group.expire": membership.expire,

@@ -160,5 +160,5 @@ def test_everything_that_the_decorator_is_given_is_checked() -> None:
     assert (definition.batch_wait_ms, definition.timeout_ms) == (20, 100)
     unchanged = {"debounce", "debounce_max", "throttle", "name", "pattern"}
     unchanged |= {"execution_mode", "job_priority", "queue", "job"}  # these conflict with others
-    unchanged |= {"keys", "on_reset", "retry_for"}  # and so do these
+    unchanged |= {"keys", "on_reset", "retry_for", "overlap"}  # and so do these
     assert set(found.options) | unchanged >= set(HookOptions.__annotations__)

@@ -12,12 +12,15 @@ READY: Final = "ready"
 STANDBY: Final = "standby"  # handler, reason or nil
 LEASE: Final = "lease"  # stamp, lease_ms
 WARNING: Final = "warning"  # handler, text
+ADOPTED: Final = "adopted"  # handler
+RECALL: Final = "recall"  # handler
 GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 
 # From the worker to the node:
 HEARTBEAT: Final = "heartbeat"  # stamp, awaits_shutdown
 BEGUN: Final = "begun"
+STALLED: Final = "stalled"  # handlers
 DRAIN: Final = "drain"
 HAZARD: Final = "hazard"  # handler, function, kind, message
 

@@ -202,10 +202,15 @@ def hook_refuse(code: str, detail: str) -> None:
 
 
 @Request("hooks.attach", STREAM, "cluster.features.handlers.workers:WorkerSessions.attach", "")
-def hooks_attach(worker: str, hooks: list[t.Configuration], is_resumed: bool | None = None) -> None:
+def hooks_attach(
+    worker: str,
+    hooks: list[t.Configuration],
+    is_resumed: bool | None = None,
+    resumption: list[Any] | None = None,
+) -> None:
     """Deploy a worker's hooks, and stream their attempts. Each hook needs `handlers.manage` for its
     name and the grants to read its events, and is otherwise refused. With `is_resumed`, the worker
-    only reconnects, and replaces no policy."""
+    only reconnects, and replaces no policy. With `resumption`, it continues earlier sessions."""
 
 
 @Request("hooks.report", ONE_WAY, "cluster.features.handlers.workers:report", "")

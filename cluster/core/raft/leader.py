@@ -99,6 +99,14 @@ class Replicator(Consensus):
             # A part of each stall counts, or a leader that always stalls would never step down.
             progress.active_at += stalled - self.timing.heartbeat
 
+    def silent_peers(self, seconds: float) -> list[str]:
+        """Return the peers that this leader has lost, or has not heard for so long."""
+        return [
+            name
+            for name, progress in self._progress.items()
+            if not self._connected.get(name) or progress.active_at < self._now - seconds
+        ]
+
     def _on_elected(self, now: float) -> None:
         self._term_started_at = self.log.last.index
         self._track_peers(self.log.last.index)

@@ -129,6 +129,7 @@ class Handshake:
             "packs_events": True,
             "accepts_source": True,
             "accepts_runs_on": True,
+            "resumes_workers": True,
             "request_values_max": self.limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
             **({"ancestors": ancestors} if ancestors else {}),

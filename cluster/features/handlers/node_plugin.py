@@ -2,6 +2,7 @@
 
 - `WorkerSessions` serves the users' processes that run hooks.
 - `SlowNodes` detects that this node lags, and `move_work` then sends its hooks and clients away.
+- `SilentNodes` lets the leader move the partitions of a node that it does not hear.
 - `CallWaiters` responds to the clients that wait for a hook's result.
 - `NodeTimerWarnings` logs the timers that lose their function, and cancellations that miss.
 - `expedite` asks the node that runs a handler to commit an event's completion without delay,
@@ -11,6 +12,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from cluster.core.node.node import Node, Stage
@@ -22,6 +24,7 @@ from cluster.features.handlers import key_rounds, timers
 from cluster.features.handlers.call_requests import CallWaiters, resolve_topic
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
+from cluster.features.handlers.suspicions import SilentNodes, suspect_previous_process
 from cluster.features.handlers.timer_warnings import NodeTimerWarnings
 from cluster.features.handlers.workers import WorkerSessions
 from pubsub.group_state import call_table
@@ -35,6 +38,8 @@ def _install(node: Node) -> None:
     node.hooks.while_stopping.append(sessions.stop)
     timer_warnings = NodeTimerWarnings(node, node.server, sessions.warn_of_miss)
     node.server.on_metadata.append(timer_warnings.applied)
+    node.timers.pollers.append(SilentNodes(node))
+    node.tasks[Stage.SERVING].append(partial(suspect_previous_process, node))
 
     def move_work() -> None:
         sessions.redirect_if_slow()

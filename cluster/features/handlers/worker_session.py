@@ -8,13 +8,14 @@ start no more.
 
 The worker measures its lease from when it sent a heartbeat, and the node from when that arrived.
 The lease never outlasts that of the service's group membership, and the service leaves its groups
-only once no attempt can still run. So a worker stops before its partitions move.
+only once no attempt can still run. So a worker stops before another gets the keys that it runs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 import trio
@@ -27,18 +28,27 @@ from cluster.features.handlers.timers import MissedCancel
 from cluster.features.handlers.worker_port import WorkerPort
 from hooks.conditions.evaluator import Evaluator
 from hooks.configuration.definition import group_name
+from hooks.execution.events.survivors import Survivor
+from hooks.execution.membership.resumption import SESSIONS_MAX, Resumption
 from hooks.execution.membership.session import lease_clock_ms
+from hooks.limits import OWNER_HOOKS_MAX
 from hooks.ports import Unavailable
 from hooks.routing import view_warning
 from hooks.workers.runner import WorkerRunner
 from hooks.workers.service import WorkerService
+from hooks.workers.survivors import identity_of, sort_survivors
+from pubsub import groups
 from pubsub.group_state import worker_losses
 from tremula.errors import Malformed, NoLeader, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
 from tremula.runtime.runner import protocol
+from tremula.values.arguments import is_count
 
 _FLUSH_BYTES: Final = 1024 * 1024  # of events; keeps each response far below the client's limit
+LEADERLESS_MS: Final = 2_000  # after which a worker is sent away: longer than an election
+_CHECKS_PER_HEARTBEAT: Final = 5
+_SILENT_CHECKS: Final = 7  # counted and not timed, because this node may have been paused
 _SHARED_LIMITS: Final = (
     "effects_per_event_max", "effect_steps_max", "effects_bytes_max", "error_bytes_max",
 )  # fmt: skip
@@ -77,6 +87,29 @@ class WorkerSession:
         self._lost: dict[str, list[int]] = {}  # the revisions that ran when it vanished, by handler
         self._missed: set[tuple[str, str]] = set()  # the pairs of handlers in `warn_of_miss`
         self._closed = trio.Event()
+        self._silent_checks = 0
+        self._resumption = Resumption()
+        self._survivors: list[Survivor] = []
+        self._survivors_until_ms = 0  # their earlier lease ends no later than this
+
+    def resume(self, resumption: list[Any]) -> None:
+        """Continue the worker's earlier sessions. Call it before `run`. Raises Malformed."""
+        match resumption:
+            case [bytes(secret), int(number), [*listed], *_] if 0 <= number < SESSIONS_MAX:
+                identity = identity_of(self.principal, secret)
+                self._resumption = Resumption(identity, number, self._report_adoption)
+            case _:
+                raise Malformed("resumption: expected [secret, session number, survivors]")
+        for each in listed:
+            match each:
+                case [str(hook), revision, int(token), bool(is_running), *_] if is_count(revision):
+                    self._survivors.append(self._runner.expect(hook, revision, token, is_running))
+                    self._survivors_until_ms = self._heard_ms + self._lease_ms
+                case _:
+                    raise Malformed("a survivor is [hook, revision, token, is_running]")
+
+    def _report_adoption(self, handler: str) -> None:
+        self._send((messages.ADOPTED, handler))
 
     async def run(self, hooks: list[dict[str, Any]], is_resumed: bool) -> None:
         """Deploy the worker's hooks, and serve it until it has drained or is fenced."""
@@ -87,6 +120,10 @@ class WorkerSession:
         for handler in handlers:
             if not is_resumed and (warning := view_warning(handler)):
                 self._send((messages.WARNING, handler.name, warning))
+        self._resumption.survivors = await sort_survivors(
+            self.port, handlers, self._survivors, self.port.redact
+        )
+        self._survivors.clear()
         if handlers and not self._draining.is_set():
             node_service = self._node.hooks.runtime.service
             assert node_service is not None, "requests come after the start"
@@ -98,17 +135,17 @@ class WorkerSession:
                 worker=self.worker,
                 owner=self.principal,
                 read_quota=self.port.read_quota,
+                resumption=self._resumption,
             )
             async with trio.open_nursery() as nursery:
                 await nursery.start(service.run)
                 nursery.start_soon(self._write)
                 nursery.start_soon(self._watch_leases, service)
-                nursery.start_soon(self._fence)
+                nursery.start_soon(self._fence, service)
                 async with trio.open_nursery() as working:
                     working.start_soon(self._report_state, service, deployer)
                     await self._draining.wait()
                     working.cancel_scope.cancel()
-                await self._record_loss()  # before the partitions move
                 await service.stop()
                 if self._is_leaving and service.has_left:
                     await deployer.withdraw(service.member, service.handlers)
@@ -131,6 +168,10 @@ class WorkerSession:
                     self._runner.has_old_process = flags[:1] == [True]
                     self._stamp, self._heard_ms = stamp, lease_clock_ms()
                     self._has_output.set()
+                    self._count_silence(0)
+                case [messages.STALLED, [*names], *_]:
+                    self._runner.stalled = names[:OWNER_HOOKS_MAX]
+                    self._recheck_worker()
                 case [messages.BEGUN, *_]:
                     self._has_begun = True
                 case [messages.HAZARD, str(handler), str(function), str(kind), str(text), *_]:
@@ -162,6 +203,28 @@ class WorkerSession:
         if self._service is not None:
             self._service.stop_starting()
             self._runner.withdraw_unsent()
+
+    def send_away(self, error: TremulaError) -> None:
+        """Let the worker continue through another node: at once, if that interrupts nothing."""
+        if self._can_move():
+            self.close(error)
+        else:
+            self.drain(error)
+
+    def _can_move(self) -> bool:
+        has_other_nodes = self._caller.slow_notice_at < inf
+        can_resume = bool(self._resumption.suffix) and has_other_nodes and not self._is_leaving
+        return can_resume and self._service is not None and self._service.can_move
+
+    def _count_silence(self, checks: int) -> None:
+        self._silent_checks = checks
+        if self._runner.is_silent != (checks >= _SILENT_CHECKS):
+            self._runner.is_silent = not self._runner.is_silent
+            self._recheck_worker()
+
+    def _recheck_worker(self) -> None:
+        if self._service is not None:
+            self._service.recheck_worker()
 
     def close(self, error: TremulaError | None) -> None:
         """Send the last response. The worker may run its attempts until its lease ends."""
@@ -197,28 +260,40 @@ class WorkerSession:
         if self._has_begun and not self._draining.is_set():
             self._lost = self._runner.running()
 
-    async def _record_loss(self) -> None:
-        if self._node.machine.entry_version < worker_losses.SINCE:
+    async def _record_losses(self, service: WorkerService, names: Sequence[str]) -> None:
+        """Blame the running events, unless the worker has come back and replaced its member."""
+        if not names or self._node.machine.entry_version < worker_losses.SINCE:
             return
+        joined = groups.memberships(self.port.connection, service.member)
         was_alone = self._runner.is_isolating
         with suppress(Unavailable):  # then this node may be the cause
-            for name, revisions in self._lost.items():
-                arguments = [group_name(name), revisions[: worker_losses.REPORTED_MAX], was_alone]
-                await self.port.submit(worker_losses.OPERATION, arguments)
+            for name in names:
+                revisions = self._lost.pop(name, [])[: worker_losses.REPORTED_MAX]
+                if revisions and (group := group_name(name)) in joined:
+                    await self.port.submit(worker_losses.OPERATION, [group, revisions, was_alone])
 
-    async def _fence(self) -> None:
+    async def _fence(self, service: WorkerService) -> None:
         """Give up the attempts of a worker that is gone, once it must have stopped them."""
         await self._closed.wait()
-        await trio.sleep_until((self._granted_ms + self._limits.lease_margin_ms) / 1000)
+        await self._record_losses(service, [each.name for each in service.handlers if each.overlap])
+        self._runner.is_lost = True
+        service.recheck_worker()
+        until_ms = max(self._granted_ms, self._survivors_until_ms)
+        await trio.sleep_until((until_ms + self._limits.lease_margin_ms) / 1000)
+        await self._record_losses(service, [*self._lost])
         self._runner.abandon_all()
 
     async def _watch_leases(self, service: WorkerService) -> None:
         """End the session if the worker is silent, or would be better served by another node."""
         attached_ms = lease_clock_ms()
         useful_until_ms = attached_ms + self._lease_ms
+        check_ms = self._heartbeat_ms / _CHECKS_PER_HEARTBEAT
+        leaderless_ms = 0.0
         while True:
-            await trio.sleep(self._heartbeat_ms / 1000)
+            await trio.sleep(check_ms / 1000)
             now_ms = lease_clock_ms()
+            self._count_silence(self._silent_checks + 1)
+            leaderless_ms = 0 if self._node.leader else leaderless_ms + check_ms
             if service.needs_membership and not self._node.hooks.needs_long_leases():
                 useful_until_ms = max(useful_until_ms, service.session.valid_until_ms)
             else:  # it has no membership to renew, or any other node would be as slow
@@ -226,7 +301,7 @@ class WorkerSession:
             if now_ms > max(attached_ms, self._heard_ms) + self._lease_ms:
                 self._note_loss()
                 self.close(Timeout(self._lease_ms))
-            elif now_ms > useful_until_ms:
+            elif now_ms > useful_until_ms or (leaderless_ms >= LEADERLESS_MS and self._can_move()):
                 self.close(NoLeader())
             self._has_output.set()  # the membership may have been renewed
 

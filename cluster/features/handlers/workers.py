@@ -46,6 +46,7 @@ class WorkerSessions:
         worker: str,
         hooks: list[dict[str, Any]],
         is_resumed: bool | None,
+        resumption: list[Any] | None,
     ) -> None:
         """Serve `hooks.attach`: check the limits on workers, and start the session's task."""
         node, limits = self._node, self._node.config.limits.hooks
@@ -61,6 +62,8 @@ class WorkerSessions:
         # The workers of one principal share a turn for evaluating costly filters.
         evaluator = own[0].port.evaluator if own else OwnerEvaluator(node.hooks.evaluator)
         session = WorkerSession(node, caller, request_id, worker, evaluator)
+        if resumption is not None:
+            session.resume(resumption)
         self._sessions.append(session)
         caller.detach(request_id)
         caller.streams[request_id] = session
@@ -78,7 +81,7 @@ class WorkerSessions:
             identity = session.principal, session.worker
             if identity not in self._redirected:
                 self._redirected.append(identity)
-                session.drain(Overloaded("the node's queue of entries to apply"))
+                session.send_away(Overloaded("the node's queue of entries to apply"))
         now = trio.current_time()
         for caller in self._server.connections:
             # A worker would lose its running attempts with its connection.

@@ -23,12 +23,13 @@ from hooks.execution.events.states import (
     KeyState,
 )
 from hooks.replicated import attempt_log
+from pubsub.group_state.handovers import Handover, checksum_of
 from tremula.effects import Effect
 from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, size_of, to_wire
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Failed
+from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.values.encoding import keep_tail
 
 
@@ -72,6 +73,9 @@ class Item:
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
     # The trace context of its successful attempt, if the cluster accepts that with effects.
     traceparent: str | None = None
+    # For a handover (see `work/handover.py`):
+    is_kept = False  # this member has started it before its partition moved
+    surviving_outcome: Outcome | None = None  # it gets this instead of an attempt
     # For a hook on keys (see `work/key_hooks.py`):
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
     resumed_at = 0  # the events of its key before this were obsolete when it was read
@@ -226,10 +230,13 @@ class PartitionWork(OwnedPartition):
         "attempt_records",
         "bytes",
         "failed_keys",
+        "first_token",
         "folded_to",
         "is_folded",
+        "is_former",
         "is_reordering",
         "open",
+        "others",
         "paused",
         "queues",
         "reading",
@@ -242,6 +249,9 @@ class PartitionWork(OwnedPartition):
         super().__init__(number, token, floor, completed)
         self.scanned = floor  # every event up to this revision has been read
         self.reading = False
+        self.first_token = token  # this member has held its keys ever since it got this one
+        self.is_former = False  # it has moved, and this member only finishes what it has started
+        self.others: tuple[Handover, ...] = ()  # what its former owners hold
         self.paused = False  # an operator paused the whole group
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order
         self.open: dict[int, Item] = {}  # all in-flight events, by revision
@@ -266,6 +276,13 @@ class PartitionWork(OwnedPartition):
     def unsettled(self) -> int:
         """The number of finished events above the floor, checkpointed or not. Hot path."""
         return len(self.completed_above) - self.unreached + len(self.open) - self.unfinished
+
+    def is_held(self, item: Item) -> bool:
+        """Return whether a former owner may be running an event."""
+        return not item.is_kept and any(
+            item.revision <= each.revision and each.holds(checksum_of(item.key))
+            for each in self.others
+        )
 
     def add(self, delivery: Delivery, name: str, guard: Guard | None = None) -> Item:
         """Add an event to the queue of the key `name`. Hot path."""

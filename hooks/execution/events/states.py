@@ -34,6 +34,7 @@ class KeyState(StrEnum):
     COMMIT = "commit"
     DEAD_LETTERS = "dead_letters"
     QUOTA = "quota"
+    HANDOVER = "handover"
 
 
 class HandlerHold(StrEnum):
@@ -65,7 +66,7 @@ HELD_WAITS: Final = (KeyState.DEAD_LETTERS, KeyState.QUOTA)
 """The waits of a key whose outcome the cluster cannot store."""
 
 # At any time a key's events may be dropped, its wait may end, or the cluster may return an event.
-_ALWAYS: Final = (KeyState.IDLE, KeyState.READY, KeyState.CONFLICT, *HELD_WAITS)
+_ALWAYS: Final = (KeyState.IDLE, KeyState.READY, KeyState.CONFLICT, KeyState.HANDOVER, *HELD_WAITS)
 
 TRANSITIONS: Final[Mapping[ItemState | KeyState, tuple[ItemState | KeyState, ...]]] = {
     ItemState.QUEUED: (ItemState.RUNNING, ItemState.FINISHED, ItemState.GONE),
@@ -96,4 +97,5 @@ TRANSITIONS: Final[Mapping[ItemState | KeyState, tuple[ItemState | KeyState, ...
     KeyState.COMMIT: _ALWAYS,
     KeyState.DEAD_LETTERS: _ALWAYS,
     KeyState.QUOTA: _ALWAYS,
+    KeyState.HANDOVER: (*_ALWAYS, KeyState.ACTIVE),  # with the outcome of a survivor
 }

@@ -17,10 +17,12 @@ from typing import Final
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.stored_webhook_settings import StoredWebhookSettings
 from hooks.execution.events.partition import Item
+from hooks.execution.membership.availability import Availability
 from hooks.execution.membership.roster import Placement
 from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.replicated import folds
+from hooks.replicated.holdings import Holdings
 from hooks.replicated.long_waits import Wait
 from pubsub.groups import Assignment
 
@@ -61,6 +63,12 @@ class Lane:
         self.left_after: Item | None = None  # the condition of its last request to leave
         self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
         self.is_stale = True  # its assignments must be read again
+        # See `handovers`:
+        self.holdings = Holdings()
+        self.availability = Availability()
+        self.is_declaring = False
+        self.status_due_ms = 0
+        self.recall_ms = 0
         # A handler with the scope `leader` must have one member. Any others are its *rivals*.
         self.may_have_rivals = False
         self.draining_since_ms = 0
@@ -103,6 +111,11 @@ class Lane:
     @property
     def is_draining(self) -> bool:
         return self.membership is Membership.DRAINING
+
+    @property
+    def is_troubled(self) -> bool:
+        """Whether its status may change without any event."""
+        return bool(self.holdings.status) or self.availability.stalled_since_ms is not None
 
     @property
     def is_gone(self) -> bool:

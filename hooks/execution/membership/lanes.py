@@ -20,12 +20,14 @@ from typing import Final
 import trio
 
 from hooks.attempts.history import History
+from hooks.attempts.runner import Runner
 from hooks.conditions.condition import load_warning
-from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
 from hooks.execution.events.partition import Item
 from hooks.execution.events.selection import DecideFilter
 from hooks.execution.membership.agenda import Agenda
+from hooks.execution.membership.handovers import Handovers
 from hooks.execution.membership.lane import RESTARTED, SLOW_NODE, Lane, Membership
 from hooks.execution.membership.roster import (
     ActiveConfig,
@@ -40,6 +42,7 @@ from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.progress import Checkpoint, HandlerProgress
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
+from hooks.replicated import holdings
 from hooks.routing import view_warning
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
@@ -82,12 +85,16 @@ class Lanes:
     _reader: EventReader
     _on_change: Callable[[], None]
     _decide_filter: DecideFilter
+    _runners: Mapping[HandlerType, Runner]
 
     def __post_init__(self) -> None:
         self.by_name: dict[str, Lane] = {}
         self.resident: dict[str, Lane] = {}  # those that are not on demand
         self.problems: dict[str, str] = {}  # why resident lanes do not run, as of their last visit
         self.agenda = Agenda()
+        self.handovers = Handovers(
+            self._port, self._session, self._runners, self._limits, self._changed
+        )
         self.may_join = False  # set once the cluster's registrations are known
         self.is_retired = False  # another service is replacing this one, so join no more groups
         self.has_siblings = False  # its groups may have other live members on this node
@@ -111,6 +118,12 @@ class Lanes:
                 placement = replace(placement, is_member=False, jobs=(), problem=problem)
             if (lane := lanes.pop(handler.name, None)) is not None:
                 self.place(lane, placement)
+                if (
+                    node_info.has_handovers
+                    and handler.hands_over_keys
+                    and lane.holdings.status is None
+                ):
+                    self.agenda.add(lane)  # it has joined before the upgrade
             elif (lane := self.by_name.get(handler.name)) is not None:
                 self.drop(lane)  # it has run on demand so far
             else:
@@ -160,7 +173,9 @@ class Lanes:
         lane.yield_reason = self._reason_to_yield(lane)
         lane.is_dropped |= lane.yield_reason is not None and lane.is_on_demand
         connection, group = self._port.connection, lane.placement.group
-        owned = groups.assignments(connection, self._session.member, group)
+        lane.holdings = holdings.load(connection, group, self._session.member)
+        lane.status_due_ms = 0
+        owned = [*lane.holdings.assignments]
         if owned and is_paused(connection):
             owned = [each._replace(paused=True) for each in owned]
         lane.may_have_rivals = True
@@ -341,7 +356,7 @@ class Lanes:
 
     async def _join(self, lane: Lane) -> None:
         definition = lane.definition
-        refusal = await self._session.join(definition, defines=not lane.is_on_demand)
+        refusal = await self.handovers.join(lane)
         lane.obstacle = None
         if refusal is None:
             lane.membership = Membership.MEMBER

@@ -23,9 +23,11 @@ import apsw
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.keys import shared_name
 from hooks.configuration.terms import ExecutionMode, Scope
+from hooks.ports import ClusterPort
 from hooks.replicated import policies, registrations, settings
 from hooks.replicated.registrations import Registration
 from pubsub import history
+from pubsub.group_state import handovers
 from tremula.events.topics import Pattern
 
 
@@ -66,6 +68,18 @@ class NodeInfo:
     is_leader: bool
     has_jobs: bool = True  # every node in the cluster supports jobs
     has_deploys: bool = True  # see `ClusterPort`
+    has_handovers: bool = True  # every node supports them
+
+    @classmethod
+    def of(cls, port: ClusterPort) -> "NodeInfo":
+        return cls(
+            name=port.node,
+            labels=port.labels,
+            is_leader=port.is_leader,
+            has_jobs=port.has_jobs,
+            has_deploys=port.has_deploys,
+            has_handovers=port.entry_version >= handovers.SINCE,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,9 +12,10 @@ time, but the fencing token rejects its checkpoints.
 While the quorum's disks are too slow to renew a lease in time, the member asks for a longer one.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -31,6 +32,7 @@ from tremula.groups.lease import MemberLease
 from tremula.values.rejection import Rejection
 
 RESIDENT_JOINS_MAX: Final = 32  # joins in flight at once; applying each takes 0.5 ms
+SubmitJoin = Callable[[Sequence[Any]], Awaitable[object]]
 
 
 @dataclass(eq=False, repr=False)
@@ -84,21 +86,29 @@ class MemberSession:
                     await self._keep_alive(is_long)
 
     async def join(
-        self, definition: HandlerDefinition, *, defines: bool = True
+        self,
+        definition: HandlerDefinition,
+        *,
+        defines: bool = True,
+        submit: SubmitJoin | None = None,
     ) -> Rejection | None:
         """Join a handler's group. Retry until the cluster accepts or refuses.
 
         With `defines`, first create or update the group if necessary. The refusal `deploy_waiting`
         means that a deploy has changed the handler, and its group cannot be converted yet.
+        `submit` sends another operation with the arguments of `group.join`.
         """
+        submit = submit or partial(self._port.submit, "group.join")
         self._joins_in_flight += 1
         try:
             async with self._joins if defines else nullcontext():
-                return await self._join(definition, defines)
+                return await self._join(definition, defines, submit)
         finally:
             self._joins_in_flight -= 1
 
-    async def _join(self, definition: HandlerDefinition, defines: bool) -> Rejection | None:
+    async def _join(
+        self, definition: HandlerDefinition, defines: bool, submit: SubmitJoin
+    ) -> Rejection | None:
         group = definition.group_of(self._port.node)
         while True:
             try:
@@ -109,13 +119,13 @@ class MemberSession:
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
                     sent_ms = lease_clock_ms()
-                    result = await self._port.submit("group.join", self._join_arguments(group))
+                    result = await submit(self._join_arguments(group))
             except Unavailable:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
                 continue
             if isinstance(result, Rejection):
                 return result
-            if defines and self._group_in_transition(definition):  # a deploy overtook the join
+            if defines and self.group_in_transition(definition):  # a deploy overtook the join
                 await self.remove_member(group, self.member)
                 return Rejection("deploy_waiting", "waiting for another deploy")
             if not self._has_session_until(self._extended_to_ms):
@@ -196,9 +206,9 @@ class MemberSession:
         """Return whether the handler's group exists, and needs no change."""
         row = load_group(self._port.connection, definition.group_of(self._port.node))
         has_pattern = row is not None and row.pattern == definition.pattern.text
-        return has_pattern and self._group_in_transition(definition) is None
+        return has_pattern and self.group_in_transition(definition) is None
 
-    def _group_in_transition(self, definition: HandlerDefinition) -> Group | None:
+    def group_in_transition(self, definition: HandlerDefinition) -> Group | None:
         """Return the handler's group if it must still be adapted to a deploy, or else None."""
         connection = self._port.connection
         row = load_group(connection, definition.group_of(self._port.node))
@@ -206,7 +216,7 @@ class MemberSession:
 
     def _find_obstacle(self, definition: HandlerDefinition) -> Rejection | None:
         """Return why the group cannot be adapted to a deploy yet. A local read spares a write."""
-        row = self._group_in_transition(definition) if self._port.has_deploys else None
+        row = self.group_in_transition(definition) if self._port.has_deploys else None
         return None if row is None else transitions.find_obstacle(self._port.connection, row)
 
     def _join_arguments(self, group: str) -> Sequence[Any]:

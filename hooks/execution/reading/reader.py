@@ -107,7 +107,9 @@ class EventReader:
     def has_read_all(self, work: HandlerWork) -> bool:
         """Return whether another slice would have nothing for any partition of a handler."""
         is_at_end = work.position >= self._port.revision
-        return is_at_end and all(partition.reading for partition in work.partitions.values())
+        return is_at_end and all(
+            each.reading or each.is_former for each in work.partitions.values()
+        )
 
     def skip_unrelated(self) -> bool:
         """Move the followers past a few new events if none is routed to a handler, which is

@@ -130,7 +130,7 @@ def is_done(work: HandlerWork, delivery: Delivery) -> bool | None:
     """
     number = partition_of(delivery.order_key, work.partition_count)
     partition = work.partitions.get(number)
-    if partition is None:
+    if partition is None or partition.is_former:
         return None
     revision = delivery.revision
     if (item := partition.open.get(revision)) is not None:

@@ -14,6 +14,7 @@ from hooks.attempts.metrics import HandlerMetrics
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
 from hooks.execution.events.states import ACTIVE, IDLE, POLICY_WAITS, READY, HandlerHold, KeyState
+from hooks.execution.events.survivors import Survivor
 from hooks.execution.scheduling import batches
 from hooks.execution.scheduling.conflict_queues import ConflictQueues
 from hooks.execution.scheduling.key_heap import KeyHeap
@@ -45,6 +46,7 @@ class Scheduler:
         self.outage = Outage(max(1, limits.handler_events_max // 2))
         self.overload = Overload()
         self.batches = batches.Batches()
+        self.survivors: dict[str, list[Survivor]] = {}  # by key
         self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
         self._limits = limits
         self._partitions = definition.partitions
@@ -81,18 +83,27 @@ class Scheduler:
         if key.events and key.partition.is_quiet:
             key.partition.drop_after(key, 0)
         if key.held_for is not None:
-            self.conflicts.leave(key)
-            self.outage.retrying.discard(key)
-            self._move(key, key.held_for)
-            self.waiting[key.held_for][key] = None
+            self._hold(key, key.held_for)
         elif not key.events:
             self._remove(key)
+        elif key.name in self.survivors or (
+            key.partition.others and key.partition.is_held(key.events[0])
+        ):
+            self._hold(key, KeyState.HANDOVER)
         elif key in self.conflicts.by_key:
             self.delay(key, KeyState.CONFLICT)
             self.conflicts.enqueue(key)
         else:
             self._move(key, READY)
             self.turns.add(key, self.now_ms, first=first)
+
+    def _hold(self, key: KeyQueue, reason: KeyState) -> None:
+        """Let a key wait even beyond the deadline of a call."""
+        self.conflicts.leave(key)
+        self.outage.retrying.discard(key)
+        self._move(key, reason)
+        self.waiting[reason][key] = None
+        key.due_ms = INTEGER_MAX
 
     def delay(self, key: KeyQueue, reason: KeyState, due_ms: int = INTEGER_MAX) -> None:
         """Let a key wait until `due_ms`, or until `update` is called."""

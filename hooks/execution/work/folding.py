@@ -47,7 +47,9 @@ def request_lagging(work: HandlerWork) -> None:
 
 
 def _can_fold(work: HandlerWork, partition: PartitionWork) -> bool:
-    if not work.buffer.can_fold or partition.is_quiet or not work.buffer.waits(partition):
+    if partition.is_former or partition.is_quiet:
+        return False
+    if not work.buffer.can_fold or not work.buffer.waits(partition):
         return False
     dropped = sum(len(item.dropped or ()) for item in partition.failed_keys.values())
     return not partition.failed_keys or dropped < work.buffer.waiting_max

@@ -31,9 +31,11 @@ from hooks.execution.events import guards
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
 from hooks.execution.events.states import IDLE, HandlerHold, KeyState
+from hooks.execution.events.survivors import Survivors
 from hooks.execution.scheduling import series, suspects
 from hooks.execution.scheduling.scheduler import Blocked, Scheduler
 from hooks.execution.transactions.conflicts import Transactions
+from hooks.execution.work import handover
 from hooks.execution.work.buffer import Buffer
 from hooks.execution.work.outcomes import Outcomes
 from hooks.limits import HookLimits
@@ -80,6 +82,7 @@ class HandlerWork:
         self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.overdue: dict[PartitionWork, int] = {}  # they must fold up to there (`key_hooks`)
         self.running = 0
+        self.started_ms = 0  # when its last attempt started
         self.pace = series.Pace()
         self.finished: deque[Item] = deque()  # in order of completion
         self.is_accepting = False  # it is in a pass, and has refused none of its events
@@ -94,6 +97,7 @@ class HandlerWork:
         self.partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._followed: SharedPosition | None = None
+        self._surviving: list[str] = []  # the keys whose survivors this turn has yet to check
         self._must_check_after = False
         self._is_full_of_ready_keys = False  # at the last `wake`
         self._last_revision = 0  # of the log, when the pass began
@@ -141,21 +145,54 @@ class HandlerWork:
         stopped: list[Item] = []
         for partition in list(self.partitions.values()):
             assignment = mine.get(partition.number)
-            if assignment is None or assignment.token != partition.token:
+            if assignment is None or _first_token(assignment) != partition.first_token:
                 stopped += self._lose(partition)
         for assignment in mine.values():
             held = self.partitions.get(assignment.partition)
             if held is None:
-                self._take_over(assignment, completed(assignment.partition))
+                if not assignment.is_former:
+                    self._take_over(assignment, completed(assignment.partition))
                 continue
+            has_moved = (held.token, held.is_former) != (assignment.token, assignment.is_former)
+            if has_moved:
+                self._stop_reading(held)
+                handover.keep_started(held, self.scheduler)
+                held.token = assignment.token
+                held.is_former = assignment.is_former
+            if has_moved or held.others != assignment.others:
+                done = completed(held.number)
+                handover.follow_others(
+                    held, self.scheduler, assignment, done, self.inherited, self.suspects
+                )
             was_quiet = held.is_quiet
             held.releasing, held.paused = assignment.releasing, assignment.paused
             if held.is_quiet and not was_quiet:
                 self._drop_after(held, 0)
             elif was_quiet and not held.is_quiet:  # resumed, or its next owner has left
                 self._resume_reading(held)
-        self.scheduler.set_owned(len(self.partitions))
+        self.scheduler.set_owned(handover.rate_shares(self.partitions.values()))
         return stopped
+
+    def trim_former(self, *, keeps_waiting: bool) -> None:
+        """Leave the events of former partitions that do not run to their owners."""
+        for partition in self.partitions.values():
+            if partition.is_former and keeps_waiting:
+                handover.keep_started(partition, self.scheduler)
+            elif partition.is_former:
+                self._drop_after(partition, 0)
+
+    def adopt(self, survivors: Survivors, now_ms: int) -> None:
+        """Count the attempts that a worker has started through its previous node as its own."""
+
+        def free_slot() -> None:
+            self.running -= 1
+
+        self.scheduler.survivors = survivors.by_key
+        self.started_ms = now_ms
+        for each in survivors:
+            if each.is_running:
+                self.running += 1
+                each.on_end.append(free_slot)
 
     def lose_all(self) -> list[Item]:
         """Drop all partitions when the session ends. Return the events that must be stopped."""
@@ -299,6 +336,12 @@ class HandlerWork:
     def wake(self, now_ms: int) -> None:
         """End the waits that are over."""
         self.scheduler.wake(now_ms)
+        if self.scheduler.survivors:
+            self._surviving = [*self.scheduler.survivors]
+            for name in self._surviving:
+                partition = self.partitions.get(partition_of(name, self.partition_count))
+                position = 0 if partition is None else self.position_of(partition)
+                handover.prune_survivors(name, partition, position, self.scheduler)
         self._must_check_after = True
         is_full = not self.scheduler.batches.can_grow
         self._is_full_of_ready_keys = is_full and bool(self.scheduler.turns.ready)
@@ -326,6 +369,11 @@ class HandlerWork:
         if blocked is not None and self._must_check_after:
             self._must_check_after = False
             scheduler.release_unblocked(blocked)
+        while self._surviving and not self.awaits_checkpoint:
+            if survivor := handover.start_survivor(self._surviving[-1], self.partitions, scheduler):
+                self.running += 1
+                return [survivor]
+            self._surviving.pop()
         while self.running < self.definition.concurrency:
             key = scheduler.turns.next_key(now_ms)
             if key is None or self.awaits_checkpoint:
@@ -343,6 +391,7 @@ class HandlerWork:
                 break
             if items:
                 self.running += 1
+                self.started_ms = now_ms
                 return items
         return ()
 
@@ -352,6 +401,8 @@ class HandlerWork:
         free = self._limits.unsettled_events_max - len(self.finished) - turns.following
         count_max = min(self._series_length() - 1, free)
         if count_max <= 0 or self.definition.submits_jobs or head.queue.is_repeating:
+            return ()
+        if head.surviving_outcome is not None:
             return ()
         following = series.gather(head, self.scheduler, count_max, with_traces=with_traces)
         turns.following += len(following)
@@ -473,11 +524,15 @@ class HandlerWork:
         number, token, floor = assignment.partition, assignment.token, assignment.floor
         partition = PartitionWork(number, token, floor, completed)
         partition.releasing, partition.paused = assignment.releasing, assignment.paused
+        partition.first_token = _first_token(assignment)
+        partition.others = assignment.others
         self.partitions[number] = partition
         if not partition.is_quiet:
             self._resume_reading(partition)
 
     def _resume_reading(self, partition: PartitionWork) -> None:
+        if partition.is_former:
+            return
         readers = [other for other in self.partitions.values() if other.reading]
         if not readers:
             self.position = partition.scanned
@@ -503,10 +558,13 @@ class HandlerWork:
         self.position = target
         self.matched_to = max(self.matched_to, target)
 
-    def _drop_after(self, partition: PartitionWork, revision: int) -> None:
-        """Stop reading a partition, and leave its queued events after a revision in the log."""
+    def _stop_reading(self, partition: PartitionWork) -> None:
         partition.scanned = self.position_of(partition)
         partition.reading = False
+
+    def _drop_after(self, partition: PartitionWork, revision: int) -> None:
+        """Stop reading a partition, and leave its queued events after a revision in the log."""
+        self._stop_reading(partition)
         for key in list(partition.queues.values()):
             partition.drop_after(key, revision)
             if not key.events:
@@ -526,3 +584,7 @@ class HandlerWork:
         self._drop_after(partition, 0)
         self.forget_settled()
         return stopped
+
+
+def _first_token(assignment: Assignment) -> int:
+    return assignment.first_token or assignment.token

@@ -133,7 +133,9 @@ class HeldOutcomes:
 
 
 def _must_empty(partition: PartitionWork) -> bool:
-    return partition.releasing or partition.is_reordering
+    return (
+        partition.releasing or partition.is_reordering or (partition.is_former and partition.paused)
+    )
 
 
 def _batched_with(cause: Item) -> list[str]:

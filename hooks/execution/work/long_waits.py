@@ -82,7 +82,9 @@ def _reason_of_ready(work: HandlerWork, now_ms: int) -> str:
 
 def reading_limit(work: HandlerWork, partition: PartitionWork) -> str | None:
     """Return the limit that keeps a partition from being read, if there is one."""
-    return None if partition.is_quiet else work.buffer.reached_limit(partition)
+    return (
+        None if partition.is_quiet or partition.is_former else work.buffer.reached_limit(partition)
+    )
 
 
 def is_stalled(work: HandlerWork, partition: PartitionWork) -> bool:

@@ -130,11 +130,14 @@ class HandlerProgress:
         folds = {partition: fold_of(self.work, partition) for partition in to_fold(self.work)}
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
+            if partition.is_former and not included:  # its handover may have ended
+                continue
             floor = partition.floor_below(self.work.position_of(partition), _oldest(partition))
             is_due = flush or partition in folds or (floors_due and self._lags(partition))
             attempts = records.get(partition.number, ())
             is_recorded = len(attempts) == len(partition.attempt_records)
             is_all = is_recorded and len(included) == len(partition.open)
+            is_all = is_all and not self.work.scheduler.survivors
             row = self._row(partition, floor, included, now_ms, is_all=is_all, floors_due=is_due)
             if partition in folds:
                 row = row or partition.empty_row()
@@ -254,6 +257,8 @@ class HandlerProgress:
                 break
             if _is_costly(item) or item.retry or item.revision <= self._awaited_to:
                 return True
+            if item.partition.is_former:
+                return True
         self._unawaited = finished[-1]
         return False
 
@@ -370,7 +375,7 @@ class HandlerProgress:
 
     def _releasable(self) -> bool:
         """Return whether a partition that must go to another member has finished all events."""
-        return any(
+        return not self.work.scheduler.survivors and any(
             partition.releasing and not partition.unfinished
             for partition in self.work.partitions.values()
         )

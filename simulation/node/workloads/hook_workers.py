@@ -45,6 +45,7 @@ class HookWorkers(Workload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.running: defaultdict[str, list[SlowWorker]] = defaultdict(list)  # by key
+        self.tokens: dict[str, int] = {}  # the last one of each key
         self.tasks = [each.run for each in self.create(SlowWorker, NUMBERS)]
 
     def is_done(self) -> bool:
@@ -71,6 +72,9 @@ class SlowWorker(WorkerHost[HookWorkers]):
         # A paused worker runs no code, and must stop its attempt as soon as it continues.
         if not all(each.is_paused for each in running):
             raise Violation(f"{NAME}: event {delivery.revision} overlapped another of its key")
+        if request.token < self.workload.tokens.get(delivery.order_key, 0):
+            raise Violation(f"{NAME}: event {delivery.revision} has a lower token than its key had")
+        self.workload.tokens[delivery.order_key] = request.token
         running.append(self)
         try:
             await trio.sleep(0 if self.workload.stopping else self.random.random() * SLOW_S)

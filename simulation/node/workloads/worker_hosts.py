@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import trio
 
-from simulation.node.hook_worker import HookWorker
+from simulation.node.hook_worker import HookWorker, OldHookWorker
 from simulation.node.hosts import client_host
 from simulation.node.workloads import Workload
 from simulation.node.workloads.faulty_clients import FAULT_TTLS, FaultyHost
@@ -43,7 +43,8 @@ class WorkerHost(FaultyHost[W]):
         """Start one process after another, until the run ends."""
         host, random = client_host(self.number), self.random
         for pid in count(1):
-            worker = HookWorker(
+            kind = OldHookWorker if random.random() < 0.25 else HookWorker
+            worker = kind(
                 self.HOOKS, self.handle, name=f"{host}-{pid}", ignores_stop=random.random() < 0.5
             )
             self._is_leaving = False
@@ -77,7 +78,7 @@ class WorkerHost(FaultyHost[W]):
 
     def _strike(self, worker: HookWorker, process: trio.CancelScope, seconds: float) -> None:
         random = self.random
-        fault = random.choice(("drain", "drain", "kill", "disconnect", "outage", "outage"))
+        fault = random.choice(("drain", "drain", "kill", "disconnect", "outage", "outage", "block"))
         if fault == "drain":
             self._drain(worker)
         elif fault == "kill":
@@ -85,6 +86,9 @@ class WorkerHost(FaultyHost[W]):
             self.record("power loss" if loses_power else "kill -9")
             self.world.site.links.crash(client_host(self.number), silent=loses_power)
             process.cancel()
+        elif fault == "block":
+            self.record("its event loop is blocked")
+            worker.block(seconds)
         elif fault == "disconnect":
             self.record("loses its connection")
             worker.disconnect()

@@ -57,6 +57,7 @@ CHANGES = {
     "on_failure": Change({}, {"on_failure": "block"}),
     "breaker_failures": Change({}, {"breaker_failures": 5}),
     "breaker_open_ms": Change({"breaker_failures": 5}, {"breaker_open_ms": 100}),
+    "overlap": Change({}, {"overlap": True}),
     "max_hops": Change({}, {"max_hops": 40}),
     "report_executions": Change({}, {"report_executions": True}),
     "execution_mode": Change({}, {**IN_JOBS, "queue": "mode"}),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.features.handlers import key_rounds
 from cluster.features.handlers.worker_session import WorkerSession
 from hooks.control import waiting
+from hooks.execution.events.partition import PartitionWork
 from hooks.execution.membership import roster
 from hooks.execution.membership.lanes import Lanes
 from hooks.execution.running.predecessors import Predecessors
@@ -18,6 +19,7 @@ from hooks.replicated.key_feeds import Feed
 from tests.simulation.mutants.mutant import Mutant, edit
 from tests.simulation.mutants.webhook_mutants import QUIET
 from tremula.client.api.jobs.work.hook_attachment import HookAttachment
+from tremula.client.api.jobs.work.hook_calls import HookCalls
 from tremula.client.api.jobs.work.hook_session import HookSession
 from tremula.jobs.backoff import Backoff
 
@@ -69,11 +71,15 @@ POLICY_MUTANTS += [
     Mutant(edit(name, function, old, new), by, pinned=WORKERS)
     for name, function, old, new, by in (
         ("a_lost_worker_is_not_awaited", WorkerSession._fence,
-         "self._granted_ms + ", "", "in_workers: .* overlapped"),
+         "until_ms + ", "", "in_workers: .* overlapped"),
         ("a_worker_overrates_its_lease", HookSession.take_events,
          "lease_ms / 1000", "lease_ms", "in_workers: .* overlapped"),
         ("a_session_ends_before_its_attempts", HookSession.run,
-         "while self._calls:", "while False:", "in_workers: .* overlapped"),
+         "await self._calls.stop_all()", "pass", "in_workers: .* overlapped"),
+        ("a_new_owner_does_not_wait", PartitionWork.is_held,
+         "not item.is_kept", "False", "in_workers: .* overlapped"),
+        ("a_worker_forgets_its_survivors", HookCalls.pass_to,
+         "in self.running:", "in ():", "in_workers: .* overlapped"),
         ("a_worker_does_not_reconnect", HookAttachment.keep_attached,
          "self._gives_up()", "True", "has exited by itself"),
     )

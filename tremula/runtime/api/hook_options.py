@@ -29,6 +29,7 @@ class HookOptions(TypedDict, total=False):
     on_failure: Literal["dead_letter", "skip", "block"] | None  # what follows the last attempt
     breaker_failures: int | None  # this many failures in a row pause the handler
     breaker_open: Duration | None  # the length of that pause
+    overlap: bool | None  # after a failure, run events again without waiting for the lost attempts
     max_hops: int | None  # the longest chain of writes that it may continue, by default 16
 
     concurrency: int | None  # how many attempts may run together in each node or worker

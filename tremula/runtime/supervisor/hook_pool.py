@@ -55,6 +55,22 @@ class HookPool(Pool):
         """Whether calls have waited long for the shut-down callbacks of a tainted process."""
         return self._reported is not None and self._reported is self._obstacle()
 
+    def is_stalled(self, hook: str) -> bool:
+        """Return whether a new call would wait for a process."""
+        main = self.main
+        if main is None:
+            return self._has_had_process or not self.can_start
+        return main.is_ending or not main.is_ready
+
+    def recall(self, hook: str) -> None:
+        """End a hook's calls that wait for a process, without an outcome."""
+        unsent = [
+            call for each in self.children if not each.is_ready for call in each.calls.values()
+        ]
+        for call in (*self._waiting, *unsent):
+            if call.request.handler == hook and call.job_id is None:
+                self.stop(call, 0.0)
+
     def _retire_if_tainted(self, child: Child) -> None:
         self._awaits_successor = self.is_replacing
         super()._retire_if_tainted(child)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import permutations
+from math import inf
 from random import Random
 
 import pytest
@@ -111,7 +112,9 @@ def test_a_slow_follower_leaves_when_its_last_checkpoint_has_committed(commits: 
             slow_link(cluster, slow)
             await cluster.eventually(node.hooks.slow_nodes)
             await cluster.sleep(0.5 if commits else 6)
-            assert (slow not in await owners(client)) == commits
+            assert slow not in await owners(client)
+            members = (await client.group("hook.somewhere").describe())["members"]
+            assert len(members) == (2 if commits else 3)
             is_losing = False
             await publish_until(cluster, client, everyone - {slow})
             await cluster.sleep(1)
@@ -309,6 +312,8 @@ async def test_a_worker_whose_checkpoint_has_no_response_leaves_when_it_ends(tea
         start(operation, (lambda result: None) if b"group.checkpoint" in operation else done)
 
     node.client.start = lose_responses
+    for caller in node.server.connections:
+        caller.slow_notice_at = inf  # as with one endpoint, so that the worker must drain
     revision = await teams.order()
     await teams.eventually(lambda: worker.revisions == [revision])
     slow_link(teams.cluster, slow)

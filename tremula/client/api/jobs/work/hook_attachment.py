@@ -16,13 +16,15 @@ from typing import Any, ClassVar, Final
 
 import trio
 
-from tremula.client.api.jobs.work.hook_session import CallExecutor, HookSession
+from tremula.client.api.jobs.work.hook_calls import CallExecutor, HookCalls
+from tremula.client.api.jobs.work.hook_session import HookSession, WorkerIdentity
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.errors import (
     ConnectionLost,
     Forbidden,
     LimitExceeded,
     Malformed,
+    NoLeader,
     Unauthorized,
     UnknownRequest,
 )
@@ -32,6 +34,7 @@ from tremula.runtime.loading.plans import FunctionPlan
 
 RETRY_S_FIRST: Final = 0.1  # between two sessions; it doubles until one becomes ready
 RETRY_S_MAX: Final = 5.0
+LEADERLESS_RETRY_S: Final = 0.5
 WATCH_INTERVAL_S: Final = 0.1
 _REFUSING_ERRORS: Final = (Forbidden, LimitExceeded, Malformed, Unauthorized)
 TOO_OLD: Final = "the cluster cannot run hooks in workers: upgrade all of its nodes"
@@ -57,6 +60,9 @@ class HookAttachment:
         identifies the worker, by default with its host and its process id.
         """
         self._name = name or f"{socket.gethostname()[:48]}-{os.getpid()}"
+        self._secret = os.urandom(16)
+        self._sessions = 0
+        self._calls = HookCalls(executor)
         self._hooks = hooks
         self._plan_of = plan_of
         self._executor = executor
@@ -89,11 +95,15 @@ class HookAttachment:
                 session = await self._run_session(dispatcher)
                 if session.ready.is_set():
                     retry_s = RETRY_S_FIRST
+                elif isinstance(session.error, NoLeader):
+                    retry_s = min(retry_s, LEADERLESS_RETRY_S)
             if self._is_draining or self._gives_up():
-                return
+                break
+            self._calls.stop_expiring()
             with trio.CancelScope() as self._backoff:
-                await trio.sleep(retry_s)
+                await trio.sleep(RETRY_S_FIRST if self._calls.running else retry_s)
             retry_s = min(2 * retry_s, RETRY_S_MAX)
+        await self._calls.stop_all()
 
     def _gives_up(self) -> bool:
         keeps_trying = self._has_deployed and self._keeps_trying
@@ -104,9 +114,9 @@ class HookAttachment:
         for each in self._declarations:
             plan = self._plan_of(each["name"])
             hooks.append({**each, "runs_on": [plan.loop, plan.loop_reason]})
-        session = self._session_type(
-            self._name, self._executor, hooks, self._decide, self._has_deployed
-        )
+        self._sessions += 1
+        identity = WorkerIdentity(self._name, self._secret, self._sessions)
+        session = self._session_type(identity, self._calls, hooks, self._decide, self._has_deployed)
         self._session = session
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._announce, session)
@@ -152,6 +162,8 @@ class HookAttachment:
 
     async def _watch(self, session: HookSession) -> None:
         """Leave the events to other workers after the drain, or while no process starts."""
-        while self._executor.can_start and trio.current_time() < self._stop_at:  # noqa: ASYNC110
+        while self._executor.can_start and trio.current_time() < self._stop_at:
+            self._calls.stop_expiring()
+            session.report_stalls()
             await trio.sleep(WATCH_INTERVAL_S)
         session.end()

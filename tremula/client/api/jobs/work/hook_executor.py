@@ -16,6 +16,7 @@ import os
 from bdb import BdbQuit
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from math import ceil, inf
@@ -48,6 +49,7 @@ from tremula.values.encoding import keep_tail
 from tremula.values.traceparent import normalized
 
 TICK_MS_MAX: Final = 50  # how much of a timeout one pause of an event loop can use up
+BLOCKED_LOOP_S: Final = 0.5  # after which the node learns that its hooks cannot run
 QUIT_DELAY_MS: Final = 5_000  # time to stop the program after its debugger
 
 _abandoned: set[_Attempt] = set()  # of all executors, each of which has its own thread
@@ -67,6 +69,9 @@ class _Attempt:
         self.stopping = trio.CancelScope()  # around the wait for an async function
         self.ended = running_future()  # its code no longer runs
         self.code: Future[Any] | None = None  # the end of its latest call in a thread or a task
+        self.unstarted: Future[None] | None = (
+            None  # cancelling it keeps an async function from running
+        )
         # A link decodes arrays as lists, but an event's data consists of tuples.
         wire = msgpack.unpackb(pack(*request.deliveries), use_list=False, strict_map_key=False)
         deliveries = tuple(map(Delivery.from_wire, wire))
@@ -145,6 +150,8 @@ class HookExecutor:
         self._unreported: dict[SupervisedCall, _Attempt] = {}
         self._threads: set[JobThread] = set()
         self._idle: list[JobThread] = []
+        self._hooks_on: dict[Loop, set[str]] = {}  # of the loops that are being watched
+        self._blocked: set[Loop] = set()
 
     def start(self, call: SupervisedCall) -> None:
         call.on_begin()
@@ -157,6 +164,29 @@ class HookExecutor:
         self._unreported[call].queued.cancel()
         self._unreported[call].stopping.cancel()
         self._nursery.start_soon(self._abandon_after_lease, self._unreported[call])
+
+    def is_stalled(self, hook: str) -> bool:
+        return any(hook in self._hooks_on[loop] for loop in self._blocked)
+
+    def recall(self, hook: str) -> None:
+        for call, attempt in list(self._unreported.items()):
+            if call.request.handler == hook and attempt.unstarted and attempt.unstarted.cancel():
+                del self._unreported[call]
+                call.on_end(None)
+
+    async def _watch_loop(self, loop: Loop) -> None:
+        """Find out whether a loop is blocked, until it responds while no attempt runs."""
+        with suppress(RuntimeError):  # The program has closed its loop.
+            while self._unreported:
+                await trio.sleep(TICK_MS_MAX / 1000)
+                probe = self._loops.start(loop, lambda: None)
+                with trio.move_on_after(BLOCKED_LOOP_S):
+                    await probe.wait()
+                    continue
+                self._blocked.add(loop)
+                await probe.wait()
+                self._blocked.remove(loop)
+        del self._hooks_on[loop]
 
     def close(self) -> None:
         for thread in self._threads:
@@ -205,6 +235,7 @@ class HookExecutor:
             return Failed(f'"{context.handler}" has no function for {context.topic} here')
         if is_async(function):
             begin = partial(call_async, function, context, attempt.is_overdue)
+            attempt.unstarted = Future()
             return await self._await(attempt, function, begin)
         returned = await self._call_in_thread(attempt, function)
         if isinstance(returned, Outcome):
@@ -243,7 +274,10 @@ class HookExecutor:
     ) -> Outcome:
         """Cancel the function at its timeout, in which a pause at a breakpoint is one tick."""
         loop = self._loops.decide(function).value
-        task = self._loops.start(loop, partial(_await_here, loop, begin, attempt.context))
+        if loop not in self._hooks_on:
+            self._nursery.start_soon(self._watch_loop, loop)
+        self._hooks_on.setdefault(loop, set()).add(attempt.context.handler)
+        task = self._loops.start(loop, partial(_await_here, loop, begin, attempt))
         attempt.code = task.ended
         ticks = ceil(attempt.timeout_ms / TICK_MS_MAX)
         with attempt.stopping:
@@ -264,8 +298,11 @@ class HookExecutor:
 
 
 async def _await_here(
-    loop: Loop, begin: Callable[[], Awaitable[Outcome]], context: HookContext
-) -> Outcome:
+    loop: Loop, begin: Callable[[], Awaitable[Outcome]], attempt: _Attempt
+) -> Outcome | None:
+    if attempt.unstarted and not attempt.unstarted.set_running_or_notify_cancel():
+        return None
+    context = attempt.context
     unlimited = Deadline(inf, lambda: 0)
     if loop == "asyncio":
         return await unlimited.under_asyncio(begin())

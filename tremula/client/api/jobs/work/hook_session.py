@@ -14,27 +14,37 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple
 
 import trio
 
+from tremula.client.api.jobs.work.hook_calls import HookCall, HookCalls
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link
-from tremula.errors import Closed, ConnectionLost, LimitExceeded, TremulaError, from_wire
+from tremula.errors import (
+    Closed,
+    ConnectionLost,
+    LimitExceeded,
+    NoLeader,
+    Overloaded,
+    Stopping,
+    Timeout,
+    TremulaError,
+    from_wire,
+)
 from tremula.groups import worker_session
 from tremula.groups.worker_session import GROUPS_TOO_OLD, HookRefusal
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
+from tremula.runtime.calls.outcomes import Failed, outcome_to_wire
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import AttemptRequest
-from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
-from tremula.values.hazards import Hazard
 
 REPORT_MESSAGES_MAX: Final = 500  # in one request
 
 Message = tuple[Any, ...]
 
+_LOST_NODE: Final = (ConnectionLost, NoLeader, Overloaded, Stopping, Timeout)
 _FATES = {
     worker_session.DEAD: "is a dead letter",
     worker_session.SKIPPED: "was skipped",
@@ -42,52 +52,12 @@ _FATES = {
 }
 
 
-class CallExecutor(Protocol):
-    """Runs attempts: in a `HookPool`, or in this process."""
+class WorkerIdentity(NamedTuple):
+    """What tells a node which sessions a new one continues."""
 
-    @property
-    def can_start(self) -> bool: ...
-    def start(self, call: SupervisedCall) -> None: ...
-    def stop(self, call: SupervisedCall, kill_after_s: float, /) -> None: ...
-
-
-class _HookCall(SupervisedCall):
-    """One RUN, as the executor gets it. It reports the progress of a series to the node."""
-
-    def __init__(self, session: HookSession, attempt_id: int, request: AttemptRequest) -> None:
-        super().__init__(request, partial(session.end_attempt, attempt_id))
-        self._session = session
-        self._attempt_id = attempt_id
-        self._successes: list[object] = []  # of its series, and not yet sent
-        self._first_output = ""
-
-    def safe_until(self) -> float:
-        return self._session.lease_until
-
-    def on_begin(self) -> None:
-        self._session.report_begin()
-
-    def on_advance(self, successes: Sequence[Any]) -> None:
-        """Collect successes for one NEXT, which has room for the output of only its first."""
-        if self.output:
-            self.send_successes()
-            self._first_output = self.output
-        self._successes += successes
-        if not self.request.following:
-            self.send_successes()
-
-    def on_cut(self) -> None:
-        self.send_successes()
-        self._session.send(protocol.CUT, self._attempt_id)
-
-    def on_hazard(self, hazard: Hazard) -> None:
-        self._session.hazards.add(hazard)
-
-    def send_successes(self) -> None:
-        if self._successes:
-            self._session.send(protocol.NEXT, self._attempt_id, self._successes, self._first_output)
-            self._successes = []
-            self._first_output = ""
+    name: str
+    secret: bytes
+    session_number: int
 
 
 class HookSession:
@@ -95,8 +65,8 @@ class HookSession:
 
     def __init__(
         self,
-        worker: str,
-        executor: CallExecutor,
+        worker: WorkerIdentity,
+        calls: HookCalls,
         hooks: Sequence[dict[str, object]],
         on_attach: Callable[[list[HookRefusal]], None],
         is_resumed: bool,
@@ -109,7 +79,7 @@ class HookSession:
         self.link: Link | None = None
         self.hazards = HazardReporter(partial(self.send, worker_session.HAZARD))
         self._worker = worker
-        self._executor = executor
+        self._calls = calls
         self._on_attach = on_attach
         self._hooks = hooks
         self._is_resumed = is_resumed
@@ -117,37 +87,47 @@ class HookSession:
         self._opened_at = -inf
         self._heartbeat_s = inf
         self._has_begun = False
-        self._calls: dict[int, _HookCall] = {}  # by the node's id of the attempt
+        self._can_continue = False  # whether its attempts may survive it
+        self._stalled: list[str] = []
         self._outbox: list[Message] = []
         self._changed = trio.Event()
 
     async def run(self, dispatcher: Dispatcher) -> None:
-        """Return when the session is over, and none of its attempts runs."""
+        """Return when the session is over. Its attempts go on only if another can adopt them."""
         dispatcher.subscribe(self)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_heartbeats)
             while not self.is_over:
                 await self._flush_after_change()
             dispatcher.unsubscribe(self)
-            for call in list(self._calls.values()):
-                self._executor.stop(call, CLEANUP_S)
-            while self._calls:
-                await self._flush_after_change()
+            is_continued = self._can_continue and isinstance(self.error, _LOST_NODE)
+            if not is_continued:
+                nursery.start_soon(self._keep_flushing)
+                await self._calls.stop_all()
             nursery.cancel_scope.cancel()
-        if self.link is not None:
+        if self.link is not None and not is_continued:
             self._flush()
             self.link.close_sink(self._stream_id)  # the partitions need not wait for the lease
             self.link.flush()
 
     def drain(self) -> None:
         """Let the node end the session when it has committed the running attempts."""
+        self._can_continue = False
         if self.attached.is_set():
             self.send(worker_session.DRAIN)
         else:
             self.end()
 
+    def report_stalls(self) -> None:
+        """Tell the node when the hooks change whose code cannot run."""
+        names = (str(each["name"]) for each in self._hooks)
+        stalled = list(filter(self._calls.executor.is_stalled, names))
+        if stalled != self._stalled:
+            self._stalled = stalled
+            self.send(worker_session.STALLED, stalled)
+
     def end(self, error: TremulaError | None = None) -> None:
-        """Stop the attempts."""
+        """Start no more attempts."""
         if not self.is_over:
             self.is_over = True
             self.error = error
@@ -163,7 +143,16 @@ class HookSession:
             hooks = self._hooks
             if not link.node_info.get("accepts_runs_on"):  # older nodes refuse an unknown key
                 hooks = [{**each, "runs_on": None} for each in hooks]
-            arguments = [self._worker, hooks, self._is_resumed]
+            name, secret, number = self._worker
+            arguments: list[object] = [name, hooks, self._is_resumed]
+            if link.node_info.get("resumes_workers"):
+                self._can_continue = True
+                arguments.append([secret, number, self._calls.pass_to(self)])
+            elif self._calls.running:
+                self.end()  # this stops them, and the next session attaches
+                return
+            else:
+                arguments[1] = [{**each, "overlap": None} for each in hooks]
             self._stream_id = link.open_sink(self, arguments, "hooks.attach")
 
     def link_lost(self) -> None:
@@ -184,8 +173,8 @@ class HookSession:
                     self._start_attempt(
                         attempt_id, AttemptRequest(*fields[: len(AttemptRequest._fields)])
                     )
-                case [protocol.STOP, attempt_id, *_] if attempt_id in self._calls:
-                    self._executor.stop(self._calls[attempt_id], CLEANUP_S)
+                case [protocol.STOP, attempt_id, *_]:
+                    self._calls.stop(partial(HookCall.has_id, attempt_id=attempt_id))
                 case [worker_session.LEASE, stamp, lease_ms, *_]:
                     sent_at = self._opened_at if stamp is None else stamp
                     self.lease_until = max(self.lease_until, sent_at + lease_ms / 1000)
@@ -193,7 +182,13 @@ class HookSession:
                     self._heartbeat_s = heartbeat_ms / 1000
                     self._on_attach(list(map(self._refusal_of, refusals)))
                     self.attached.set()
+                    self._changed.set()
+                case [worker_session.ADOPTED, name, *_] if self.lease_until > trio.current_time():
+                    self._calls.adopt(self, name)
+                case [worker_session.RECALL, name, *_]:
+                    self._calls.executor.recall(name)
                 case [worker_session.READY, *_]:
+                    self._calls.stop(lambda call: call.leased_by is not self)
                     self.ready.set()
                 case [worker_session.STANDBY, name, reason, *_]:
                     self._on_standby(name, reason)
@@ -231,23 +226,11 @@ class HookSession:
 
     def _start_attempt(self, attempt_id: int, request: AttemptRequest) -> None:
         """Start an attempt, unless the session is over. Hot path."""
-        self._check_lease()
+        self.check_lease()
         if not self.is_over:
-            call = _HookCall(self, attempt_id, request._replace(route=(None, request.handler)))
-            self._calls[attempt_id] = call
-            self._executor.start(call)
+            self._calls.start(self, attempt_id, request._replace(route=(None, request.handler)))
 
-    def end_attempt(self, attempt_id: int, outcome: Outcome | None) -> None:
-        """Report the outcome of an attempt to the node. Hot path."""
-        call = self._calls.pop(attempt_id)
-        call.send_successes()
-        if isinstance(outcome, Failed) and outcome.kind is not FailureKind.ERROR:
-            log.error('the hook "%s" failed: %s', call.request.handler, outcome.error)
-        self.send(protocol.DONE, attempt_id, outcome_to_wire(outcome), call.output)
-        if outcome is None:  # perhaps the keeper has killed it
-            self._check_lease()
-
-    def _check_lease(self) -> None:
+    def check_lease(self) -> None:
         if trio.current_time() >= self.lease_until:
             self.end(ConnectionLost("the lease has expired"))
 
@@ -264,7 +247,8 @@ class HookSession:
     async def _send_heartbeats(self) -> None:
         await self.attached.wait()
         while True:
-            awaits_shutdown = getattr(self._executor, "awaits_shutdown", False)  # of a `HookPool`
+            self._calls.forget_old_outcomes()
+            awaits_shutdown = getattr(self._calls.executor, "awaits_shutdown", False)  # of a pool
             self.send(worker_session.HEARTBEAT, trio.current_time(), awaits_shutdown)
             await trio.sleep(self._heartbeat_s)
 
@@ -277,7 +261,13 @@ class HookSession:
         self._changed = trio.Event()
         self._flush()
 
+    async def _keep_flushing(self) -> None:
+        while True:
+            await self._flush_after_change()
+
     def _flush(self) -> None:
+        if not self.attached.is_set():
+            return
         for first in range(0, len(self._outbox), REPORT_MESSAGES_MAX):
             self._report(self._outbox[first : first + REPORT_MESSAGES_MAX])
         self._outbox.clear()

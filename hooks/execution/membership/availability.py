@@ -1,0 +1,55 @@
+"""Decide which status a member declares for one handler (docs/adr/0109). This does no I/O."""
+
+from typing import Final
+
+from pubsub.group_state.handovers import Status
+
+STALL_MS: Final = 500
+"""A member that cannot run code for this long hands over its partitions."""
+RETURN_MS_FIRST: Final = 500
+"""How long a member stays aside after its first relapse. That doubles with each further one."""
+RETURN_MS_MAX: Final = 60_000
+CALM_MS: Final = 120_000
+"""After serving for this long, a member forgets its earlier trouble."""
+
+
+class Availability:
+    """The recent trouble of one member."""
+
+    def __init__(self) -> None:
+        self.stalled_since_ms: int | None = None
+        self._failed_after_ms = STALL_MS
+        self._return_delay_ms = 0
+        self._returns_ms: int | None = None  # set while it is not serving
+        self._troubled_ms = 0
+
+    def stalled_ms(self, now_ms: int) -> int:
+        return 0 if self.stalled_since_ms is None else now_ms - self.stalled_since_ms
+
+    def record(self, now_ms: int, *, is_stalled: bool) -> None:
+        if now_ms - self._troubled_ms >= CALM_MS and self._returns_ms is None:
+            self._failed_after_ms = STALL_MS
+            self._return_delay_ms = 0
+        if not is_stalled:
+            if self.stalled_ms(now_ms) >= STALL_MS:
+                # The function itself may stall its member. With `overlap`, it could never commit.
+                self._failed_after_ms = max(self._failed_after_ms, 2 * self.stalled_ms(now_ms))
+            self.stalled_since_ms = None
+        elif self.stalled_since_ms is None:
+            self.stalled_since_ms = now_ms
+
+    def status(self, stored: int | None, now_ms: int, stall_ms: int, *, is_needed: bool) -> Status:
+        """Return the status of a member that steps aside after a stall of `stall_ms`."""
+        stalled_ms = self.stalled_ms(now_ms)
+        if stalled_ms >= stall_ms or (stored == Status.FAILED and self._returns_ms is None):
+            self._returns_ms = now_ms + self._return_delay_ms
+        if self._returns_ms is None:
+            return Status.SERVING
+        self._troubled_ms = now_ms
+        if stalled_ms >= stall_ms:
+            return Status.FAILED if stalled_ms >= self._failed_after_ms else Status.ASIDE
+        if now_ms < self._returns_ms and not is_needed:
+            return Status(stored or Status.ASIDE)
+        self._returns_ms = None
+        self._return_delay_ms = min(2 * self._return_delay_ms, RETURN_MS_MAX) or RETURN_MS_FIRST
+        return Status.SERVING

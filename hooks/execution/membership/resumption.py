@@ -1,0 +1,65 @@
+"""Let the member of a worker replace those that the same worker has had before.
+
+The name of such a member ends with the worker's *identity*, which only that worker can get, and
+the number of its session. Other members have neither, and replace nothing.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from hooks.execution.events.survivors import Survivor, Survivors
+from hooks.execution.work.handler_work import HandlerWork
+from pubsub.group_state.handovers import checksum_of
+
+IDENTITY_BYTES: Final = 10
+SESSIONS_MAX: Final = 2**32
+
+
+@dataclass(eq=False)
+class Resumption:
+    """What a worker has told its node about its earlier sessions."""
+
+    identity: str = ""
+    number: int = 0
+    on_adopted: Callable[[str], None] = lambda handler: None
+    survivors: dict[str, Survivors] = field(default_factory=dict)  # until their handler has joined
+
+    @property
+    def suffix(self) -> str:
+        return self.identity and f"{self.identity}-{self.number}"
+
+    def earlier(self, members: Iterable[str]) -> list[str]:
+        """Return the members that this one replaces."""
+        found = []
+        for member in members if self.identity else ():
+            _, is_own, number = member.rpartition(f".{self.identity}-")
+            if is_own and number.isdecimal() and int(number) < self.number:
+                found.append(member)
+        return found
+
+    def adopt(self, work: HandlerWork, inherited: Collection[int], now_ms: int) -> None:
+        """Pass a handler's survivors to its work. Only those of the `inherited` keys may go on."""
+        name = work.definition.name
+        survivors = self.survivors.pop(name, Survivors())
+        for key, of_key in survivors.by_key.items():
+            if checksum_of(key) not in inherited:
+                for each in of_key:
+                    each.discard()
+        if survivors.by_key:
+            work.adopt(survivors, now_ms)
+            self.on_adopted(name)
+
+
+async def stop_survivors(survivors: Iterable[Survivor]) -> None:
+    """Return when none of them runs."""
+    listed = list(survivors)
+    for each in listed:
+        each.discard()
+    for each in listed:
+        if each.is_running:
+            ended = trio.Event()
+            each.on_end.append(ended.set)
+            await ended.wait()

@@ -1,0 +1,143 @@
+"""Share a moving partition with other members (docs/adr/0109-handovers.md). This does no I/O.
+
+A former owner keeps only the events that it has started (`keep_started`), and reports their keys
+(`held_keys`). The owner queues those events too, and drops the completed ones when their key is
+released (`follow_others`). A worker's own earlier attempts hold their keys in the same way.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
+from hooks.execution.events.states import KeyState
+from hooks.execution.events.survivors import Survivor
+from hooks.execution.scheduling import suspects
+from hooks.execution.scheduling.scheduler import Scheduler
+from pubsub.group_state.handovers import checksum_of
+from pubsub.group_state.inheritance import GroupPosition
+from pubsub.groups import Assignment
+from tremula.limits.events import COMPLETIONS_MAX
+from tremula.runtime.calls.outcomes import Succeeded
+
+KEPT_WAITING_MAX: Final = COMPLETIONS_MAX // 2
+"""The snoozed and retrying events that a former owner keeps. It cannot fold their completions."""
+
+
+def keep_started(partition: PartitionWork, scheduler: Scheduler) -> None:
+    """Drop the events that another member may take. The partition must have stopped reading."""
+    free = KEPT_WAITING_MAX
+    for key in list(partition.queues.values()):
+        kept_to = 0
+        if key.events and not partition.is_held(key.events[0]):
+            first = key.events[0]
+            if survivors := scheduler.survivors.get(key.name):
+                kept_to = survivors[-1].revision
+            elif free and (key.is_repeating or first.attempt > 1):
+                kept_to = first.revision
+                free -= 1
+        partition.drop_after(key, kept_to)
+        if not key.events:
+            scheduler.update(key)
+    for item in partition.open.values():
+        item.is_kept = True
+
+
+def follow_others(
+    partition: PartitionWork,
+    scheduler: Scheduler,
+    assignment: Assignment,
+    completed: Sequence[int],
+    inherited: GroupPosition,
+    losses: Mapping[int, int],
+) -> None:
+    """Skip what other members have completed, and continue the keys that they have released."""
+    partition.others = assignment.others
+    partition.scanned = max(partition.scanned, assignment.floor)
+    partition.completed_above.update(dict.fromkeys(completed))
+    partition.is_folded = False
+    for key in [each for each in partition.queues.values() if each.state is KeyState.HANDOVER]:
+        for item in list(key.events):
+            revision = item.revision
+            if (
+                revision <= assignment.floor
+                or revision in partition.completed_above
+                or inherited.covers(key.name, revision)
+            ):
+                partition.discard(item)
+            elif revision in losses:
+                assert item.delivery is not None, "it is queued"
+                item.attempt = 1 + item.delivery.failures  # it may have been a suspect before
+                suspects.isolate(item, losses[revision])
+        scheduler.update(key)
+
+
+def held_keys(partition: PartitionWork | None, number: int, scheduler: Scheduler) -> set[int]:
+    """Return the checksums of the keys that no other member may start in a partition."""
+    surviving = map(checksum_of, scheduler.survivors)
+    held = {each for each in surviving if each % scheduler.definition.partitions == number}
+    if partition is not None:
+        held.update(checksum_of(item.key) for item in partition.open.values())
+    return held
+
+
+def rate_shares(partitions: Collection[PartitionWork]) -> int:
+    """Count the partitions whose share of a rate no other member uses. Any work needs one."""
+    owned = (each for each in partitions if not each.is_former)
+    count = sum(all(other.keys is not None for other in each.others) for each in owned)
+    return count or min(1, len(partitions))
+
+
+def prune_survivors(
+    name: str, partition: PartitionWork | None, position: int, scheduler: Scheduler
+) -> None:
+    """Discard a key's survivors that cannot count, and continue the key once it has none."""
+    survivors = scheduler.survivors[name]
+    key = None if partition is None else partition.queues.get(name)
+    for each in _useless(survivors, partition, key, position):
+        each.discard()
+    survivors[:] = [each for each in survivors if each.is_relevant]
+    if not survivors:
+        del scheduler.survivors[name]
+        if key is not None and key.state is KeyState.HANDOVER:
+            scheduler.update(key)
+
+
+def _useless(
+    survivors: list[Survivor], partition: PartitionWork | None, key: KeyQueue | None, position: int
+) -> list[Survivor]:
+    if partition is None or any(each.token < partition.first_token for each in survivors):
+        return survivors
+    if key is None or not key.events:
+        is_read = partition.is_former or partition.is_quiet
+        return [each for each in survivors if is_read or each.revision <= position]
+    first = key.events[0]
+    if first.is_running or partition.is_held(first):
+        return []
+    if any(each.revision == first.revision and each.may_count for each in survivors):
+        return [each for each in survivors if each.revision < first.revision]
+    return survivors  # they have overtaken an event that must run again
+
+
+def start_survivor(
+    name: str, partitions: Mapping[int, PartitionWork], scheduler: Scheduler
+) -> Item | None:
+    """Give a waiting key's first event the outcome of its survivor, if that has one."""
+    partition = partitions.get(scheduler.definition.partition_of(name))
+    key = None if partition is None else partition.queues.get(name)
+    if key is None or key.state is not KeyState.HANDOVER:
+        return None
+    item = key.events[0]
+    survivors = scheduler.survivors.get(name)
+    if not survivors or key.partition.is_held(item):
+        return None
+    first = survivors[0]
+    if first.revision != item.revision or first.outcome is None or not first.may_count:
+        return None
+    item.surviving_outcome = survivors.pop(0).outcome
+    if not survivors:
+        del scheduler.survivors[key.name]
+    elif first.follows_effects or (isinstance(first.outcome, Succeeded) and first.outcome.effects):
+        survivors[0].follows_effects = True
+    scheduler.run(item)
+    scheduler.metrics.attempts += 1
+    return item

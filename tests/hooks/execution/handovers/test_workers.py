@@ -1,0 +1,220 @@
+"""A failure or a deploy of a worker, or of its node, holds only the keys that were running."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from hooks.execution.membership.resumption import Resumption
+from hooks.workers.survivors import identity_of
+from simulation.node.hook_worker import OldHookWorker
+from tests.hooks.execution.handovers.workplace import Workplace
+from tests.hooks.workers.teams import Teams, simulated
+
+pytestmark = pytest.mark.slow
+FULL = pytest.mark.full
+
+
+def state(teams: Teams, query: str) -> Any:
+    return (
+        teams.cluster._run.machines[teams.cluster.leader].node.machine.connection.execute(query).get
+    )
+
+
+@simulated()
+async def test_a_deploy_holds_no_other_key(teams: Teams) -> None:
+    """The long attempts run once, and the next events of their keys follow them."""
+    place = Workplace(teams)
+    old = await place.start()
+    long = await place.begin(5)
+    later = [await teams.admin.publish("work", 0, key=f"long{n}") for n in range(4)]
+    await place.start()
+    assert await place.time_calls() < 0.5
+    place.workers[old].drain()
+    assert await place.time_calls() < 0.5
+    assert await place.finish(long + later) == [1] * 8
+
+
+@simulated()
+async def test_a_killed_worker_holds_only_its_running_keys(teams: Teams) -> None:
+    """Those wait for its lease, because a closed connection does not prove that it has stopped."""
+    place = Workplace(teams)
+    first = await place.start(kind=OldHookWorker)
+    long = await place.begin(2)
+    await place.start()
+    place.kill(first)
+    assert await place.time_calls() < 0.5
+    await trio.sleep(5)
+    assert [len(place.runs_of(each)) for each in long] == [1] * 4
+    assert "former owner" in str(await teams.admin.hooks.explain(long[0]))
+    assert await place.finish(long) == [2] * 4
+    assert state(teams, "SELECT sum(losses) FROM worker_losses") == 4
+
+
+@pytest.mark.parametrize(("is_silent", "bound_s"), [(False, 0.5), (True, 3)])
+def test_with_overlap_no_key_waits_for_a_lease(is_silent: bool, bound_s: float) -> None:
+    """A new worker alone repeats nothing."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams, overlap=True)
+        first = await place.start()
+        long = await place.begin(2)
+        await place.start()
+        await trio.sleep(0.5)
+        assert len(place.runs) == 4
+        place.kill(first, is_silent=is_silent)
+        killed = trio.current_time()
+        assert await place.finish(long) == [2] * 4
+        assert place.runs[-1].began < killed + bound_s
+
+    simulated()(scenario)()
+
+
+@simulated()
+async def test_a_wrong_suspicion_does_no_harm(teams: Teams) -> None:
+    """Nothing is repeated, no snooze ends early, and the worker gets its share back."""
+    place = Workplace(teams)
+    paused = await place.start()
+    await place.start()
+    long = await place.begin(5, keys=8)
+    snoozed = await place.begin(-6, keys=8, prefix="snoozed")
+    await trio.sleep(0.1)
+    place.pause(paused, 4)
+    await trio.sleep(3)
+    assert await place.time_calls() < 0.5
+    assert await place.finish(long + snoozed) == [1] * 8 + [2] * 8
+    assert all(second.began >= first.ended + 5.99 for first, second in map(place.runs_of, snoozed))
+    await place.time_calls()
+    assert paused in {run.worker for run in place.runs[-16:]}
+    assert not state(teams, "SELECT count(*) FROM worker_losses")
+
+
+@simulated()
+async def test_a_blocked_worker_loses_the_keys_that_it_has_not_begun(teams: Teams) -> None:
+    """As the only one it keeps them."""
+    place = Workplace(teams)
+    blocked = place.workers[await place.start()]
+    token = state(teams, "SELECT max(token) FROM group_partitions")
+    blocked.block(2)
+    await place.time_calls()
+    assert state(teams, "SELECT max(token) FROM group_partitions") == token
+    await place.start()
+    blocked.block(600)
+    assert await place.time_calls() < 1.5
+    assert await place.time_calls() < 0.5
+
+
+@simulated()
+async def test_a_busy_worker_loses_nothing(teams: Teams) -> None:
+    """Its slots are full, and its rate is used up."""
+    place = Workplace(teams, concurrency=1, rate="1/s")
+    await place.start()
+    await place.start()
+    token = state(teams, "SELECT max(token) FROM group_partitions")
+    assert await place.finish(await place.begin(1.5)) == [1] * 4
+    assert state(teams, "SELECT max(token) FROM group_partitions") == token
+
+
+@simulated()
+async def test_a_function_that_stalls_its_worker_commits_despite_overlap(teams: Teams) -> None:
+    """The two workers do not fence each other for ever."""
+
+    class Stalling(Workplace):
+        async def handle(self, host: str, delivery: Any) -> Any:
+            self.workers[host].block(3)
+            return await super().handle(host, delivery)
+
+    place = Stalling(teams, overlap=True)
+    await place.start()
+    await place.start()
+    assert await place.finish(await place.begin(3, keys=1)) <= [3]
+
+
+@pytest.mark.parametrize(
+    ("fault", "leads", "bound_s"),
+    [
+        ("crash", True, 1.5),
+        ("freeze", False, 4),
+        pytest.param("crash", False, 1.5, marks=FULL),
+        pytest.param("power_loss", True, 4, marks=FULL),
+        pytest.param("isolate", False, 4, marks=FULL),
+    ],
+)
+@pytest.mark.parametrize("workers", [pytest.param(1, marks=FULL), 2])
+def test_a_worker_survives_its_node(fault: str, leads: bool, bound_s: float, workers: int) -> None:
+    """Neither its running attempts nor those that end before it notices run again."""
+
+    async def scenario(teams: Teams) -> None:
+        place, cluster = Workplace(teams), teams.cluster
+        node, *others = sorted(cluster.names, key=lambda name: (name == cluster.leader) != leads)
+        for name in [node, *others][:workers]:
+            await place.start(name)
+        sent = await place.begin(5) + await place.begin(0.5, prefix="short")
+        if fault == "freeze":
+            cluster.freeze(node, 3)
+        elif fault == "isolate":
+            cluster.partition(node, others)
+        else:
+            getattr(cluster, fault)(node)
+        assert await place.time_calls() < bound_s
+        assert await place.finish(sent) == [1] * 8
+        cluster.heal()
+
+    simulated(nodes=3)(scenario)()
+
+
+@simulated()
+async def test_survivors_count_towards_concurrency_and_outlast_their_lease(teams: Teams) -> None:
+    """The connection is lost twice, which is no lost worker."""
+    place = Workplace(teams, concurrency=4)
+    worker = place.workers[await place.start()]
+    long = await place.begin(12)
+    for _ in range(2):
+        worker.disconnect()
+        await trio.sleep(0.5)
+    (other,) = await place.begin(0, keys=1, prefix="other")
+    assert place.runs_of(other)[0].began >= place.runs[0].ended
+    assert await place.finish(long) == [1] * 4
+    assert not state(teams, "SELECT count(*) FROM worker_losses")
+
+
+@pytest.mark.parametrize("options", [{"batch_max": 2}, {"partitions": 1}])
+def test_other_hooks_stop_their_attempts_and_continue(options: dict[str, int]) -> None:
+    """They need not wait for the lease either."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams, **options)
+        worker = place.workers[await place.start()]
+        sent = await place.begin(1, keys=1)
+        worker.disconnect()
+        assert await place.finish(sent) == [2]
+        assert place.runs[1].began < place.runs[0].began + 1
+
+    simulated()(scenario)()
+
+
+@pytest.mark.parametrize("request_name", ["group.seek", "group.skip"])
+def test_an_operator_fences_a_former_owner(request_name: str) -> None:
+    """Its attempts are stopped before the owner repeats them."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams, partitions=2)
+        old = place.workers[await place.start()]
+        first, *others = await place.begin(2, keys=8)
+        await place.start()
+        old.drain()
+        await trio.sleep(0.3)
+        await teams.admin.request(request_name, ["hook.h", first])
+        assert max(await place.finish(others)) == 2
+
+    simulated()(scenario)()
+
+
+def test_only_the_same_worker_replaces_a_member() -> None:
+    """Another secret, another principal or an earlier session does not."""
+    member = f"a/w.{Resumption(identity_of('shop', b'1'), 2).suffix}"
+    assert Resumption(identity_of("shop", b"1"), 3).earlier([member]) == [member]
+    for principal, secret, number in [("shop", b"2", 3), ("bank", b"1", 3), ("shop", b"1", 1)]:
+        assert not Resumption(identity_of(principal, secret), number).earlier([member])
