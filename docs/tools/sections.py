@@ -9,7 +9,13 @@ from pathlib import Path
 from cluster.core.metrics.registry import Counts, NodeMetrics, sampled_metrics
 from docs.tools.job_transitions import TRANSITIONS
 from docs.tools.tables import code_list, escape, table
-from simulation.node.workloads.liveness.bounds import BOUNDS, FAILOVER_S, SLOW_NODE
+from simulation.node.workloads.liveness.bounds import (
+    BOUNDS,
+    FAILOVER_S,
+    SESSION,
+    SLOW_NODE,
+    SUSPECTED_S,
+)
 from tremula.errors import REGISTRY, TremulaError, field_names
 from tremula.events import calls
 from tremula.events.catalogue import CATALOGUE
@@ -47,7 +53,10 @@ def render_longest_waits() -> str:
     ]
     waits = table(("Work", "Within", "Each failing node adds up to", "For"), rows)
     return (
-        f"{waits}\n\nA node that has been out of service for {FAILOVER_S:g} s adds nothing."
+        f"{waits}\n\nIf hooks run on the nodes, the keys that get events within {SUSPECTED_S:g} s"
+        f" of a failure may wait for {SESSION.name} ({SESSION.seconds:g} s)"
+        " instead of the client's attempt."
+        f" A node that has been out of service for {FAILOVER_S:g} s adds nothing."
         f" One that slows down can keep its session {SLOW_NODE.seconds:g} s longer,"
         f" for {SLOW_NODE.name}."
     )

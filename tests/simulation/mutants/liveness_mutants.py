@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.features.handlers.suspicions import SilentNodes
+from hooks.execution.membership.resumption import Resumption
 from hooks.execution.membership.session import MemberSession
 from simulation.node.workloads.liveness.workload import RARER_POLLS
 from tests.simulation.mutants.mutant import Mutant, edit
@@ -42,5 +44,13 @@ LIVENESS_MUTANTS = [
             "self._limits.member_ttl_ms", "2 * self._limits.member_ttl_ms",
         ),
         STALLS, pinned=lasting("dead_node"),
+    ),
+    Mutant(
+        edit("a_lost_node_is_not_suspected", SilentNodes.poll, "if core else", "if False else"),
+        STALLS, pinned=lasting("dead_node"),
+    ),
+    Mutant(
+        edit("a_worker_waits_for_its_own_lease", Resumption.earlier, "if is_own", "if False"),
+        STALLS, pinned=lasting("paused_node"),
     ),
 ]  # fmt: skip

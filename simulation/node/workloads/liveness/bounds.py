@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from cluster.core.node.timers import IDLE_POLL_INTERVAL_S
 from cluster.core.raft.consensus import RaftTiming
 from cluster.features.handlers.slow_nodes import HANDOVER_MEASUREMENTS
+from cluster.features.handlers.suspicions import SILENT_NODE_S
 from hooks.limits import HookLimits
 from tremula.client import ClientOptions
 
@@ -41,10 +43,13 @@ SLOW_NODE: Final = Delay("the measurements that find it slow", 1.0 + HANDOVER_ME
 
 BOUNDS: Final = {
     "put": Bound("A put is acknowledged", 0.5, (ELECTION, ATTEMPT)),
-    "call": Bound("A call returns", 1.0, (ELECTION, SESSION)),
-    "event": Bound("An event is handled", 1.0, (ELECTION, SESSION)),
-    "timer": Bound("A due timer is handled", 1.0, (ELECTION, SESSION)),
+    "call": Bound("A call returns", 1.0, (ELECTION, ATTEMPT)),
+    "event": Bound("An event is handled", 1.0, (ELECTION, ATTEMPT)),
+    "timer": Bound("A due timer is handled", 1.0, (ELECTION, ATTEMPT)),
     "job": Bound("A job completes", 1.0, (ELECTION, JOB_LEASE)),
 }
+OF_HOOKS: Final = ("call", "event", "timer")
+SUSPECTED_S: Final = ELECTION.seconds + SILENT_NODE_S + IDLE_POLL_INTERVAL_S
+"""A lost node may have started the events of this period, which wait for SESSION, not ATTEMPT."""
 FAILOVER_S: Final = max(bound.usual_s + bound.failover_s for bound in BOUNDS.values())
 """Once a node has been out of service for this long, it may delay no new work."""

@@ -28,11 +28,14 @@ from simulation.node.workloads.clients import Actor
 from simulation.node.workloads.liveness import application
 from simulation.node.workloads.liveness.application import NAME, TIMER_S, WORK_S
 from simulation.node.workloads.liveness.bounds import (
+    ATTEMPT,
     BOUNDS,
     FAILOVER_S,
     JOB_LEASE,
+    OF_HOOKS,
     SESSION,
     SLOW_NODE,
+    SUSPECTED_S,
 )
 from simulation.node.workloads.liveness.troubles import (
     FEW_DEAD_LETTERS,
@@ -174,6 +177,12 @@ class Liveness(Workload):
         self.world.record("world", f"the longest waits: {', '.join(waits)}")
         super().stop()
 
+    def _may_be_held(self, due_s: float) -> bool:
+        """Return whether a member that is lost may have started an event. Workers survive."""
+        if any(SETTLES_AFTER_S[kind] for kind in self.world.options.lasting_faults):
+            return True
+        return not self._has_workers and due_s < self.onset_s + SUSPECTED_S
+
     @contextmanager
     def bounded(self, kind: str, key: str, due_in_s: float = 0.0) -> Iterator[None]:
         """Raise Violation if the block fails, or outlasts the bound of this kind of work."""
@@ -182,7 +191,8 @@ class Liveness(Workload):
         if due_s < self._settled_s:
             # Even without a faulty node, one may have failed at the end of the safety phase.
             bound_s += max(self._failures, 1) * BOUNDS[kind].failover_s
-            if SESSION in BOUNDS[kind].delays:
+            if kind in OF_HOOKS and self._may_be_held(due_s):
+                bound_s += max(self._failures, 1) * (SESSION.seconds - ATTEMPT.seconds)
                 slow_nodes = self.world.options.lasting_faults.count("degrading_disk")
                 bound_s += slow_nodes * SLOW_NODE.seconds
         self._waiting += 1
