@@ -18,7 +18,9 @@ HOLD = os.environ.get("SEAT_HOLD", "10m")
 SEATS_PER_GUEST = 4
 BY_GUEST = Index("guest", lambda booking: booking["guest"])
 
-seats = HookGroup("seats")  # The three functions take turns for each seat.
+# The three functions take turns for each seat. They use only the store and effects, so no seat
+# needs to wait for a worker that is lost.
+seats = HookGroup("seats", overlap=True)
 
 
 @dataclass
