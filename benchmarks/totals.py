@@ -8,26 +8,24 @@ README.md says how to install Restate.
 """
 
 import asyncio
-import os
-import subprocess
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import aiohttp
-import httpx
 import trio
 import typer
 
-from benchmarks.peers.peer_cluster import HOST, free_ports
+from benchmarks.peers.peer_cluster import free_ports
+from benchmarks.peers.restate_cluster import deploy, start_server, start_service
 from benchmarks.workers import ON_NODES, compare
-from tests.harness.cleanup import kill_at_exit, scratch_folder
+from tests.harness.cleanup import scratch_folder
 from tests.harness.processes import RealCluster
-from tests.harness.waiting import until, until_sync
+from tests.harness.waiting import until
 from tremula import TrioClient, open_asyncio_client
 
 HOOK = """
@@ -127,37 +125,11 @@ async def on_asyncio(rate: Callable[..., Coroutine[Any, Any, float]], *arguments
 @contextmanager
 def running_restate(server: str, python: str, folder: Path) -> Iterator[str]:
     """Run one server and the service, and yield the URL of the ingress."""
-    node, ingress, admin, service = (f"{HOST}:{port}" for port in free_ports(4))
-    environment = os.environ | {
-        "DO_NOT_TRACK": "1",
-        "RESTATE_DISABLE_TELEMETRY": "true",
-        "RESTATE_BIND_ADDRESS": node,
-        "RESTATE_ADVERTISED_ADDRESS": f"http://{node}",
-        "RESTATE_INGRESS__BIND_ADDRESS": ingress,
-        "RESTATE_ADMIN__BIND_ADDRESS": admin,
-        "RUST_LOG": "warn",
-    }
-    settings = folder / "hypercorn.toml"
-    settings.write_text("h2_max_concurrent_streams = 2000\nkeep_alive_max_requests = 1000000000\n")
-    application = f"{Path(__file__).parent / 'peers/restate_totals.py'}:app"
-    hypercorn = "-m", "hypercorn", "-c", str(settings), "-w", "0", "-k", "uvloop", "-b", service
-
-    def is_serving() -> bool:
-        with suppress(httpx.TransportError):
-            httpx.post(f"http://{admin}/deployments", json={"uri": f"http://{service}"})
-            return httpx.post(f"http://{ingress}/totals/first/add", json=0).is_success
-        return False
-
-    with ExitStack() as stack, (folder / "restate.log").open("w") as log:
-        for command in ([server, "--base-dir", folder], [python, *hypercorn, application]):
-            process = subprocess.Popen(
-                command, env=environment, stdout=log, stderr=log, start_new_session=True
-            )
-            kill_at_exit(process.pid)
-            stack.enter_context(process)
-            stack.callback(process.kill)
-        until_sync(is_serving, "Restate serves")
-        yield f"http://{ingress}"
+    service_port, *ports = free_ports(4)
+    with ExitStack() as stack:
+        start_server(stack, server, folder, ports)
+        start_service(stack, python, folder, service_port)
+        yield deploy(ports, service_port)
 
 
 async def compare_calls(endpoints: str, ingress: str, rounds: int) -> None:

@@ -1,4 +1,6 @@
-"""A total for each key as a virtual object of Restate, for benchmarks/totals.py."""
+"""A total for each key as a virtual object of Restate."""
+
+import asyncio
 
 import restate
 
@@ -8,6 +10,14 @@ totals = restate.VirtualObject("totals")
 @totals.handler()
 async def add(context: restate.ObjectContext, cents: int) -> int:
     total = cents + (await context.get("cents") or 0)
+    context.set("cents", total)
+    return total
+
+
+@totals.handler()
+async def count(context: restate.ObjectContext, seconds: float) -> int:
+    total = 1 + (await context.get("cents") or 0)
+    await asyncio.sleep(seconds)
     context.set("cents", total)
     return total
 
