@@ -93,6 +93,7 @@ if TYPE_CHECKING:
     from tremula.runtime.calls.async_contexts import AsyncHookContext, AsyncJobContext
     from tremula.runtime.calls.context import JobContext
     from tremula.runtime.calls.middleware import hook_middleware, job_middleware
+    from tremula.runtime.calls.sending import send
     from tremula.values.hazards import HazardError
     from tremula.version import VERSION as __version__
     from tremula.workflows.blocking_run import BlockingRun
@@ -219,6 +220,7 @@ __all__ = [
     "publish_later",
     "put",
     "respond",
+    "send",
     "signal_workflow",
     "start_workflow",
     "submit",
@@ -252,6 +254,7 @@ _NAMES_BY_MODULE = {
     "tremula.runtime.calls.async_contexts": "AsyncHookContext AsyncJobContext",
     "tremula.runtime.calls.context": "JobContext",
     "tremula.runtime.calls.middleware": "hook_middleware job_middleware",
+    "tremula.runtime.calls.sending": "send",
     "tremula.workflows.decorator": "workflow",
     "tremula.workflows.blocking_run": "BlockingRun",
     "tremula.workflows.run": "Run",

@@ -3,6 +3,7 @@
 from datetime import date
 from typing import Any, assert_type
 
+import tremula
 from tremula import (
     AsyncHookContext,
     AsyncioClient,
@@ -199,6 +200,15 @@ async def calls(client: Client, on_asyncio: AsyncioClient, on_trio: TrioClient) 
     assert_type(client.call(touch), None)
     assert_type(client.call("withdraw", 5), Any)
     client.call(withdraw, "five")  # type: ignore[arg-type]
+
+
+def sends() -> None:
+    assert_type(tremula.send(withdraw, 5, key="a"), Effect)
+    tremula.send(reserve, date.min, key="a", delay="1h", name="hold")
+    tremula.send(touch)
+    tremula.send(withdraw, "five")  # type: ignore[arg-type]
+    tremula.send(withdraw)  # type: ignore[arg-type]
+    tremula.send(touch, 5)  # type: ignore[arg-type]
 
 
 def reads_its_store(context: HookContext) -> None:

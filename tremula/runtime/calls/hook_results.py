@@ -119,7 +119,7 @@ def target_of(function: Callable[..., Any], topic: str | None) -> tuple[str, str
     handler, pattern = address_of(function)
     topic = pattern if topic is None else topic
     if validate_topic(topic) or not Pattern(pattern).matches(topic):
-        raise TypeError(f'call: specify a topic that matches the function\'s pattern "{pattern}"')
+        raise TypeError(f'specify a topic that matches the function\'s pattern "{pattern}"')
     return handler, topic, _declared_type(function)
 
 

@@ -1,0 +1,93 @@
+"""The effect `send`."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from simulation.testing import Cluster, SimulatedCluster
+from tests.cluster.features.handlers.calls.desk import batched, picky
+from tremula import Effect, HookContext, HookGroup, hook, increment, publish, publish_later, send
+from tremula.testing import FakeCluster
+
+bank = HookGroup("bank")
+
+
+@dataclass
+class Payment:
+    euros: Decimal
+
+
+@bank.hook("bank.pay")
+async def pay(context: HookContext) -> list[Effect]:
+    payment = Payment(Decimal("0.30"))
+    return [
+        send(credit, payment, key="now"),
+        send(credit, payment, key="later", delay="2s"),
+        send(credit, payment, key="timer", delay="2s", name="due"),
+    ]
+
+
+@bank.hook("bank.credit")
+async def credit(context: HookContext, payment: Payment) -> Effect:
+    return increment(str(context.key), int(payment.euros * 100))
+
+
+@hook(keys="accounts/")
+def on_keys(context: HookContext) -> None:
+    pass
+
+
+def test_it_equals_a_publish() -> None:
+    """So it needs nothing new from a node, an outbox or a user's test."""
+    options: dict[str, Any] = {"key": "k", "headers": {"a": "b"}}
+    assert send(picky, 3, topic="picky.a", **options) == publish("picky.a", 3, **options)
+    options["delay"] = "0s"
+    assert send(pay, **options) == publish_later("bank.pay", None, **options)
+
+
+@pytest.mark.parametrize(
+    ("target", "options", "message"),
+    [
+        (picky, {}, "specify a topic"),
+        (picky, {"topic": "other"}, "specify a topic"),
+        (pay, {"topic": "bank.credit"}, "specify a topic"),
+        (pay, {"name": "due"}, "needs a delay"),
+        (batched, {}, "takes a batch"),
+        (on_keys, {}, "changes of keys"),
+        (bank, {}, "with a pattern"),
+        ("bank.pay", {}, "use publish"),
+    ],
+)
+def test_an_unclear_target_is_refused(target: Any, options: dict[str, Any], message: str) -> None:
+    """The event would not reach the function as written."""
+    with pytest.raises(TypeError, match=message):
+        send(target, **options)
+
+
+def test_a_timer_for_another_handler_is_refused(fake_cluster: FakeCluster) -> None:
+    """The sender's pattern matches too, so it would get the timer itself."""
+
+    @hook("bank.*")
+    def audit(context: HookContext) -> Effect:
+        return send(pay, key="k", delay="1s", name="due")
+
+    fake_cluster.client.publish("bank.opened", b"")
+    with pytest.raises(TypeError, match='pay does not belong to "audit"'):
+        fake_cluster.run_hooks(audit)
+
+
+@pytest.mark.slow
+def test_a_payload_arrives_at_once_later_or_by_timer() -> None:
+    """The second timer replaces the first."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await client.batch([send(pay, key="ann")] * 2)
+            for expected in ({"now": b"60"}, {"now": b"60", "later": b"60", "timer": b"30"}):
+                await cluster.sleep(1.5)
+                entries = [await client.get(key) for key in ("now", "later", "timer")]
+                assert {each.key: each.value for each in entries if each} == expected
+
+    SimulatedCluster(1).run(scenario, hooks=[bank], nodes=1)
