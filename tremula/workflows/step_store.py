@@ -25,8 +25,9 @@ from tremula.workflows.runtimes.base import LoopRuntime, RunningStep, Runtime
 class _StepHook:
     """Stands for the job in `causes.CURRENT`, so that each step has its own reads and hazards."""
 
-    def __init__(self, job: Any, function: object) -> None:
+    def __init__(self, job: Any, function: object, *, is_interruptible: bool) -> None:
         self._function = function
+        self._may_call = not is_interruptible
         self.has_client_reads = False
         self._job = job
 
@@ -47,14 +48,18 @@ class _StepHook:
 class StepTransaction:
     """Opens the store on first use, when it is known whether the step is async."""
 
-    def __init__(self, context: object, runtime: Runtime, running: RunningStep) -> None:
+    def __init__(
+        self, context: object, runtime: Runtime, running: RunningStep, *, is_interruptible: bool
+    ) -> None:
         self._context = context
         self._runtime = runtime
         self._running = running
         self._store: Store | None = None
         self._has_ended = False
         hook = causes.CURRENT.get()
-        self.hook = None if hook is None else _StepHook(hook, running.function)
+        self.hook: _StepHook | None = None
+        if hook is not None:
+            self.hook = _StepHook(hook, running.function, is_interruptible=is_interruptible)
 
     def open(self) -> Store:
         """Return the store. It refuses a thread that has outlasted the attempt."""

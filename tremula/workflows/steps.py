@@ -138,7 +138,9 @@ class StepCall(JournaledCall):
         """Call the function once, and record the outcome unless this attempt does not count."""
         retry_ms = self._policy.retry_delay_ms(number)
         running = RunningStep(self._function, self._policy.timeout_ms)
-        transaction = StepTransaction(self._context, self.attempt.runtime, running)
+        transaction = StepTransaction(
+            self._context, self.attempt.runtime, running, is_interruptible=self._is_interruptible()
+        )
         effects: list[Effect] = []
         token = causes.CURRENT.set(transaction.hook)
         try:
@@ -178,6 +180,12 @@ class StepCall(JournaledCall):
                 await self._record(error=f"GiveUp: the result cannot be stored: {error.message()}")
                 return
             await self._record(error=f"effects refused: {error.message()}", retry_ms=retry_ms)
+
+    def _is_interruptible(self) -> bool:
+        """Check whether a cancellation, another branch or a timeout can end the step early."""
+        if not self.is_cleanup or self.is_in_branch:
+            return True
+        return self._policy.timeout_ms is not None or self.attempt.runtime.has_timeout()
 
     def _may_be_victim(self) -> bool:
         """Check whether a failure does not count, because an interruption may have caused it."""

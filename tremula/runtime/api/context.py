@@ -183,6 +183,11 @@ class HookContext:
             raise RuntimeError("only the on_reset function of a hook on keys can continue a reset")
         self.usage.continues_reset = True
 
+    @property
+    def _may_call(self) -> bool:
+        """Whether `client.call` is no hazard here. Only a plain job has no better form."""
+        return self.delivery.is_job and not self.usage.in_workflow
+
     def _note_key_read(self) -> None:
         self.usage.client_reads += 1
 

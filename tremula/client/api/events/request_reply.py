@@ -277,13 +277,7 @@ class Calling(Requesting):
         )
         args = [options.get("topic"), *event.arguments[1:], handler, timeout_ms]
         key = options.get("idempotency_key")
-        if key is None and causes.CURRENT.get() is not None:
-            hazards.report(
-                "nested_call",
-                "a hook or a job makes a call without an idempotency_key. The call commits"
-                " separately, and again with each retry or conflict: derive a key from"
-                " context.event_id",
-            )
+        _report_hazards(key)
         sender = self if key is None else self._with_key(key, b"")
         send_ms = max(timeout_ms, FIRST_POLL_MS_MIN)
         outcome = await sender.request(CALL, args, timeout_ms=send_ms)
@@ -308,6 +302,28 @@ class Calling(Requesting):
         """Return one page of a handler's timers, or of those of one key, in ID order."""
         rows, more = await self.request("timers.list", [handler, key, after, limit, level], **wait)
         return TimerPage([_timer_of(row) for row in rows], more)
+
+
+def _report_hazards(idempotency_key: str | None) -> None:
+    """Report a call that a hook, a job or a workflow cannot make safely."""
+    caller = causes.CURRENT.get()
+    if caller is None:
+        return
+    if not caller._may_call:
+        hazards.report(
+            "nested_call",
+            "a hook or a workflow uses client.call. The call commits separately, even if its caller"
+            " conflicts, times out or is cancelled, and the caller holds a slot while it waits."
+            " To change several keys together, use one transaction: pass context.store to a plain"
+            " function. To notify a hook, return send(function, payload). To wait for its result,"
+            " use run.call in a workflow",
+        )
+    if idempotency_key is None:
+        hazards.report(
+            "call_without_key",
+            "a call without an idempotency_key commits again with each retry of its caller: derive"
+            " a key from context.event_id, or in a step from current_step().idempotency_key",
+        )
 
 
 def _timer_of(row: dict[str, Any]) -> Timer:
