@@ -124,6 +124,7 @@ def workflow_watch(
     effect=True,
     vetoed="job",
     wakes_fetches=True,
+    arguments_since=(15,),
 )
 def workflow_signal(
     queue: str,
@@ -132,8 +133,10 @@ def workflow_signal(
     content_type: str | None,
     headers: Headers | None,
     run: t.RunId,
+    optional: bool | None = None,
 ) -> int:
-    """Send a signal, which is buffered until the run waits for it. Return the id of its job."""
+    """Send a signal, which is buffered until the run waits for it. Return the id of its job.
+    With `optional`, return 0 instead of a rejection if the run has ended or does not exist."""
 
 
 @_from_worker("workflow.begin", "operations:begin", BOUNDED)

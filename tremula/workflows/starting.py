@@ -161,10 +161,18 @@ def encode_input(definition: Definition | None, input: object) -> object:
     return typed_json.encode_as(input, hint, typed_json.Severity.CONVERTED)
 
 
-def signal_workflow(target: Target, id: str, name: str, value: object = None) -> Effect:
-    """Send a signal to the run with this `id`."""
+def signal_workflow(
+    target: Target, id: str, name: str, value: object = None, *, optional: bool = False
+) -> Effect:
+    """Send a signal to the run with this `id`.
+
+    If the run has ended or does not exist, the signal is rejected, together with the writes that
+    commit with it. An `optional` signal is dropped instead, and those writes apply.
+    """
     queue, _ = address_of(target)
-    return signal_job(queue, unique_key_of(target, id), name, value)
+    effect = signal_job(queue, unique_key_of(target, id), name, value)
+    # Nodes of older releases reject the further argument, even if it is false.
+    return Effect(effect.name, (*effect.arguments, True)) if optional else effect
 
 
 def signal_job(queue: str, run: int | str, name: str, value: object) -> Effect:

@@ -33,12 +33,15 @@ def signal(
     content_type: Any,
     headers: Any,
     run: Any,
+    optional: Any = None,
 ) -> int | Rejection:
     """Apply `workflow.signal`."""
     if problem := publish_problem(name, None, payload, content_type, headers, "workflow.signal"):
         return problem
     if not (is_text(queue, NAME_BYTES_MAX) and (is_count(run) or is_text(run, NAME_BYTES_MAX))):
         return malformed("workflow.signal: expected a queue, and a job id or a unique key")
+    if not (optional is None or isinstance(optional, bool)):
+        return malformed("workflow.signal: optional must be true or false")
     data = (payload, content_type, headers)
     size = len(msgpack.packb((name, data)))
     if size > SIGNAL_BYTES_MAX:
@@ -47,12 +50,12 @@ def signal(
         apply.connection, queue, run, by_generated_id=apply.version >= details.SINCE
     )
     if isinstance(found, Rejection):
-        return found
+        return 0 if optional else found  # retention may have removed a run that has ended
     current_queue, job = found
     if current_queue != queue:
         return Rejection("unknown_job", f"run {run} was moved: signal it in its new queue")
     if job.state in (states.COMPLETED, states.CANCELLED):
-        return Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
+        return 0 if optional else Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
     origin = (*expand_meta(apply.meta), apply.wall_ms, apply.log_index)
     event = msgpack.packb(Event(apply.revision, name, None, data, *origin, 0, size))
     if _deliver(apply, job.id, name, event):

@@ -272,3 +272,24 @@ def test_an_interrupted_wait_gives_its_signal_back() -> None:
     run.do("wait", "second", source)
     assert b"older" in select(driver, "event FROM workflow_entries WHERE event NOT NULL")
     assert b"newer" in select(driver, "event FROM workflow_signals")
+
+
+@pytest.mark.parametrize("version", [14, operations.VERSION])
+def test_an_optional_signal_is_dropped_only_without_a_run(version: int) -> None:
+    """The write beside it commits. An older cluster refuses both."""
+    driver = Driver(version=version)
+    run = Worker(driver)
+
+    def pay(run_id: int, *optional: object) -> str | None:
+        signal = ["workflow.signal", "q", "paid", b"", None, None, run_id, *optional]
+        return getattr(driver.do("batch", [["increment", "paid"], signal]), "code", None)
+
+    if version == 14:
+        assert [pay(run.id), pay(run.id, True)] == [None, "malformed"]
+        return
+    assert [pay(run.id, True), pay(run.id, 1)] == [None, "malformed"]
+    assert select(driver, "count(*) FROM workflow_signals") == 1
+    run.settle("ack", None)
+    assert [pay(run.id, False), pay(999)] == ["run_ended", "unknown_job"]
+    assert [pay(run.id, True), pay(999, True)] == [None, None]
+    assert driver.do("increment", "paid", 0)[1] == b"3"
