@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tremula.testing.fake_cluster import FakeCluster
     from tremula.testing.fake_hooks import HookRun
     from tremula.testing.fake_jobs import SubmittedJob
+    from tremula.testing.fake_runs import SentSignal
     from tremula.testing.local_cluster import LocalCluster
 
 __all__ = [
@@ -21,6 +22,7 @@ __all__ = [
     "FakeCluster",
     "HookRun",
     "LocalCluster",
+    "SentSignal",
     "SimulatedCluster",
     "SubmittedJob",
 ]
@@ -29,6 +31,7 @@ _OWN_MODULES: Final = {
     "FakeCluster": "fake_cluster",
     "HookRun": "fake_hooks",
     "LocalCluster": "local_cluster",
+    "SentSignal": "fake_runs",
     "SubmittedJob": "fake_jobs",
 }
 

@@ -35,6 +35,7 @@ from tremula.testing.fake_attempt import FakeAttempt, R
 from tremula.testing.fake_hooks import FakeHooks, HookRun
 from tremula.testing.fake_jobs import SubmittedJob
 from tremula.testing.fake_log import NO_TRACE, NOT_SUPPORTED, WriteCause
+from tremula.testing.fake_runs import SentSignal
 from tremula.testing.fake_server import FakeServer
 from tremula.testing.fake_state import FakeState
 from tremula.testing.fake_worker import JobAttempt, claim_jobs, fire_schedules
@@ -96,11 +97,19 @@ class FakeCluster:
         return [event for event in published if matches(event.topic)]
 
     def jobs(self, function: Any = ">") -> list[SubmittedJob]:
-        """Return all jobs, or those of a function, a Django task or a pattern of names."""
-        name = function if isinstance(function, str) else as_runnable(function).name
-        matches = Pattern(name).matches
+        """Return all jobs, or those of a function, a Django task or a pattern of names.
+
+        The jobs of a workflow are the runs that were started.
+        """
+        matches = _names_of(function).matches
         with self._state.lock:
             return [job for job in self._state.jobs.by_id.values() if matches(job.name)]
+
+    def signals(self, workflow: Any = ">") -> list[SentSignal]:
+        """Return the accepted signals in order: all, or those of a workflow or a name pattern."""
+        matches = _names_of(workflow).matches
+        with self._state.lock:
+            return [each for each in self._state.runs.signals.values() if matches(each.workflow)]
 
     def fire_schedules(self, *functions: Any) -> list[SubmittedJob]:
         """Submit one job for each schedule of these functions or Django tasks, for `run_jobs`."""
@@ -297,6 +306,10 @@ class FakeCluster:
             outcome = begun if isinstance(begun, Outcome) else await attempt.finish(begun)
             ran.append(attempt.settle(outcome, raise_errors=raise_errors))
         return ran
+
+
+def _names_of(function: Any) -> Pattern:
+    return Pattern(function if isinstance(function, str) else as_runnable(function).name)
 
 
 def _duration_ms(duration: object) -> int:

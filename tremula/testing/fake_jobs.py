@@ -25,6 +25,7 @@ from tremula.jobs.states import dropped_result_note, priority_of, rank_of
 from tremula.jobs.validation import CANCEL, POLICY, REFUSE, REPLACE, RESCHEDULE, RETURN
 from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
 from tremula.testing.fake_log import FakeLog, unsupported
+from tremula.workflows.entries import run_id_of
 
 DEBOUNCE_FACTOR: Final = 10  # for the default of `debounce_max`
 _WAITING: Final = ("scheduled", "ready")
@@ -62,6 +63,11 @@ class SubmittedJob:
     failures: tuple[Failure, ...] = ()  # the failed attempts, each with `number` and `error`
     progress: int | None = None  # the percentage that it reported last
     log: str = ""  # the text that it logged
+
+    @property
+    def run_id(self) -> str:
+        """The id of its run, if the job is that of a workflow."""
+        return run_id_of(self.name, self.id, self.options.get("unique_key"))
 
     def content(self) -> Any:
         """Return the decoded payload."""

@@ -24,12 +24,14 @@ from tremula.runtime.calls.hazard_reporter import HazardLog
 from tremula.testing.fake_calls import FakeCalls
 from tremula.testing.fake_jobs import FakeJobs
 from tremula.testing.fake_log import NO_TRACE, FakeLog, WriteCause, unsupported
+from tremula.testing.fake_runs import FakeRuns
 from tremula.testing.fake_store import FakeStore
 from tremula.testing.fake_topics import FakeTopics
 from tremula.values import read_sets
 
 _BATCH_OPERATIONS_MAX: Final = 1_000  # a node's default
 _NOT_ITEMS: Final = ("txn", "batch", *calls.HOOK_EFFECTS)
+_TO_QUEUES: Final = ("job.submit", "workflow.signal")  # their second argument is a topic
 
 
 class FakeState:
@@ -45,6 +47,7 @@ class FakeState:
         self.topics = FakeTopics(self.log)
         self.calls = FakeCalls(self.log)
         self.jobs = FakeJobs(self.log)
+        self.runs = FakeRuns(self.log, self.jobs)
         self._timed_parts = (self.store, self.topics, self.calls, self.jobs)
         self._writes: dict[str, Callable[..., Any]] = {
             "put": self.store.put,
@@ -57,6 +60,7 @@ class FakeState:
             calls.SET_TIMER: self.topics.set_timer,
             calls.CANCEL_TIMER: self.topics.cancel_timer,
             "job.submit": self.jobs.submit,
+            "workflow.signal": self.runs.signal,
         }
         self.requests: dict[str, Callable[..., Any]] = {  # those that are not recorded
             "ping": lambda: None,
@@ -77,6 +81,7 @@ class FakeState:
             "job.find": lambda *args: [row["id"] for row in self.jobs.listing(*args)],
             "job.wait": self.jobs.wait,
             "job.cancel": self.jobs.cancel,
+            "workflow.show": self.runs.show,
         }
 
     def execute(self, name: str, args: Sequence[Any], trace: WriteCause = NO_TRACE) -> Any:
@@ -104,6 +109,7 @@ class FakeState:
         self.log.events.clear()
         self.log.traces.clear()
         self.log.due_by_wall_ms.clear()
+        self.runs.signals.clear()
         self.jobs.forget_finished(jobs_kept)
 
     @contextmanager
@@ -175,7 +181,7 @@ def validate(effect: Effect) -> None:
     """Make the checks that need no state, which the outbox has, and raise a node's errors."""
     has_topic = effect.name not in (*read_sets.KEY_WRITES, "respond")
     if has_topic:
-        topic = str(effect.arguments[1 if effect.name == "job.submit" else 0])
+        topic = str(effect.arguments[1 if effect.name in _TO_QUEUES else 0])
         if is_reserved(topic):
             raise Rejected("reserved_topic", f'"{topic}" is reserved for system events')
     try:

@@ -197,6 +197,31 @@ def test_details_and_cancellation(cluster: Cluster, name: str) -> None:
     assert [run.is_new for run in runs] == [True, False]
 
 
+def test_signals(cluster: Cluster, name: str) -> None:
+    """Only an optional signal lets a write commit after the run has ended."""
+    client = cluster.client
+    flow = f"{name}/flow"
+
+    def pay(value: object = None, signal: str = "paid", *, optional: bool = False) -> None:
+        effect = tremula.signal_workflow(flow, "7", signal, value, optional=optional)
+        client.batch([increment(name), effect])
+
+    assert rejection(pay) == rejection(client.find_run, flow, "7") == "unknown_job"
+    pay(optional=True)
+    run = client.start_workflow(flow, id="7")
+    pay()
+    assert rejection(pay, bytes(70_000), optional=True) == "malformed"
+    assert rejection(pay, signal="hooks.x", optional=True) == "reserved_topic"
+    run.cancel()
+    assert rejection(pay) == "run_ended"
+    pay(optional=True)
+    entry = client.get(name)
+    assert entry is not None
+    assert entry.value == b"3"
+    unnamed = client.start_workflow(flow)
+    client.find_run(flow, f"run-{unnamed.id}").signal("paid")
+
+
 def test_keys_events_and_batches(cluster: Cluster, name: str) -> None:
     """A rejected batch leaves nothing behind."""
     client = cluster.client
