@@ -191,6 +191,9 @@ STORY_ENTRIES_MAX: Final = 50  # in a page of a key's story
 STORY_ROWS_MAX: Final = 100  # writes for one entry, and timers
 STORY_EXAMINED_MAX: Final = 2_000  # events scanned for the writes of one entry
 STORY_TEXT_CHARS_MAX: Final = 200  # of a payload or a value in a story
+CALL_TEXT_BYTES_MAX: Final = 200  # of a call's result or reason in a view
+PAST_CALLS_MAX: Final = 1_000  # of each handler, whose outcomes a node remembers for its views
+PAST_CALL_HANDLERS_MAX: Final = 100  # the most recently called ones, for which it does that
 VIEW_BYTES_MAX: Final = 16 * 1024 * 1024  # of the map's window, and of a page of a story
 
 # Hazards.

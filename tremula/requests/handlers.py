@@ -305,6 +305,7 @@ def hooks_events() -> t.Catalogue:
     "explain()",
     for_deployer="handler",
     redact="history",
+    gets_caller=True,
 )
 def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
     """Return the recent attempts of a handler on this node."""

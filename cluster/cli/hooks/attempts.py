@@ -19,10 +19,24 @@ def function_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
     return ("function",) if any("function" in each for each in rows) else ()
 
 
+def call_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
+    """Return the column `call` if a row has the outcome of a call."""
+    return ("call",) if any("call" in each for each in rows) else ()
+
+
+def call_text(row: dict[str, Any]) -> str | None:
+    """Return how a row's call has ended, such as "declined: sold out", if that is known."""
+    call = row.get("call")
+    if call is None:
+        return None
+    return ": ".join(filter(None, (call["status"], call["text"])))
+
+
 def attempt_table(attempts: list[dict[str, Any]]) -> tuple[tuple[str, ...], list[list[object]]]:
     """Return the columns and the rows for attempts."""
-    further = ("key", *function_column(attempts))
-    rows = [[*attempt_row(each), *cells_of(each, further)] for each in attempts]
+    further = ("key", *function_column(attempts), *call_column(attempts))
+    records = [{**each, "call": call_text(each)} for each in attempts]
+    rows = [[*attempt_row(each), *cells_of(each, further, "call")] for each in records]
     return (*ATTEMPT_COLUMNS, *further), rows
 
 

@@ -18,6 +18,7 @@ from cluster.cli.framework.event_output import cluster_id_of
 from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import (
     attempt_table,
+    call_text,
     function_column,
     query_nodes,
     warn_of_missing_nodes,
@@ -123,7 +124,7 @@ def _payload(topic: str, text: str | None) -> dict[str, Any]:
 
 
 def _format_reason(row: dict[str, Any]) -> str | None:
-    text: str | None = row["because"]
+    text: str | None = row["because"] or call_text(row)
     if row.get("due_in_ms") is not None:
         text = f"{text or 'it is due'}; due in {row['due_in_ms'] / 1000:g} s"
     if row.get("coalesced"):

@@ -31,6 +31,7 @@ from cluster.cli.groups.replays import (
 )
 from cluster.cli.hooks.attempts import (
     attempt_table,
+    call_column,
     function_column,
     query_nodes,
     warn_of_missing_nodes,
@@ -205,10 +206,11 @@ async def _history(
     ]
     attempts.sort(key=lambda attempt: -int(attempt.get("started_ms") or 0))
     del attempts[limit:]
+    outcome = ("outcome", *call_column(attempts), "said")
     cli.out.show_table(
         {"handler": name, "attempts": attempts, "nodes_answered": len(reached)},
         *attempt_table(attempts),
-        first=("started", "revision", "key", *function_column(attempts), "outcome", "said"),
+        first=("started", "revision", "key", *function_column(attempts), *outcome),
         wide=wide,
     )
     if not attempts:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 import typer
@@ -14,7 +15,7 @@ from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
 from cluster.core.system.terminal import count_of, escape_line
 from hooks.attempts.activity import INTERVAL_MS, merge_activity
-from tremula.events.calls import STUCK_TIMER_STATES
+from tremula.events.calls import RETURNED, STUCK_TIMER_STATES
 
 Row = dict[str, Any]
 
@@ -87,15 +88,26 @@ def _show_story(cli: Cli, story: Row) -> None:
         by = "" if author in (None, "anonymous") else f"  by {author}"
         lines.append(f"{entry['revision']}  {show_time(entry['time_ms'])}  {_summary(entry)}{by}")
         for each in entry["handled"]:
-            name = ".".join(filter(None, (each["handler"], each["function"])))
-            error = f": {cell(Brief(each['error']))}" if each["error"] else ""
-            lines.append(f"  {name}: {each['state']}{error}")
-            lines += (f"    {write['revision']}  {_summary(write)}" for write in each["writes"])
+            lines += _handling_lines(each)
         if entry["more_writes"]:
             lines.append("  there may be more writes")
     lines += map(_timer_line, story["timers"])
     for line in lines:
         cli.out.line(escape_line(line))
+
+
+def _handling_lines(handling: Row) -> Iterator[str]:
+    name = ".".join(filter(None, (handling["handler"], handling["function"])))
+    outcome = handling.get("call", {"status": handling["state"], "text": None})
+    if outcome["status"] == RETURNED:
+        yield f"  {name}: done"
+        if outcome["text"] not in (None, "null"):
+            yield f"    result  {cell(outcome['text'])}"
+    else:
+        reason = Brief(handling["error"]) if handling["error"] else outcome["text"]
+        yield f"  {name}: {outcome['status']}" + (f": {cell(reason)}" if reason else "")
+    for write in handling["writes"]:
+        yield f"    {write['revision']}  {_summary(write)}"
 
 
 def _timer_line(timer: Row) -> str:

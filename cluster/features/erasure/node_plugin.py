@@ -10,13 +10,18 @@ from cluster.core.node.timers import LeaderTimer
 from cluster.features.erasure import table as erasure_table
 from cluster.features.erasure.purge import Purger
 from cluster.features.space.defrag import Defragmenter
+from pubsub.group_state.call_summaries import CallSummaries
 
 
 def _install(node: Node) -> None:
     async def rewrite() -> None:
         await node.components[Defragmenter].run()
 
-    purger = Purger(node.replica, node.housekeeping, node.client, rewrite, node.hooks.note_erasure)
+    def on_erased(revision: int) -> None:
+        node.hooks.note_erasure(revision)
+        node.machine.states[CallSummaries].note_erasure(revision)
+
+    purger = Purger(node.replica, node.housekeeping, node.client, rewrite, on_erased)
     node.on_metadata.append(purger.applied)  # before the hook service starts attempts
     node.tasks[Stage.RAFT].append(purger.run)
     node.checks.append(purger.findings)

@@ -18,6 +18,7 @@ from cluster.core.machine.publishing import publish_problem
 from hooks.configuration.definition import group_name
 from hooks.replicated import callable_hooks
 from pubsub.group_state import call_table
+from pubsub.group_state.call_summaries import CallSummaries
 from tremula.events import calls, sources
 from tremula.events.event import GROUP_CALLED
 from tremula.limits.events import (
@@ -165,6 +166,7 @@ def expire(apply: ApplyContext, up_to_steady_ms: Any) -> int | Rejection:
         elif deleted_bytes < REPLACED_BYTES_MAX:
             deleted.append(call_id)
             deleted_bytes += size
+    apply.states[CallSummaries].keep_oldest(apply.connection, len(deleted))
     call_table.delete(apply.connection, deleted, deleted_bytes)
     return expired + len(deleted)
 

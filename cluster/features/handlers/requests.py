@@ -28,6 +28,7 @@ from cluster.core.server.backlogs import backlog_counter, lag_of
 from cluster.core.server.caller import Caller
 from cluster.core.server.listings import page_size
 from cluster.core.server.reads import read_in_thread
+from cluster.features.handlers.call_outcomes import CallOutcomes
 from cluster.features.handlers.permissions import own_handlers
 from cluster.features.handlers.timer_states import TimerStates
 from hooks.configuration.definition import handler_of
@@ -40,6 +41,7 @@ from hooks.ports import Unavailable
 from hooks.replicated import registrations
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
+from pubsub.group_state.call_summaries import CallSummaries
 from tremula.errors import NoLeader, Overloaded, Timeout
 from tremula.events import catalogue
 from tremula.events.event import Event
@@ -90,9 +92,17 @@ async def metrics(node: Node, caller: Caller, handler: str | None) -> object:
     return rows if isinstance(rows, Rejection) else await _collect(rows)
 
 
-async def history(node: Node, handler: str, limit: int | None) -> object:
+async def history(node: Node, caller: Caller, handler: str, limit: int | None) -> object:
     """`hooks.history [handler, limit]`."""
-    return control_queries.handler_history(require_hook_service(node), handler, limit)
+    found = control_queries.handler_history(require_hook_service(node), handler, limit)
+    if not isinstance(found, Rejection):
+        _call_outcomes(node, caller).add_to_attempts(found["attempts"], handler)
+    return found
+
+
+def _call_outcomes(node: Node, caller: Caller) -> CallOutcomes:
+    grants = caller.authorizer.admitted.grants
+    return CallOutcomes(node.machine.connection, node.machine.states[CallSummaries], grants)
 
 
 async def settings(node: Node) -> object:
@@ -107,12 +117,20 @@ async def events(node: Node) -> object:
 
 async def explain(node: Node, caller: Caller, question: dict[str, Any]) -> object:
     """`hooks.explain [question]`."""
-    return await explanations.explain(
+    found = await explanations.explain(
         require_hook_service(node),
         question,
         partial(_published, node),
         _visible(node, caller, *ALL_DATA),
     )
+    revision = question.get("revision")
+    if revision is not None and not isinstance(found, Rejection):
+        outcomes = _call_outcomes(node, caller)
+        for row in found["handlers"]:
+            if row["group"] is not None:
+                outcomes.add_to(row, row["handler"], revision)
+                outcomes.add_to_attempts(row["attempts"], row["handler"])
+    return found
 
 
 async def wait(node: Node, handler: str, revision: int, timeout_ms: int | None) -> object:

@@ -17,9 +17,19 @@ const TONES = {
   disabled: "warning",
   paused: "warning",
   unowned: "warning",
+  declined: "warning",
+  invalid_payload: "bad",
+  call_failed: "bad",
+  call_expired: "bad",
 };
 
 export const stageBadge = (stage) => badge(stage, TONES[stage] ?? "");
+
+/** How a call has ended. Only one that has returned is "done". */
+export const callBadge = ({ status }) => stageBadge(status === "returned" ? "done" : status);
+
+/** The result or the reason of a call, if it has one. */
+export const callText = (call) => (call?.text === "null" ? null : call?.text);
 
 /** A conflict has its reason in `error`, but the event only runs again. */
 export const hasFailed = ({ error, outcome }) => Boolean(error) && outcome !== "conflict";
@@ -33,10 +43,10 @@ export function attemptTable(attempts) {
       ["key", (item) => storyLink(item.key), "clipped"],
       ...(isGroup ? [["function", (item) => item.function, "tight"]] : []),
       ["started", (item) => formatTime(item.started_ms), "tight wide"],
-      ["outcome", (item) => badge(item.outcome), "tight"],
+      ["outcome", ({ call, outcome }) => (call ? callBadge(call) : badge(outcome)), "tight"],
       ["took", (item) => duration(item.duration_ms), "number tight"],
       ["node", (item) => item.node, "tight wide"],
-      ["log", attemptLog, "line min-width"],
+      [attempts.some((item) => item.call) ? "result and log" : "log", attemptLog, "line min-width"],
     ],
     attempts,
     {
@@ -48,11 +58,13 @@ export function attemptTable(attempts) {
 
 function attemptLog(attempt) {
   const { error, output } = attempt;
-  if (!error && !output) return null;
+  const result = callText(attempt.call);
+  if (!error && !output && !result) return null;
   return h(
     "details",
     { class: "entry" },
-    h("summary", {}, truncate(error || output)),
+    h("summary", {}, truncate(error || result || output)),
+    result && h("pre", { tabindex: 0 }, result),
     error && h("pre", { class: hasFailed(attempt) && "problem", tabindex: 0 }, error),
     output && h("pre", { tabindex: 0 }, output),
   );
@@ -63,8 +75,8 @@ export function stageTable(rows) {
   return table(
     [
       ["handler", (row) => handlerLink(row.handler), "breaks"],
-      ["event state", (row) => stageBadge(row.stage), "tight"],
-      ["because", (row) => row.because ?? "", "breaks"],
+      ["event state", (row) => (row.call ? callBadge(row.call) : stageBadge(row.stage)), "tight"],
+      ["because", (row) => row.because ?? callText(row.call) ?? "", "breaks"],
     ],
     rows,
     { key: (row) => `${row.handler} ${row.group}`, label: "Handlers of this event" },

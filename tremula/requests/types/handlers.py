@@ -231,6 +231,16 @@ class Catalogue(TypedDict):
     events: list[EventType]
 
 
+class CallSummary(TypedDict):
+    """How a call has ended. A node knows that only for recent calls."""
+
+    status: Literal["returned", "declined", "invalid_payload", "call_failed", "call_expired"]
+    text: Annotated[
+        str | None,
+        Doc("The start of its result or reason. Null without `topics.read` and `topics.call`."),
+    ]
+
+
 class Attempt(TypedDict):
     """A finished attempt of a handler."""
 
@@ -246,6 +256,7 @@ class Attempt(TypedDict):
     output: Annotated[str, Doc("The end of a command's output.")]
     function: NotRequired[Annotated[str, Doc("The function of a `HookGroup`.")]]
     node: NotRequired[Annotated[str, Doc("Present where attempts of several nodes are merged.")]]
+    call: NotRequired[CallSummary]
 
 
 class ActivityInterval(TypedDict):
@@ -322,6 +333,7 @@ class HandlerStage(TypedDict):
     coalesced: NotRequired[int]
     stood_for_by: NotRequired[Annotated[int | None, Doc("The newer event that replaced it.")]]
     batch: NotRequired[Annotated[int | None, Doc("The newest revision of its batch.")]]
+    call: NotRequired[CallSummary]
 
 
 class Explanation(TypedDict):
@@ -485,6 +497,7 @@ class Handling(TypedDict):
     state: Literal["pending", "done", "ended", "retry", "skipped", "dead_letter"]
     error: str | None
     writes: Annotated[list[StoryEvent], Doc("Oldest first.")]
+    call: NotRequired[CallSummary]
 
 
 class StoryEntry(StoryEvent):

@@ -23,6 +23,7 @@ from cluster.core.access.worker_view import FilterView
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.event_store import with_index
+from cluster.features.handlers.call_outcomes import CallOutcomes
 from cluster.features.handlers.timer_states import COLUMNS, TimerStates
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
 from hooks.configuration.definition import HandlerDefinition, handler_of
@@ -32,6 +33,7 @@ from hooks.control.selection import selector_of
 from hooks.replicated import handler_groups, registrations
 from hooks.replicated.completion import RETRY
 from pubsub import groups, log
+from pubsub.group_state.call_summaries import CallSummaries
 from pubsub.group_state.heirs import is_addressed_to
 from pubsub.index import event_query
 from pubsub.index.event_query import Filter, IndexPart, MatchPage
@@ -70,12 +72,18 @@ def read(
     state: apsw.Connection,
 ) -> Row:
     """Serve `hooks.story`, in a thread."""
-    viewer = Viewer(state, caller.authorizer.admitted.grants)
+    grants = caller.authorizer.admitted.grants
+    viewer = Viewer(state, grants)
     last = limits.INTEGER_MAX if before is None else before - 1
     size = min(limit or _ENTRIES_DEFAULT, limits.STORY_ENTRIES_MAX)
     entries, older = with_index(
         context.node, lambda _, index: _Reader(state, index, viewer).page(key, last, size), state
     )
+    outcomes = CallOutcomes(state, context.node.machine.states[CallSummaries], grants)
+    for entry in entries:
+        if entry["kind"] == "call":
+            for handling in entry["handled"]:
+                outcomes.add_to(handling, handling["handler"], entry["revision"])
     timers = _timers(state, TimerStates(context.node, state), viewer, key)
     return {"key": key, "entries": entries, "before": older, "timers": timers}
 

@@ -1,7 +1,7 @@
 // The story screen: the events and calls of one key, what its hooks wrote, and its timers.
 
 import { get } from "../api.js";
-import { stageBadge } from "../attempts.js";
+import { callBadge, callText, stageBadge } from "../attempts.js";
 import {
   badge,
   commandLine,
@@ -105,15 +105,21 @@ function entryItem(entry) {
   );
 }
 
-function handling({ handler, function: name, state, error, writes }) {
+function callLine({ status, text }) {
+  const kind = status === "returned" ? "result" : "reason";
+  return inline(h("span", { class: "quiet kind" }, kind), h("code", {}, text));
+}
+
+function handling({ handler, function: name, state, call, error, writes }) {
+  const stateBadge = state === "ended" ? badge("ended without writes") : stageBadge(state);
   return h(
     "div",
     { class: "handling" },
     inline(
       h("span", {}, name && [h("code", {}, `${name}()`), " of "], handlerLink(handler)),
-      state === "ended" ? badge("ended without writes") : stageBadge(state),
+      call ? callBadge(call) : stateBadge,
     ),
-    error && errorText(error),
+    error ? errorText(error) : callText(call) && callLine(call),
     writes.map(({ kind, topic, key, text }) =>
       inline(
         h("span", { class: "quiet kind" }, kind),

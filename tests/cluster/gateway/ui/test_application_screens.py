@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 CODE = """
 import logging
-from tremula import HookGroup, hook, open_client, publish_later
+from tremula import Decline, HookGroup, hook, open_client, publish_later
 
 seats = HookGroup("seats")
 
@@ -39,7 +39,9 @@ def reserve(context, guest: str):
 
 @seats.hook("seats.release")
 def release(context):
-    pass
+    if context.key == "C-3":
+        raise Decline("not reserved")
+    return "released"
 
 @hook(keys="bookings/", name="mirror")
 def mirror(context, change):
@@ -124,11 +126,11 @@ def check_hook_pages(shop: Dashboard) -> None:
     assert page.evaluate("document.querySelectorAll('main .bad, main .problem').length") == 0
     page.wait_for(f"reserving for {MARKUP}")
     check_screen(page, "hook history seats")
-    page.click("A-1")
 
 
 def check_story(shop: Dashboard) -> None:
     page = shop.page
+    page.click("A-1")
     page.wait_for("reserve() of seats\ndone")
     page.wait_for(f"write\nbookings/A-1\n{MARKUP}")
     page.wait_for("hold\tseats.release\tseats")
@@ -148,6 +150,20 @@ def check_story(shop: Dashboard) -> None:
     page.fill("Key", "A-1")
     page.click("Show")
     page.wait("location.hash === '#/story?key=A-1'")
+
+
+def check_outcomes(shop: Dashboard) -> None:
+    for key in ("C-3", "C-4"):
+        options = ("--topic", "seats.release", "--key", key, "--timeout", f"{TIMEOUT_S:g}s")
+        run("hook", "call", "seats", *options)
+    assert 'release: done\n    result  "released"' in run("hook", "story", "C-4").out
+    story = run("hook", "story", "C-3").out
+    assert "release: declined: not reserved" in story
+    assert "declined: not reserved" in run("hook", "history", "seats").out
+    assert "declined: not reserved" in run("hook", "explain", story.split()[0]).out
+    shop.open_screen("story?key=C-3", "declined\nreason\nnot reserved")
+    shop.open_screen("handlers?handler=seats", '"released"')
+    shop.page.wait_for("declined")
 
 
 def check_grants(shop: Dashboard) -> None:
@@ -170,6 +186,7 @@ def test_the_map_leads_to_a_hook_and_to_the_story_of_a_key(shop: Dashboard) -> N
     assert called.code == 0, called.err
     check_map(shop)
     check_hook_pages(shop)
+    check_outcomes(shop)
     check_story(shop)
     check_grants(shop)
 
