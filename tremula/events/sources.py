@@ -11,6 +11,7 @@ from tremula.events.event import Meta
 
 SINCE: Final = 14  # entry version
 HOOK: Final = "hook:"
+GROUP: Final = "group:"
 _POSITION: Final = 5
 
 
@@ -23,7 +24,7 @@ def of_job(queue: str, name: str) -> str:
 
 
 def of_group(name: str) -> str:
-    return f"group:{name}"
+    return GROUP + name
 
 
 def name_in(source: str) -> str:

@@ -43,9 +43,12 @@ async def _map(
 def _show_map(cli: Cli, found: Row) -> None:
     names = {node["id"]: node["name"] for node in found["nodes"]}
     for node in found["nodes"]:
-        if node["kind"] not in ("hook", "queue"):
+        if node["kind"] not in ("hook", "queue", "workflow"):
             continue
-        status = [f"lag {node['lag']}", count_of(node["dead_letters"], "dead letter")]
+        if node["kind"] == "workflow":  # its queue has the lag and the dead letters
+            status = [count_of(node["count"], "recent run")]
+        else:
+            status = [f"lag {node['lag']}", count_of(node["dead_letters"], "dead letter")]
         status += [
             each for each in (node["state"], node["problem"]) if each not in (None, "enabled")
         ]

@@ -15,7 +15,9 @@ from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
 from cluster.core.machine.publishing import publish_problem
 from cluster.features.workflows import details, journal, table
+from cluster.features.workflows.recent_signals import RecentSignal, RecentSignals
 from cluster.features.workflows.table import EntryRow
+from tremula.events import sources
 from tremula.events.event import Event, expand_meta
 from tremula.jobs import states
 from tremula.limits.events import NAME_BYTES_MAX
@@ -56,6 +58,7 @@ def signal(
         return Rejection("unknown_job", f"run {run} was moved: signal it in its new queue")
     if job.state in (states.COMPLETED, states.CANCELLED):
         return 0 if optional else Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
+    _note_for_map(apply, queue, job.name, name)
     origin = (*expand_meta(apply.meta), apply.wall_ms, apply.log_index)
     event = msgpack.packb(Event(apply.revision, name, None, data, *origin, 0, size))
     if _deliver(apply, job.id, name, event):
@@ -78,6 +81,14 @@ def give_back(apply: ApplyContext, entry: EntryRow) -> None:
         query = "SELECT coalesce(min(number), 1) FROM workflow_signals WHERE run = ?"
         first = apply.execute(query, (entry.run,)).get
         _buffer(apply, entry.run, first - 1, name, entry.event)
+
+
+def _note_for_map(apply: ApplyContext, queue: str, workflow: str, name: str) -> None:
+    source = sources.in_meta(apply.meta)
+    _, _, causation_id, _, _ = expand_meta(apply.meta)
+    apply.states[RecentSignals].append(
+        RecentSignal(queue, workflow, name, source, causation_id, apply.revision, apply.wall_ms)
+    )
 
 
 def _deliver(apply: ApplyContext, run_id: int, name: str, event: bytes) -> bool:

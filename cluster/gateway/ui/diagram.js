@@ -9,7 +9,7 @@ const CHARACTER_WIDTH = 7.6; // of the monospace font
 const BOX_WIDTH_MIN = 128;
 const PADDING = 10;
 const RETURN_OFFSET = 16; // separates an edge that points left from those that point right
-const LABELLED_KINDS = ["call", "timer"];
+const LABELLED_KINDS = { hook: ["call", "timer"], workflow: ["start"] }; // of edges, by their target
 const compact = new Intl.NumberFormat("en-US", { notation: "compact" }).format;
 
 /** Return "bad" or "warning" if a node needs attention, and otherwise "". */
@@ -98,7 +98,7 @@ function arrow({ edge, cells }) {
     const end = entryOf(cell) - 6 * direction;
     return `H${exitOf(from)}C${middle} ${yOf(from)} ${middle} ${yOf(cell)} ${end} ${yOf(cell)}`;
   });
-  const isLabelled = target.node.kind === "hook" && LABELLED_KINDS.includes(edge.kind);
+  const isLabelled = LABELLED_KINDS[target.node.kind]?.includes(edge.kind);
   const label = { x: (exitOf(source) + entryOf(cells[1])) / 2, y: (yOf(source) + yOf(cells[1])) / 2 };
   return edgeGroup(
     { edge, cells },

@@ -443,10 +443,10 @@ class _Traffic(TypedDict):
 
 
 class MapNode(_Traffic):
-    """A topic or pattern, a key prefix, a hook, a function of a `HookGroup`, or a queue."""
+    """A topic or pattern, a key prefix, a hook or its function, a queue, workflow or signal."""
 
     id: str
-    kind: Literal["topic", "keys", "hook", "queue"]
+    kind: Literal["topic", "keys", "hook", "queue", "workflow", "signal"]
     name: str
     handler: str | None
     lag: Annotated[int, Doc("Of the whole handler or queue, like the next fields.")]
@@ -456,11 +456,13 @@ class MapNode(_Traffic):
 
 
 class MapEdge(_Traffic):
-    """An input or an output of a hook or a queue."""
+    """An input or an output of a hook, a queue or a workflow."""
 
     source: str
     target: str
-    kind: Literal["event", "call", "timer", "change", "job", "publish", "write", "submit"]
+    kind: Literal[
+        "event", "call", "timer", "change", "job", "publish", "write", "submit", "start", "signal"
+    ]
 
 
 class ApplicationMap(TypedDict):

@@ -1,4 +1,4 @@
-"""Build the map of an application: a graph of its topics, key prefixes, hooks and queues.
+"""Build the map of an application: a graph of its topics, prefixes, hooks, queues and workflows.
 
 The definitions of hooks say what each one reads. Nothing declares what a hook writes, so that comes
 from the newest events of the log (the *window*): each event records the hook or job that wrote it
@@ -28,7 +28,9 @@ from cluster.core.system.terminal import count_of
 from cluster.features.handlers import requests
 from cluster.features.handlers.views.graph import Edge, Graph, Tally, Vertex, to_mermaid
 from cluster.features.handlers.views.viewer import SUBMITTED, Viewer
+from cluster.features.handlers.views.workflows import Workflows, find_workflows, signal_vertices
 from cluster.features.support.diagnosis import lacks_worker, stuck_timers_text
+from cluster.features.workflows.recent_signals import RecentSignal, RecentSignals
 from hooks.configuration.definition import HandlerDefinition, handler_of
 from hooks.control.counts import stored_counts
 from hooks.control.group_state import FAILED, SKIPPED
@@ -71,21 +73,31 @@ async def read(node: Node, caller: Caller, handler: str | None) -> object:
         return unknown_handler(handler, (row["handler"] for row in listed))
     grants = caller.authorizer.admitted.grants
     now_ms = node.wall_ms()
+    signals = list(node.machine.states[RecentSignals])
     return await read_in_thread(
-        node, lambda state: _build(state, Viewer(state, grants), handlers, handler, now_ms)
+        node, lambda state: _build(state, Viewer(state, grants), handlers, handler, signals, now_ms)
     )
 
 
 def _build(
-    state: apsw.Connection, viewer: Viewer, handlers: dict[str, Row], only: str | None, now_ms: int
+    state: apsw.Connection,
+    viewer: Viewer,
+    handlers: dict[str, Row],
+    only: str | None,
+    signals: list[RecentSignal],
+    now_ms: int,
 ) -> Row:
     window = log.newest(state, MAP_EVENTS_MAX, VIEW_BYTES_MAX)
     oldest = window[0][0] if window else None
     rate_ms = _RATE_MS
     if oldest is not None and oldest.revision > log.first_revision(state):
         rate_ms = max(1, min(rate_ms, now_ms - oldest.wall_ms))
-    builder = _Builder(state, viewer, viewer.definitions(handlers))
+        signals = [each for each in signals if each.revision >= oldest.revision]
+    definitions = viewer.definitions(handlers)
+    workflows = find_workflows(state, viewer, definitions.values(), signals)
+    builder = _Builder(state, viewer, definitions, workflows)
     builder.count(window, now_ms - rate_ms)
+    builder.count_signals(signals, now_ms - rate_ms)
     builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)
@@ -164,23 +176,33 @@ class _Builder:
     """Builds the graph that one caller may see."""
 
     def __init__(
-        self, state: apsw.Connection, viewer: Viewer, definitions: dict[str, HandlerDefinition]
+        self,
+        state: apsw.Connection,
+        viewer: Viewer,
+        definitions: dict[str, HandlerDefinition],
+        workflows: Workflows,
     ) -> None:
         self.graph = Graph()
         self._state = state
         self._viewer = viewer
         self._definitions = definitions
+        self._workflows = workflows
         self._lookup = EventLookup()
         self._events: dict[int, Event | None] = {}
         self._inputs: defaultdict[Vertex, list[Edge]] = defaultdict(list)  # by their source
+        for (queue, _), workflow in workflows.items():
+            self.graph.declare(Edge(Vertex("queue", queue), workflow, "job"))
+        runners = {each.runner for each in workflows.values()}
         for definition in definitions.values():
+            if definition.name in runners:
+                continue
             for edge in _declared_edges(definition):
                 self.graph.declare(edge)
                 self._inputs[edge.source].append(edge)
         query = "SELECT name FROM consumer_groups WHERE name >= ? AND name < ? ORDER BY 1 LIMIT ?"
         for (group,) in state.execute(query, (*prefix_range(QUEUE_PREFIX), MAP_NODES_MAX)):
             queue = group.removeprefix(QUEUE_PREFIX)
-            if self._sees_queue(queue) and job_tables.is_queue(state, group):
+            if viewer.sees_queue(queue) and job_tables.is_queue(state, group):
                 self.graph.declared[Vertex("queue", queue)] = None
         self._prefixes = [each for each in self._inputs if each.kind == "keys"]
         patterns = PatternIndex[Vertex]()
@@ -203,6 +225,15 @@ class _Builder:
             for target in flow.targets:
                 self._add(flow, target, tally)
 
+    def count_signals(self, signals: list[RecentSignal], recent_from_ms: int) -> None:
+        for signal, vertex, workflow in signal_vertices(self._viewer, self._workflows, signals):
+            tally = Tally(total=1, recent=int(signal.wall_ms >= recent_from_ms))
+            self.graph.declared[vertex] = None
+            self.graph.vertices[vertex].add(tally)
+            self.graph.edges[Edge(vertex, workflow, "signal")].add(tally)
+            if writer := self._writer_of(signal.source, signal.causation_id):
+                self.graph.edges[Edge(writer, vertex, "signal")].add(tally)
+
     def add_pending_timers(self) -> None:
         """Add an edge for the newest timer of each function, which has no event until it fires."""
         rows = self._state.execute(
@@ -222,6 +253,13 @@ class _Builder:
         graph = self.graph
         if flow.kind != "change":  # its write has been counted
             graph.vertices[target].add(tally)
+        if target.kind == "queue" and (target.name, flow.job) in self._workflows:
+            workflow = self._workflows[target.name, flow.job or ""]
+            graph.vertices[workflow].add(tally)
+            graph.edges[Edge(target, workflow, "job")].add(tally)
+            if flow.writer is not None:
+                graph.edges[Edge(flow.writer, workflow, "start")].add(tally)
+            return
         if flow.writer is not None:
             kind = flow.kind or _OUTPUT_KINDS[target.kind]
             graph.edges[Edge(flow.writer, target, kind)].add(tally)
@@ -246,7 +284,10 @@ class _Builder:
         writer = self._writer_of(source, event.causation_id)
         targets = self._topic_vertices(to_delivery(event).topic)
         if event.topic == SUBMITTED:
-            return _Flow(writer, (*targets, Vertex("queue", event.data[0])), job=event.data[2])
+            queue, _, name = event.data[:3]
+            if (queue, name) in self._workflows and (source or "").startswith(sources.GROUP):
+                writer = self._trigger_of(event)
+            return _Flow(writer, (*targets, Vertex("queue", queue)), job=name)
         if event.topic in addressing.KEY_CHANGES:
             targets += self._key_vertices(event.key or "")
         return _Flow(writer, targets)
@@ -270,18 +311,24 @@ class _Builder:
         segment = _FIRST_SEGMENT.match(key)
         return (*found, Vertex("keys", segment[0])) if segment else found
 
-    def _sees_queue(self, queue: str) -> bool:
-        return self._viewer.is_observer or self._viewer.allows(Need("jobs.read", queue))
+    def _trigger_of(self, submission: Event) -> Vertex | None:
+        """Return the topic of the event for which a consumer has started a run, as `on` does."""
+        cause = self._event_at(submission.causation_id)
+        if cause is None or not (self._viewer.is_observer or self._viewer.may_read(cause)):
+            return None
+        topics = self._topic_vertices(cause.topic)
+        return topics[-1] if topics else None
 
     def _writer_of(self, source: str | None, causation_id: object) -> Vertex | None:
-        """Return the vertex of the hook or queue that an event's source names, if it is visible.
+        """Return the hook, workflow or queue that an event's source names, if it is visible.
 
         For a group of functions, the topic of the causing event shows which function wrote it.
         """
         kind, _, name = (source or "").partition(":")
         if kind == "job":
-            queue = Vertex("queue", name.partition("/")[0])
-            return queue if queue in self.graph.declared else None
+            queue, _, job = name.partition("/")
+            vertex = self._workflows.get((queue, job), Vertex("queue", queue))
+            return vertex if vertex in self.graph.declared else None
         definition = self._definitions.get(name)
         if definition is None or source != sources.of_hook(name):
             return None
@@ -311,7 +358,7 @@ def _declared_edges(definition: HandlerDefinition) -> Iterator[Edge]:
     else:
         functions = {} if definition.functions is None else definition.functions.by_name
         for pattern in split_patterns(definition.pattern.text):
-            function = hook._replace(function=functions.get(pattern, ""))
+            function = hook._replace(part=functions.get(pattern, ""))
             yield Edge(Vertex("topic", pattern), function, "event")
     if definition.submits_jobs:
         yield Edge(hook, queue, "submit")

@@ -1,7 +1,8 @@
 """The graph of a map: its counts, its size limits, and its Mermaid text. Pure code, no I/O.
 
 The map shows how events flow through an application (application_map.py). A vertex is a topic, a
-key prefix, a hook or a queue. A `Tally` counts the events that have passed a vertex or an edge.
+key prefix, a hook, a queue, a workflow or a signal. A `Tally` counts the events that have passed a
+vertex or an edge.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from typing import Final, NamedTuple
 
 from tremula.limits.events import MAP_NODES_MAX, MAP_OUTPUTS_MAX
 
-_SHAPES: Final = {"topic": '(["{}"])', "keys": '[("{}")]', "hook": '["{}"]', "queue": '[["{}"]]'}
+_SHAPES: Final = {
+    "topic": '(["{}"])', "keys": '[("{}")]', "hook": '["{}"]', "queue": '[["{}"]]',
+    "workflow": '[/"{}"/]', "signal": '>"{}"]',
+}  # fmt: skip
 _NEEDS_ESCAPE: Final = re.compile(
     r"""
     [^\w ./-]
@@ -30,20 +34,23 @@ _NEEDS_ESCAPE: Final = re.compile(
 
 class Vertex(NamedTuple):
     kind: str
-    name: str
-    function: str = ""  # of a `HookGroup`
+    name: str  # QUEUE/NAME for a workflow, and for its signals
+    part: str = ""  # the function of a `HookGroup`, or the name of a signal
+    runner: str | None = None  # the handler of a workflow that runs on nodes
 
     @property
     def id(self) -> str:
-        return f"{self.kind}:{self.name}" + (self.function and f"/{self.function}")
+        return f"{self.kind}:{self.name}" + (self.part and f"/{self.part}")
 
     @property
     def label(self) -> str:
-        return f"{self.name}.{self.function}" if self.function else self.name or "all keys"
+        if self.kind == "signal":
+            return self.part or "any signal"
+        return f"{self.name}.{self.part}" if self.part else self.name or "all keys"
 
     @property
     def handler(self) -> str | None:
-        return self.name if self.kind == "hook" else None
+        return self.name if self.kind == "hook" else self.runner
 
 
 class Edge(NamedTuple):

@@ -40,6 +40,9 @@ class Viewer:
     def sees_handler(self, name: str) -> bool:
         return self.is_observer or name in self._own
 
+    def sees_queue(self, queue: str) -> bool:
+        return self.is_observer or self.allows(Need("jobs.read", queue))
+
     def sees_source(self, source: str) -> bool:
         if source.startswith(sources.HOOK):
             return self.sees_handler(sources.name_in(source))

@@ -1,4 +1,4 @@
-// The map screen: topics, key prefixes, hooks and queues, and what triggers what.
+// The map screen: topics, key prefixes, hooks, queues and workflows, and what triggers what.
 
 import { get } from "../api.js";
 import {
@@ -24,7 +24,15 @@ const PAGES = {
   keys: ({ id }) => screenUrl("keys", { prefix: id.slice("keys:".length) }),
   hook: ({ handler }) => screenUrl("handlers", { handler }),
   queue: ({ name }) => screenUrl("jobs", { in: name }),
+  workflow: runsUrl,
+  signal: runsUrl,
 };
+
+/** The id of a workflow is workflow:QUEUE/NAME, and that of a signal begins in the same way. */
+function runsUrl({ id, kind }) {
+  const [queue, name] = id.slice(kind.length + 1).split("/");
+  return screenUrl("runs", { in: queue, name });
+}
 
 export function map(view) {
   const state = { graph: null, problem: null, draft: null };
@@ -97,7 +105,7 @@ function filters(view, state) {
   return parameterForm(
     view,
     state,
-    { name: "search", value, label: "Search the map", placeholder: "Topic, prefix, hook or queue" },
+    { name: "search", value, label: "Search the map", placeholder: "Name of any box" },
     h("button", {}, "Search"),
     spacer(),
     unhealthy > 0 && badge(`${unhealthy} unhealthy`, "bad"),
@@ -106,10 +114,11 @@ function filters(view, state) {
 }
 
 function selection(view, node) {
+  const page = PAGES[node.kind] === runsUrl ? "runs" : node.kind;
   return [
     detailHeader(`The flow through ${node.name}`, view.link({ node: null })),
     node.problem && h("p", { class: "problem" }, node.problem),
-    inline(h("a", { href: PAGES[node.kind](node) }, `Open the ${node.kind}`)),
+    inline(h("a", { href: PAGES[node.kind](node) }, `Open the ${page}`)),
   ];
 }
 
