@@ -1,4 +1,4 @@
-// One connected part of the map as SVG. It is never scaled, so its text stays readable.
+// One connected part of the map as SVG.
 
 import { h } from "./dom.js";
 import { BOX_HEIGHT, layOut } from "./graph.js";

@@ -17,8 +17,10 @@ import { connectedParts, flowThrough } from "../graph.js";
 import { card, inline, remark, spacer, stack } from "../layout.js";
 import { command, count, formatTime } from "../text.js";
 import { screenUrl } from "../view.js";
+import { Zoom } from "../zoom.js";
 
 const POLL_MS = 5_000;
+const RESIZE_MS = 100;
 const PAGES = {
   topic: ({ name }) => screenUrl("events", { pattern: name }),
   keys: ({ id }) => screenUrl("keys", { prefix: id.slice("keys:".length) }),
@@ -41,16 +43,23 @@ export function map(view) {
     update.graph = await get("/map", {}, options);
   };
 
-  const draw = () =>
+  const show = () =>
     view.show(
       screenLayout({
         title: "Map",
         action: commandLine(command("hook", "map")),
         problem: state.problem,
-        list: state.graph && content(view, state),
+        list: state.graph && content(view, state, zoom),
       }),
     );
 
+  const draw = () => {
+    show();
+    if (zoom.measure()) show();
+  };
+
+  const zoom = new Zoom(draw);
+  addEventListener("resize", view.throttle(RESIZE_MS, draw), { signal: view.signal });
   const refresh = view.poll(POLL_MS, state, load, draw);
   view.onNavigate(() => {
     state.draft = null;
@@ -60,7 +69,7 @@ export function map(view) {
   draw();
 }
 
-function content(view, state) {
+function content(view, state, zoom) {
   const { graph } = state;
   if (!graph.nodes.length)
     return card(
@@ -73,12 +82,11 @@ function content(view, state) {
   const wanted = selected ? [selected] : matchingNodes(graph, view.parameters);
   const parts = connectedParts(flowThrough(graph, wanted.map((node) => node.id)));
   const link = (node) => view.link({ node: node === selected ? null : node.id });
+  const frame = zoom.frame(parts.map((part) => diagram(part, selected?.id, link)));
   return stack(
     card(
       selected ? selection(view, selected) : filters(view, state),
-      parts.length
-        ? h("div", { key: "map", class: "map" }, parts.map((part) => diagram(part, selected?.id, link)))
-        : emptyState("Nothing matches."),
+      parts.length ? [zoom.controls(), frame] : emptyState("Nothing matches."),
       legend(graph),
     ),
     card(

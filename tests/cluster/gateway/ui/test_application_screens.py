@@ -94,12 +94,24 @@ def check_screen(page: Page, command: str) -> None:
         assert page.evaluate("document.documentElement.scrollWidth - innerWidth") <= 0, width
 
 
+def check_zoom(page: Page) -> None:
+    fits = "(map => map.scrollWidth <= map.clientWidth)(document.querySelector('.map'))"
+    page.set_viewport(min(WIDTHS))
+    for button, condition in (("Actual size", f"!{fits}"), ("Fit", fits), ("Zoom in", f"!{fits}")):
+        page.click(button)
+        page.wait(condition)
+    page.click("Fit")
+    page.set_viewport(max(WIDTHS))
+    page.wait_for("100%")
+
+
 def check_map(shop: Dashboard) -> None:
     page = shop.page
     shop.open_screen("map", "bookings/")
     page.click("Export as Mermaid")
     page.wait_for("flowchart LR")
     check_screen(page, "hook map --mermaid")
+    check_zoom(page)
     page.fill("Search the map", "RELEASE")
     page.click("Search")
     page.wait_until(lambda: "hook mirror" not in box_labels(page))
