@@ -1,5 +1,7 @@
 """The points at which a feature can change the life of a job during apply."""
 
+from typing import Any
+
 from tremula.events.event import Event
 
 
@@ -28,6 +30,9 @@ class JobExtension:
     def resume_step(self, job_id: int, name: str) -> bool:
         """Let a step run that waits in a conflict queue. Return False if it no longer waits."""
         return False
+
+    def on_call_ended(self, outcome: list[Any]) -> None:
+        """Note `[id, status, payload, content type]` of a call, for which a job may be waiting."""
 
     def request_cancel(self, job_id: int) -> bool | None:
         """Ask a job to end itself, and return whether that is new. None: cancel it as usual."""

@@ -31,6 +31,11 @@ CREATE TABLE IF NOT EXISTS call_totals(
     bytes INTEGER NOT NULL           -- of their outcomes
 ) STRICT;
 """
+FULL: Final = Rejection(
+    "limit_exceeded",
+    f"at most {CALLS_MAX} calls, with {CALLS_BYTES_MAX} bytes of results, are kept:"
+    " try again later",
+)
 
 
 def reserve(connection: apsw.Connection, count: int) -> Rejection | None:
@@ -40,10 +45,7 @@ def reserve(connection: apsw.Connection, count: int) -> Rejection | None:
         " ON CONFLICT DO UPDATE SET calls = calls + ?1 WHERE calls + ?1 <= ?2 AND bytes < ?3",
         (count, CALLS_MAX, CALLS_BYTES_MAX),
     )
-    if connection.changes():
-        return None
-    detail = f"at most {CALLS_MAX} calls, with {CALLS_BYTES_MAX} bytes of results, are kept"
-    return Rejection("limit_exceeded", f"{detail}: try again later")
+    return None if connection.changes() else FULL
 
 
 def add(
@@ -59,6 +61,11 @@ def add(
 
 def set_key(connection: apsw.Connection, call_id: int, digest: bytes) -> None:
     connection.execute("UPDATE calls SET key_digest = ? WHERE id = ?", (digest, call_id))
+
+
+def expire_now(connection: apsw.Connection, call_id: int) -> None:
+    """Move the deadline of a waiting call into the past, so that it can no longer commit."""
+    connection.execute("UPDATE calls SET due_ms = 0 WHERE id = ?", (call_id,))
 
 
 def find_waiting(connection: apsw.Connection, call_id: int) -> tuple[str, int, bytes | None] | None:

@@ -135,6 +135,21 @@ def apply_unit(
     return result
 
 
+def meta_of_job(apply: Apply, job_id: int, traceparent: str | None) -> Meta | None:
+    """Return the meta that `apply_unit` gives to the effects of a job."""
+    submission = apply.meta_at(job_id)
+    _, correlation_id, _, _, first_traceparent = expand_meta(submission)
+    hops, source = _chain_of_job(apply, job_id, submission)
+    return compress_meta(
+        expand_meta(apply.meta)[0],
+        job_id if correlation_id is None else correlation_id,
+        job_id,
+        hops,
+        traceparent or first_traceparent,
+        source,
+    )
+
+
 def _chain_of_job(apply: Apply, job_id: int, submission: Meta | None) -> tuple[int, str | None]:
     """Return the hop count and the source of a job's effects."""
     row: Any = apply.connection.execute(

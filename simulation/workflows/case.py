@@ -25,6 +25,7 @@ QUEUE_OPTIONS: Final = {
 COMMITTED: Final = "flows.committed"  # the effect of a step
 SENT: Final = "flows.sent"  # commits together with a message
 MESSAGE: Final = "flows.message"
+CALLED: Final = "flows.called"
 # The exceptions that a call or a block can raise
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
@@ -49,10 +50,10 @@ class Activity(NamedTuple):
 class Case:
     """The record of one run. It outlives the run's workers, and so sees all attempts."""
 
-    def __init__(self, seed: int, runtime: str) -> None:
+    def __init__(self, seed: int, runtime: str, *, has_calls: bool = True) -> None:
         self.id = f"{runtime}-{seed}"
         self.runtime = runtime
-        self.program = generate(seed, runtime)
+        self.program = generate(seed, runtime, has_calls=has_calls)
         self.job_id = 0  # until the start is acknowledged
         self.attempts: dict[int, list[StatementOutcome]] = {}  # by fencing token
         self.activity: list[Activity] = []

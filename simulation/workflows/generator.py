@@ -17,9 +17,10 @@ four scenarios:
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from math import inf
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from simulation.workflows.programs import (
     MAX_ATTEMPTS,
@@ -42,13 +43,18 @@ DEPTH_MAX: Final = 2  # of nested branches
 MAIN: Final = "main"  # the channel of the function's own task
 
 
-def generate(seed: int, runtime: str) -> WorkflowProgram:
-    """Return a program for "asyncio", "trio" or "sync"."""
-    return _Generator(Random(f"{runtime}/{seed}"), runtime).program()
+def generate(seed: int, runtime: str, *, has_calls: bool) -> WorkflowProgram:
+    """Return a program for "asyncio", "trio" or "sync". `has_calls` allows calls to a hook."""
+    kinds = Random(seed)
+    share = kinds.choice([0, 0.4, 0.8]) if has_calls else 0
+    return _Generator(
+        Random(f"{runtime}/{seed}"), runtime, lambda: kinds.random() < share
+    ).program()
 
 
 class _Generator:
-    def __init__(self, random: Random, runtime: str) -> None:
+    def __init__(self, random: Random, runtime: str, is_call: Callable[[], bool]) -> None:
+        self._is_call = is_call
         self._random = random
         self._is_async = runtime != "sync"
         self._joins = ["group", "gather"] if runtime == "asyncio" else ["group"]
@@ -68,7 +74,7 @@ class _Generator:
             case "cancel":
                 return self._cancelled(earlier, body)
             case "retry":
-                broken = Step(self._name("broken"), self._duration_s(), needs_repair=True)
+                broken = self._new_step(self._name("broken"), self._duration_s(), needs_repair=True)
                 failing = self._beside((broken,), self._calls(MAIN))
                 if self._chance(0.4):
                     body += (Try(failing, (self._step("undo"),), reraises=True),)
@@ -173,22 +179,27 @@ class _Generator:
         if self._chance(0.15):
             return Children(name, ("fail", "return"))
         if self._is_async and self._chance(0.2):
-            return Step(name, inf, has_timeout=True)
-        return Step(name, self._duration_s(), failures=MAX_ATTEMPTS)
+            return self._new_step(name, inf, has_timeout=True)
+        return self._new_step(name, self._duration_s(), failures=MAX_ATTEMPTS)
 
     def _blocked(self, channel: str, without: str = "") -> Call:
         """Return a call that never ends by itself, of any kind except `without`."""
         kinds = ["wait", "children", "step", "step"] if self._is_async else ["wait", "children"]
         match self._random.choice([kind for kind in kinds if kind != without]):
             case "step":
-                return Step(self._name("endless"), inf)
+                return self._new_step(self._name("endless"), inf)
             case "children":
                 return Children(self._name("endless"), ("hang",))
             case _:
                 return self._wait(channel, "never", has_timeout=False)
 
     def _step(self, label: str = "step") -> Step:
-        return Step(self._name(label), self._duration_s(), failures=int(self._chance(0.15)))
+        return self._new_step(
+            self._name(label), self._duration_s(), failures=int(self._chance(0.15))
+        )
+
+    def _new_step(self, name: str, takes_s: float, **fields: Any) -> Step:
+        return Step(name, takes_s, is_call=self._is_call(), **fields)
 
     def _sleep(self) -> Sleep:
         return Sleep(self._name("sleep"), is_until=self._chance(0.2))

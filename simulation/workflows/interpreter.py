@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import json
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from datetime import timedelta
@@ -23,6 +24,7 @@ import trio
 
 from simulation.workflows import loops
 from simulation.workflows.case import (
+    CALLED,
     CANCELLED,
     COMMITTED,
     FAILED,
@@ -62,7 +64,6 @@ SHORT: Final = "50ms"
 TIMER_S: Final = 0.1  # long enough to be recorded
 _UNWINDING: Final = "unwinding"  # any other exception, such as the one that suspends a run
 _ERRORS: Final = {
-    StepFailed: FAILED,
     RunCancelled: CANCELLED,
     asyncio.CancelledError: INTERRUPTED,
     trio.Cancelled: INTERRUPTED,
@@ -131,6 +132,8 @@ class _Interpreter:
     async def _block(self, block: Block) -> None:
         for statement in block:
             match statement:
+                case Step(name, is_call=True):
+                    await self._observe(name, self._call(statement))
                 case Step(name):
                     await self._observe(name, self._step(statement))
                 case Sleep(name):
@@ -201,6 +204,22 @@ class _Interpreter:
             options["timeout"] = SHORT
         return await _result(self._run.step(step.name, function, **options))
 
+    async def _call(self, step: Step) -> Any:
+        """Let called_hook.py do a step's work. Headers may differ between replays."""
+        case = self._case
+        seen = [each.name for each in self._outcomes if not each.errors]
+        is_declined = step.failures == MAX_ATTEMPTS or (step.needs_repair and not case.is_repaired)
+        pending = self._run.call(
+            step.name,
+            "program_step",
+            [case.id, step.name, str(step.takes_s)],
+            topic=CALLED,
+            key=f"{case.id}/{step.name}",
+            headers={"attempt": json.dumps([self._token, seen, is_declined])},
+            timeout=SHORT if step.has_timeout else None,
+        )
+        return await _result(pending)
+
     async def _sleep(self, sleep: Sleep) -> None:
         if sleep.is_until and not self._is_release_0_4:
             now = await _result(self._run.now(f"{sleep.name} now"))
@@ -254,4 +273,4 @@ async def _result(returned: Any) -> Any:
 def _kinds_of(error: BaseException) -> set[str]:
     if isinstance(error, BaseExceptionGroup):
         return {kind for each in error.exceptions for kind in _kinds_of(each)}
-    return {_ERRORS.get(type(error), _UNWINDING)}
+    return {FAILED if isinstance(error, StepFailed) else _ERRORS.get(type(error), _UNWINDING)}

@@ -21,6 +21,7 @@ class Step:
     failures: int = 0  # this many of its first attempts fail
     has_timeout: bool = False
     needs_repair: bool = False  # it fails until the run is dead and an operator retries it
+    is_call: bool = False  # a hook does its work, through `run.call`
 
 
 @dataclass(frozen=True)

@@ -230,3 +230,11 @@ async def awaits_its_store(context: AsyncHookContext, job: AsyncJobContext) -> N
     context.store.put("day", 1)
     context.store.collection("days").put(1, {})  # type: ignore[unused-coroutine]
     context.client.put("day", 1)  # type: ignore[unused-coroutine]
+
+
+async def calls_of_runs(run: Run, blocking: BlockingRun) -> None:
+    assert_type(await run.call("a", withdraw, 5, key="a", timeout="1s"), int)
+    assert_type(await run.call("b", reserve, date.min), list[str])
+    assert_type(await run.call("c", touch), None)
+    assert_type(blocking.call("d", balance), int | None)
+    await run.call("e", withdraw, "five")  # type: ignore[arg-type]

@@ -212,6 +212,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "workflow.begin": RUN,
     "workflow.step": [*RUN, [[Id.JOB, EFFECTS[:1]]], "step", False, 1, "1", None, 10, CALL],
     "workflow.wait": [*RUN, "wait", SOURCES, HOUR_MS, CALL, None],
+    "workflow.call": [*RUN, [[Id.JOB, [["hook.call", [*EVENT[:5], Id.HOOK, HOUR_MS]]]]], "c", CALL],
     "workflow.spawn": [*RUN, CHILDREN, "children", 0, 1, CALL],
     "workflow.restart": [*RUN, CHILDREN, SOURCES],
     "workflow.abort": [*RUN, ["step"], False],

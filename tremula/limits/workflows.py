@@ -21,3 +21,5 @@ RECEIPTS_MAX: Final = 100  # received outcomes, or warnings, that one request of
 WARNING_BYTES_MAX: Final = 512  # the warning of a journal entry
 RUN_WATCH_MS: Final = 2_000  # how long `workflow.watch` waits at most
 RUN_WATCH_PENDING_MAX: Final = 128  # open requests of a connection, above which it does not wait
+UNKNOWN_HANDLER_MS: Final = 30_000  # how long `run.call` waits for its hook to be registered
+CALL_RETRY_MS: Final = 1_000  # how often it tries meanwhile, or while too many calls are stored

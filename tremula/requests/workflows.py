@@ -38,6 +38,7 @@ def _from_worker(
     growth: Growth,
     *,
     vetoed: str = "",
+    permission: str = "",
     also: str = "",
     since: int = 11,
     arguments_since: tuple[int, ...] = (),
@@ -48,7 +49,7 @@ def _from_worker(
         name,
         MUTATION,
         f"cluster.features.workflows.{function}",
-        "complete()" if vetoed else "group.work()",
+        permission or ("complete()" if vetoed else "group.work()"),
         growth,
         since=since,
         arguments_since=arguments_since,
@@ -200,6 +201,22 @@ def workflow_spawn(
     """Start the next page of an entry's children, given as `job.submit` effects."""
 
 
+@_from_worker(
+    "workflow.call",
+    "hook_calls:call",
+    GROWS,
+    vetoed="publish",
+    permission="run.call()",
+    since=15,
+    is_sent_once=True,
+)
+def workflow_call(
+    group: str, run: Count, token: Count, effects: t.Units, name: str, call: t.CallDetails
+) -> t.Recorded:
+    """Call a hook, given as one `hook.call` in `effects`. The entry gets the call's outcome, and
+    the call can commit only while the entry waits."""
+
+
 @_from_worker("workflow.restart", "operations:restart", GROWS, vetoed="job", is_sent_once=True)
 def workflow_restart(
     group: str, run: Count, token: Count, effects: t.Units, sources: list[t.Source]
@@ -233,8 +250,8 @@ def workflow_interrupt(
 
 @_from_worker("workflow.withdraw", "withdrawal:withdraw", BOUNDED, since=12)
 def workflow_withdraw(group: str, run: Count, token: Count, name: str) -> bool:
-    """Stop a wait until it is recorded again. A signal that it has taken goes to the next wait.
-    Return False unless it was waiting or completed."""
+    """Stop a wait or a call until it is recorded again. A signal that it has taken goes to the next
+    wait. Return False unless it was waiting, or is a completed wait."""
 
 
 @_from_worker("workflow.rename", "withdrawal:rename", BOUNDED, since=12)

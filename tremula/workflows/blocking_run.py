@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
@@ -11,9 +11,9 @@ from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows.pending import Pending
-from tremula.workflows.run import Run
+from tremula.workflows.run import Hook, Run
 from tremula.workflows.targets import TargetWithoutInput, TypedTarget, UntypedTarget
-from tremula.workflows.types import StepFailed, StepOptions, WithEffects
+from tremula.workflows.types import RunCallOptions, StepFailed, StepOptions, WithEffects
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -92,6 +92,52 @@ class BlockingRun:
     ) -> Any:
         """See `Run.step`."""
         return finish(self._run.step(name, function, *args, **options))
+
+    @overload
+    def call(
+        self, name: str, hook: str, payload: object = ..., **options: Unpack[RunCallOptions]
+    ) -> Any: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, Effects | Awaitable[Effects | None] | None],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> None: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, WithEffects[T] | Awaitable[WithEffects[T]]],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> T: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, Awaitable[T]],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> T: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, T],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> T: ...
+    def call(
+        self,
+        name: str,
+        hook: Callable[..., Any] | str,
+        payload: object = None,
+        **options: Unpack[RunCallOptions],
+    ) -> Any:
+        """See `Run.call`."""
+        return finish(self._run.call(name, hook, payload, **options))
 
     @overload
     def child(

@@ -1,4 +1,4 @@
-"""The common base of a workflow function's calls: steps, waits and children.
+"""The common base of a workflow function's calls: steps, waits, children and calls to hooks.
 
 The journal is the cluster's record of a run. `Execution` calls `start` until the call's entry there
 has an outcome, and then `result`. In a replay the entry already has one, so only `result` runs.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
+from math import inf
 from typing import Any
 
 from tremula.values import typed_json
@@ -36,6 +37,7 @@ class JournaledCall(ABC):
         self.is_cancellable = False  # a cancellation of the run discards what it is recording
         self.running: RunningStep | None = None
         self.started_at: float | None = None  # of a step's attempt that is not recorded yet
+        self.hold_until = -inf  # before this time, its wait does not suspend the run
 
     @property
     def entry(self) -> ReplayEntry | None:

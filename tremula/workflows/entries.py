@@ -3,7 +3,7 @@
 An entry is open in the first two states, and has its outcome in the others:
 
     READY       a worker must act: run a step again, or register a wait again
-    WAITING     the cluster will act: at a time, on an event or signal, or when children end
+    WAITING     the cluster will act: at a time, on a message, or when children or a call end
     COMPLETED   the call returns the stored result
     FAILED      the call raises the stored error, or was interrupted; a retry may reopen it
     TIMED_OUT   nothing arrived for a wait in time
@@ -24,6 +24,7 @@ FAILED: Final = "failed"
 TIMED_OUT: Final = "timed_out"
 CANCELLED: Final = "cancelled"
 
+WITHDRAWN: Final = "withdrawn"  # the status of a call to a hook whose entry has stopped waiting
 RESTART_ENTRY: Final = "#restart"
 TIMER_PREFIX: Final = "#timer "  # of a sleep that stands for a timer of asyncio or trio
 GENERATED_ID_PREFIX: Final = "run-"
@@ -52,6 +53,7 @@ class ReplayEntry:
     event: Sequence[Any] | None = None
     revision: int | None = None
     children: Mapping[str, int] | None = None
+    call: Mapping[str, Any] | None = None
     fingerprint: int | None = None
     is_in_branch: bool = False
     position: int | None = None

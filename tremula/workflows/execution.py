@@ -39,7 +39,7 @@ from tremula.workflows.pending import Pending, PendingCall, PendingCondition
 from tremula.workflows.runtimes.base import LoopRuntime
 from tremula.workflows.scheduler import Scheduler
 from tremula.workflows.task_scheduler import TaskScheduler
-from tremula.workflows.types import LookAhead, RunCancelled
+from tremula.workflows.types import LookAhead, RunCancelled, StepFailed
 from tremula.workflows.waits import WaitCall
 
 _OTHER_ARGUMENTS: Final = (
@@ -124,6 +124,8 @@ class Execution:
             result = await self._receive(call, entry)
             has_raised = False
             return result
+        except StepFailed:  # that of a hook is also among REFUSALS
+            raise
         except REFUSALS as error:
             raise self.attempt.give_up(f'"{call.name}" was refused: {error.message()}') from None
         finally:
@@ -146,9 +148,12 @@ class Execution:
             is_cancelled = any(
                 isinstance(each, self._runtime.cancelled_errors) for each in errors_in(error)
             )
-            if is_cancelled:
-                self.scheduler.note_expired_timers()
-                self.scheduler.interruptions.add(call)
+            if not is_cancelled:
+                raise
+            self.scheduler.note_expired_timers()
+            if await self.scheduler.wait_for_withdrawal(call):
+                return self.journal.entries[call.name]
+            self.scheduler.interruptions.add(call)
             raise
         self.scheduler.note_expired_timers()
         return entry

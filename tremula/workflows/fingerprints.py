@@ -35,7 +35,11 @@ def of_step(function: Callable[..., Any], arguments: Sequence[object]) -> int:
         function = function.func
     if isinstance(function, FunctionType) and function.__name__ == "<lambda>":
         values += [each for each in _captured_by(function) if isinstance(each, _IMMUTABLE)]
-    return _checksum(map(_as_text, values)) if values else 0
+    return of_values(values) if values else 0
+
+
+def of_values(values: Iterable[object]) -> int:
+    return crc32("\n".join(map(_as_text, values)).encode())
 
 
 def of_children(jobs: Iterable[Effect]) -> int:
@@ -54,10 +58,6 @@ def _captured_by(function: FunctionType) -> list[object]:
         with suppress(ValueError):  # the variable is not assigned yet
             values.append(cell.cell_contents)
     return values
-
-
-def _checksum(texts: Iterable[str]) -> int:
-    return crc32("\n".join(texts).encode())
 
 
 def _as_text(value: object) -> str:

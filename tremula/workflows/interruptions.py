@@ -5,7 +5,7 @@ cancelled task cannot await a request, so an interruption passes through these s
 
     pending     `add` has stopped the call, and the cancellation propagates in the function
     recorded    the journal has it as a failed entry; no new call starts before that
-    forgotten   the function ended first, and the call was not a running step
+    forgotten   the function ended first, and the call was neither a running step nor to a hook
 """
 
 from __future__ import annotations
@@ -41,9 +41,13 @@ class Interruptions:
         self.pending.append(_Interruption(call, position, self._attempt.runtime.now()))
 
     def forget_unstarted(self) -> None:
-        """Keep only the steps that were running. Waits and children stay as they are when the
+        """Keep only running steps and calls to hooks. Waits and children stay as they are when the
         function ends, so that a retry of a dead run can continue them."""
-        self.pending = [each for each in self.pending if each.call.running is not None]
+        self.pending = [
+            each
+            for each in self.pending
+            if each.call.running is not None or each.call.kind == "call"
+        ]
 
     async def record(self) -> None:
         """Record them all, and wait for the threads of sync steps."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from math import ceil
 from typing import Any, Final, NamedTuple
 
 from tremula.errors import TremulaError
@@ -95,15 +96,23 @@ class Journal:
     async def _read_page(self, after: int, limit: int | None = None) -> Any:
         attempt = self.attempt
         page = await attempt.read("workflow.show", attempt.queue, attempt.job_id, after, limit)
+        self._store_page(page)
+        return page
+
+    def _store_page(self, page: Any) -> None:
         if page.get("is_redacted"):
-            raise attempt.give_up("this worker has no grant for the event that started the run")
+            raise self.attempt.give_up(
+                "this worker has no grant for the event that started the run"
+            )
         for row in page["entries"]:
             self.entries[row["name"]] = ReplayEntry.from_wire(row)
-        return page
 
     async def poll(self, waiting: Sequence[str]) -> bool:
         """Reload those entries that have stopped waiting. Return whether the run is cancelled."""
-        arguments = [self.attempt.queue, self.attempt.job_id, _AFTER_ALL_ENTRIES, 1]
+        # A call to a hook has probably ended, so the same request reads the oldest one.
+        calls = [self.entries[name] for name in waiting if self.entries[name].kind == "call"]
+        after = min((each.number - 1 for each in calls), default=_AFTER_ALL_ENTRIES)
+        arguments = [self.attempt.queue, self.attempt.job_id, after, 1]
         try:
             run = await self.attempt.runtime.request("workflow.show", arguments)
         except TremulaError:
@@ -111,6 +120,8 @@ class Journal:
             return False  # no reason to abandon the steps that are running
         self._has_poll_failed = False
         self._is_cancelling = bool(run["is_cancelling"])
+        if calls:
+            self._store_page(run)
         still_waiting = run.get("waiting", ())  # a node of release 0.4 does not list them
         for name in waiting:
             entry = self.entries[name]
@@ -118,13 +129,14 @@ class Journal:
                 await self.reload(name)
         return self._is_cancelling
 
-    async def watch(self, waiting: Sequence[str]) -> bool:
+    async def watch(self, waiting: Sequence[str], timeout_s: float = RUN_WATCH_MS / 1000) -> bool:
         """Return True as soon as `poll` may have news, or else False after a while."""
         attempt = self.attempt
-        ends_at = attempt.runtime.now() + RUN_WATCH_MS / 1000
+        ends_at = attempt.runtime.now() + timeout_s
         entries = [self.entries[name] for name in waiting]
         numbers = [entry.number for entry in entries if entry.state == WAITING]
-        arguments = [attempt.queue, attempt.job_id, numbers, self._is_cancelling]
+        timeout_ms = ceil(timeout_s * 1000)
+        arguments = [attempt.queue, attempt.job_id, numbers, self._is_cancelling, timeout_ms]
         if not self._has_poll_failed:  # or the same news would arrive again and again
             with suppress(TremulaError):  # nodes before release 0.7 do not have this request
                 if await attempt.runtime.request("workflow.watch", arguments):

@@ -25,6 +25,7 @@ class CallStage(IntEnum):
     NEW = auto()  # wants to start work
     BUSY = auto()  # runs a step, or sends a request
     WAITING = auto()  # for the cluster
+    WITHDRAWING = auto()  # holds back its cancellation while a cancelled call to a hook may commit
     INTERRUPTED = auto()  # was cancelled in an earlier attempt, and waits for that to happen again
     ENDED = auto()  # has an outcome, and waits for its turn
     RETURNING = auto()  # has got its turn

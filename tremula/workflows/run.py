@@ -24,6 +24,7 @@ from tremula.values.units import Duration, delay_in_ms
 from tremula.workflows.children import ChildCall, ChildrenCall
 from tremula.workflows.entries import map_key, run_id_of, short_digest
 from tremula.workflows.execution import Execution
+from tremula.workflows.hook_calls import HookCall
 from tremula.workflows.journal import Journal
 from tremula.workflows.pending import Pending
 from tremula.workflows.starting import encode_input, start_child, start_item
@@ -32,6 +33,7 @@ from tremula.workflows.targets import Definition, TargetWithoutInput, TypedTarge
 from tremula.workflows.types import (
     Message,
     On,
+    RunCallOptions,
     StepFailed,
     StepOptions,
     WaitOptions,
@@ -43,6 +45,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 Input = TypeVar("Input")
 Arguments = TypeVarTuple("Arguments")
+Hook = Callable[[Any, Input], T] | Callable[[Any], T]
 
 
 def _checked(method: F) -> F:
@@ -125,6 +128,60 @@ class Run:
         call = StepCall(
             self._journal, self.context, name, function, args, options, check_cancellation
         )
+        return self._execution.submit(call)
+
+    @overload
+    def call(
+        self, name: str, hook: str, payload: object = ..., **options: Unpack[RunCallOptions]
+    ) -> Pending[Any]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, Effects | Awaitable[Effects | None] | None],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[None]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, WithEffects[T] | Awaitable[WithEffects[T]]],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, Awaitable[T]],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[T]: ...
+    @overload
+    def call(
+        self,
+        name: str,
+        hook: Hook[Input, T],
+        payload: Input = ...,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[T]: ...
+    @_checked
+    def call(
+        self,
+        name: str,
+        hook: Callable[..., Any] | str,
+        payload: object = None,
+        **options: Unpack[RunCallOptions],
+    ) -> Pending[Any]:
+        """Call a hook once, and return its result, which is recorded with the hook's writes.
+
+        If this raises, also for a cancellation, the hook's writes are never applied. `Decline`,
+        `CallFailed` and `CallExpired` can also be caught as `StepFailed`.
+        """
+        timeout = options.get("timeout")
+        timeout_ms = None if timeout is None else _ms(timeout)
+        call = HookCall(self._journal, self._names.assign(name), hook, payload, timeout_ms, options)
         return self._execution.submit(call)
 
     @_checked

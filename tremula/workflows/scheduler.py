@@ -20,7 +20,7 @@ from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows import deploys
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
-from tremula.workflows.entries import ReplayEntry
+from tremula.workflows.entries import WAITING, ReplayEntry
 from tremula.workflows.interruptions import Interruptions
 from tremula.workflows.journal import Journal
 from tremula.workflows.types import Suspended
@@ -73,7 +73,16 @@ class Scheduler:
 
     async def wait_for_cluster(self, call: JournaledCall) -> None:
         """Wait until a call's entry has stopped waiting, or suspend the run."""
+        hold_s = call.hold_until - self._attempt.runtime.now()
+        if hold_s > 0 and await self._journal.watch([call.name], hold_s):
+            entry = await self._journal.reload(call.name)
+            if entry.state != WAITING:
+                return
         raise await self._suspend([call])
+
+    async def wait_for_withdrawal(self, call: JournaledCall) -> bool:
+        """Withdraw the cancelled calls to hooks. Return True if this is one, and has ended."""
+        return False
 
     async def wait_for_interruption(self, call: JournaledCall) -> None:
         """Wait until a call is cancelled as the journal says. Return if that does not happen."""

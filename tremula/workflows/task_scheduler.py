@@ -8,7 +8,8 @@ a call that the function no longer waits for. `OpenCalls` keeps each call in a `
 The calls block, and the worker's task resumes them by these rules, of which the first wins:
 
 1. The function receives one outcome at a time, in the order of the earlier attempts. A recorded
-   timer of the event loop is such an outcome.
+   timer of the event loop is such an outcome. Cancelled calls to hooks are withdrawn first, so
+   that the function gets the results of those that have committed before any cancellation.
 2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
 3. New calls start once those branches have ended and all interruptions are recorded. If the
    thread of a step is left running, or a step needs another process, the other steps finish,
@@ -41,6 +42,7 @@ from tremula.workflows.runtimes.base import LoopEvent, LoopRuntime, LoopTimer, T
 from tremula.workflows.scheduler import POLL_S, Scheduler
 from tremula.workflows.timers import SHORTEST_S, DueTimer, Timers
 from tremula.workflows.types import RunCancelled, Suspended
+from tremula.workflows.waits import withdraw
 
 RESULT_ROUNDS: Final = 4  # of the event loop, in which a result reaches a task that waits for it
 SETTLE_ROUNDS: Final = 24  # in which an exception passes through several nested task groups
@@ -110,6 +112,24 @@ class TaskScheduler(Scheduler):
             await self._runtime.sleep(0)
         await self._resumed(self._block(call, CallStage.WAITING))
 
+    async def wait_for_withdrawal(self, call: JournaledCall) -> bool:
+        """Block a cancelled call until no cancelled call to a hook can commit (rule 1).
+
+        Return True if it is one of those, and has ended. Its task is then cancelled at its next
+        await. Other calls wait too, because `gather` raises with the first of its tasks.
+        """
+        if not any(each.kind == "call" for each in self._calls.all):
+            return False
+        if self._attempt.outcome is not None or self._runtime.is_worker_stopping():
+            return False
+        self._replay.has_branches = True  # outcomes now race with the cancellation
+        await self._runtime.wait_while_cancelled(self._block(call, CallStage.WITHDRAWING))
+        self._attempt.check()
+        has_ended = call.kind == "call" and call.entry is not None and call.entry.has_ended
+        if has_ended:
+            self._runtime.defer_cancellation()
+        return has_ended
+
     async def wait_for_interruption(self, call: JournaledCall) -> None:
         """Block a replayed call until the function cancels it again, or the time for that is up."""
         await self._resumed(self._block(call, CallStage.INTERRUPTED))
@@ -123,7 +143,7 @@ class TaskScheduler(Scheduler):
 
     def is_behind_timer(self, entry: ReplayEntry) -> bool:
         """Return whether a wait has ended only after a recorded timer that has yet to fire."""
-        if not self._replay.timers or entry.position or entry.kind == "step":
+        if not self._replay.timers or entry.position or entry.kind in ("step", "call"):
             return False
         return entry.state != CANCELLED and self._timers.has_due_before(entry)
 
@@ -239,7 +259,13 @@ class TaskScheduler(Scheduler):
         if not self._is_watching and (self._calls.all or self._waiting_names()):
             self._is_watching = True
             self._runtime.start_helper(self._watch)
-        await self._sleep_until(self._polled_at + POLL_S)
+        poll_at = self._polled_at + POLL_S
+        await self._sleep_until(min(poll_at, self._hold_until() or poll_at))
+
+    def _hold_until(self) -> float | None:
+        """Return until when the run stays in memory for the outcomes of hooks, if it still does."""
+        until = max((call.hold_until for call in self._calls[CallStage.WAITING]), default=-inf)
+        return until if until > self._runtime.now() else None
 
     async def _watch(self) -> None:
         await super()._watch()
@@ -275,6 +301,8 @@ class TaskScheduler(Scheduler):
         # Rule 1: hand over the next outcome, which is a timer, an interruption or an ended call.
         if calls[CallStage.RETURNING]:
             return False
+        if calls[CallStage.WITHDRAWING] and (self._settle() or await self._withdraw_calls()):
+            return True
         self.note_expired_timers()
         timer = self._timer_to_fire() if replay.timers else None
         if timer is not None:
@@ -296,12 +324,19 @@ class TaskScheduler(Scheduler):
         if ended is not None and not is_new_cancellation(ended.entry):
             self._resume(ended, CallStage.RETURNING)
             return True
+        if calls[CallStage.WITHDRAWING]:
+            return self._resume_withdrawn_call()
         if ended is not None:
             return await self._spread_cancellation(ended)
         if self._restart is not None:
             if not calls[CallStage.BUSY] or self._runtime.now() >= self._grace_ends_at:
                 self._restart.set()
             return False
+        return await self._start_or_suspend()
+
+    async def _start_or_suspend(self) -> bool:
+        """Apply the other rules, once the function has received all outcomes."""
+        calls = self._calls
         # Rule 2: cancel the branches that were left behind.
         orphans = self._find_orphans()
         if orphans is not None and self._cancel_orphans(orphans):
@@ -324,7 +359,33 @@ class TaskScheduler(Scheduler):
         if startable:  # they all need another process
             raise await self._release()
         # Rule 4: every call is blocked.
+        if self._hold_until() is not None:
+            return False
         return self._settle() or await self._handle_idle()
+
+    async def _withdraw_calls(self) -> bool:
+        """Withdraw the cancelled calls to hooks, and resume those that have ended first.
+
+        Return False if that was done already.
+        """
+        has_changed = False
+        for call in list(self._calls[CallStage.WITHDRAWING]):
+            if call.kind != "call" or call.entry is None:
+                continue
+            if call.entry.state == WAITING:
+                await withdraw(self._journal, call.name)
+                has_changed = True
+            if call.entry.has_ended:
+                self._resume(call, CallStage.RETURNING)
+                has_changed = True
+        return has_changed
+
+    def _resume_withdrawn_call(self) -> bool:
+        """Let one cancellation propagate, unless a call to a hook is still being sent."""
+        if any(call.kind == "call" for call in self._calls[CallStage.BUSY]):
+            return False
+        self._resume(next(iter(self._calls[CallStage.WITHDRAWING])), CallStage.RETURNING)
+        return True
 
     def _timer_to_fire(self) -> DueTimer | None:
         """Return a recorded timer that is the next outcome."""

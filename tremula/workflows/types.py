@@ -62,8 +62,25 @@ class WaitOptions(TypedDict, total=False):
     """False ignores the events from before the wait."""
 
 
+class RunCallOptions(TypedDict, total=False):
+    """The options of `Run.call`."""
+
+    key: str | None
+    """The calls and events of one key are handled in order."""
+    topic: str | None
+    """Required unless the function or the handler has exactly one."""
+    timeout: Duration | None
+    """After this time the call raises `CallExpired`. The default is the maximum, 7 days."""
+    cancellable: bool
+    """False leaves a cancellation of the run to the next call."""
+    content_type: str | None
+    """The media type of the payload."""
+    headers: dict[str, str] | None
+    """Metadata for the hook."""
+
+
 class StepFailed(Exception):
-    """A step, a wait or a child has failed permanently. If it is not caught, the run is dead."""
+    """A step, wait, call or child has failed permanently. If it is not caught, the run is dead."""
 
     def __init__(self, step: str, error: str) -> None:
         super().__init__(step, error)

@@ -145,7 +145,7 @@ def sources_of(entry: ReplayEntry) -> list[On]:
 
 
 async def withdraw(journal: Journal, name: str) -> None:
-    """Stop a recorded wait, and leave its signal to the next one."""
+    """Stop a recorded wait or a pending call to a hook. A wait's signal goes to the next one."""
     await journal.attempt.send("workflow.withdraw", name)
     await journal.reload(name)
 

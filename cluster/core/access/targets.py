@@ -62,6 +62,7 @@ _RULES: Final[dict[str, TargetRule]] = {
     # By the column `permission`:
     "group.work()": _working,
     "complete()": _working,
+    "run.call()": _working,
     "member()": _member,
     "members()": lambda args, grants: [("member", [member]) for member in args.members],
     "letter.edit()": lambda args, grants: _letters(args.group, [args.revision]),

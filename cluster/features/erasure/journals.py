@@ -56,8 +56,10 @@ def is_erased(connection: apsw.Connection, tracer: Tracer, job_id: int) -> bool:
 
 
 def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: int) -> int:
-    """Erase an entry's event if it is a copy. In an erased run, erase its outcome too."""
-    query = "SELECT event NOT NULL FROM workflow_entries WHERE run = ? AND number = ?"
+    """Erase an entry's event if it is a copy, and its outcome if its run or call is erased."""
+    query = (
+        "SELECT event NOT NULL OR kind = 'call' FROM workflow_entries WHERE run = ? AND number = ?"
+    )
     is_run_erased = is_erased(connection, tracer, run)
     if not (is_run_erased or connection.execute(query, (run, number)).get):
         return 0
@@ -68,7 +70,8 @@ def erase_entry(connection: apsw.Connection, tracer: Tracer, run: int, number: i
         is_signal = entry.revision is None
         if is_run_erased or (not is_signal and tracer.reaches(event)):
             entry.event = msgpack.packb(event._replace(data=erased_data(event.topic, event.data)))
-    if is_run_erased:
+    call = table.call_of(connection, entry)
+    if is_run_erased or (call and call.id and tracer.is_target(call.id, "", None)):
         # A failure is (attempt, time, error).
         failures = [(*each[:2], ERASED_TEXT) for each in table.unpack_list(entry.failures)]
         entry.result, entry.failures = None, msgpack.packb(failures) if failures else None

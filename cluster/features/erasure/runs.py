@@ -76,6 +76,10 @@ def erase_labels(
         " WHERE run = ? AND number = ?",
         (run, number),
     )
+    call = table.call_of(connection, entry)
+    if call is not None:
+        call.key = call.key and ERASED_TEXT
+        table.store(connection, call)
     is_internal = entry.name.startswith("#")
     name = entry.name if is_internal else f"{ERASED_TEXT}#{number}"
     sources = entry.sources and _without_keys(entry.sources)

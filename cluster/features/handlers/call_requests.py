@@ -53,6 +53,16 @@ def resolve_topic(
     return True
 
 
+def resolve_inner_topic(
+    connection: apsw.Connection, name: str, args: list[Any], grants: Grants | None
+) -> bool:
+    """Like `resolve_topic`, for the call among the effects of `workflow.call`."""
+    match args:
+        case [_, _, _, [[_, [[inner_name, list(inner_args)]], *_]], *_]:
+            return resolve_topic(connection, inner_name, inner_args, grants)
+    return True
+
+
 class CallWaiters:
     """The clients of one node that wait for the outcomes of calls. They share one task."""
 

@@ -180,3 +180,4 @@ def _end(apply: ApplyContext, outcome: list[Any], key_digest: bytes | None) -> N
     kept_until_ms = apply.steady_ms + REPLY_KEPT_MS
     call_table.end(apply.connection, outcome, kept_until_ms + -kept_until_ms % _DELETION_STEP_MS)
     apply.states[EndedCalls].append(call_id)
+    apply.jobs.on_call_ended(outcome)

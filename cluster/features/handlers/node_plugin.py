@@ -21,7 +21,7 @@ from cluster.core.node.timers import LeaderTimer
 from cluster.core.raft.messages import Message
 from cluster.core.server import Server
 from cluster.features.handlers import key_rounds, timers
-from cluster.features.handlers.call_requests import CallWaiters, resolve_topic
+from cluster.features.handlers.call_requests import CallWaiters, resolve_inner_topic, resolve_topic
 from cluster.features.handlers.permissions import RULES
 from cluster.features.handlers.slow_nodes import SlowNodes
 from cluster.features.handlers.suspicions import SilentNodes, suspect_previous_process
@@ -71,6 +71,7 @@ def _install(node: Node) -> None:
 def _extend_server(server: Server) -> None:
     waiters = CallWaiters(server)
     server.dispatcher.resolvers[CALL] = resolve_topic
+    server.dispatcher.resolvers["workflow.call"] = resolve_inner_topic
     server.responders[CALL] = waiters.hold
     server.dispatcher.waiters["call.wait"] = waiters
     server.on_metadata.append(waiters.applied)

@@ -36,6 +36,7 @@ from tremula.workflows import entries
 
 _STATE_WHEN_DUE: Final = {
     "step": entries.READY,
+    "call": entries.READY,
     "sleep": entries.COMPLETED,
     "wait": entries.TIMED_OUT,
 }

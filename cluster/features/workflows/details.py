@@ -28,6 +28,7 @@ from tremula.workflows.entries import TIMER_PREFIX
 
 SINCE: Final = 12  # entry version
 TIMERS_SINCE: Final = 13
+CALLS_SINCE: Final = 15
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS workflow_entry_details(
@@ -118,8 +119,8 @@ def is_timer(apply: ApplyContext, name: str) -> bool:
 
 
 def is_compensation(apply: ApplyContext, entry: EntryRow) -> bool:
-    """Check whether an entry is a step or children with which the function handles an exception."""
-    if entry.kind not in ("step", "children"):
+    """Check whether an entry is work with which the function handles an exception."""
+    if entry.kind not in ("step", "children", "call"):
         return False
     query = "SELECT is_cleanup FROM workflow_entry_details WHERE run = ? AND number = ?"
     return bool(apply.execute(query, (entry.run, entry.number)).get)

@@ -27,6 +27,7 @@ from cluster.features.workflows import details, table
 from cluster.features.workflows.details import CallDetails
 from cluster.features.workflows.table import EntryRow, RunRow, Task
 from cluster.features.workflows.wait_index import WaitIndex
+from pubsub.group_state import call_table
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.job_tables import IS_ERASED, IS_SUSPENDED
 from pubsub.jobs.changes import load_job
@@ -39,7 +40,7 @@ from tremula.limits.workflows import (
 )
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
-from tremula.workflows.entries import CANCELLED, FAILED, READY, TIMER_PREFIX, WAITING
+from tremula.workflows.entries import CANCELLED, FAILED, READY, TIMER_PREFIX, WAITING, WITHDRAWN
 
 _LEASES: Final = (
     f"SELECT events, ({IS_ERASED} AND id = j.id), j.attempt,"
@@ -177,18 +178,23 @@ def add_failure(apply: ApplyContext, entry: EntryRow, error: str) -> int:
     return len(packed) - size
 
 
-def resolve(apply: ApplyContext, entry: EntryRow, state: str) -> None:
+def resolve(apply: ApplyContext, entry: EntryRow, state: str, added_bytes: int = 0) -> None:
     """End the wait of an entry, and wake its run."""
     stop_waiting(apply, entry)
     entry.state = state
     entry.ended_ms = None if state == READY else apply.wall_ms
     table.store(apply.connection, entry)
-    wake(apply, entry.run, len(entry.event or b""))
+    wake(apply, entry.run, added_bytes + len(entry.event or b""))
 
 
 def stop_waiting(apply: ApplyContext, entry: EntryRow) -> None:
-    """Remove the timer and the wake conditions of an entry that the caller stores."""
+    """Remove the timer, the call and the wake conditions of an entry that the caller stores."""
     entry.due_ms = None
+    call = table.call_of(apply.connection, entry)
+    if call is not None and call.id is not None and call.status is None:
+        call_table.expire_now(apply.connection, call.id)
+        call.status = WITHDRAWN
+        table.store(apply.connection, call)
     if entry.kind == "wait":
         apply.states[WaitIndex].withdrawn += apply.execute(
             "DELETE FROM workflow_waits WHERE run = ? AND number = ? RETURNING pattern, key",

@@ -15,6 +15,7 @@ from typing import Any
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.features.workflows import (
     details,
+    hook_calls,
     journal,
     operations,
     origins,
@@ -86,6 +87,10 @@ class Runs(JobExtension):
             return False
         journal.resolve(self._apply, entry, entries.READY)
         return True
+
+    def on_call_ended(self, outcome: list[Any]) -> None:
+        """Record the outcome of a call in the journal of the run that has made it."""
+        hook_calls.record_outcome(self._apply, *outcome)
 
     def request_cancel(self, job_id: int) -> bool | None:
         """Ask a run to clean up and end, and return whether that is new.

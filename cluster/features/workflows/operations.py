@@ -58,7 +58,7 @@ CHILD_BYTES: Final = 64  # what a child adds to the journal before it has a resu
 # Positions in the arguments of `job.submit`
 _HEADERS: Final = 4
 _OPTIONS: Final = 5
-_VETO_REFUSAL: Final = "veto.refuse"  # accepting another internal effect needs an entry version
+VETO_REFUSAL: Final = "veto.refuse"  # accepting another internal effect needs an entry version
 
 
 def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
@@ -127,7 +127,7 @@ def step(
     if not is_cleanup and journal.is_cancelled(run, call):
         state = CANCELLED
     elif error is None:
-        refusal = _validate_unit(apply, effects) or _apply_effects(apply, run.id, effects, member)
+        refusal = validate_unit(apply, effects) or _apply_effects(apply, run.id, effects, member)
         if refusal:
             return _pause_step(apply, run, name, call, refusal)
         state = COMPLETED
@@ -283,7 +283,7 @@ def _is_duration(value: Any) -> bool:
     return is_count(value) and value <= DELAY_MS_MAX
 
 
-def _validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
+def validate_unit(apply: ApplyContext, units: Any) -> Rejection | None:
     match units:
         case []:
             return None
@@ -321,12 +321,12 @@ def _apply_effects(
 
 def _submissions(apply: ApplyContext, run_id: int, units: Any) -> list[Any] | Rejection:
     """Return the arguments of effects that must all submit a new job."""
-    if problem := _validate_unit(apply, units):
+    if problem := validate_unit(apply, units):
         return problem
     operations = units[0][1] if units else []
     if not 0 < len(operations) <= CHILDREN_STARTED_MAX:
         return malformed(f"expected 1 to {CHILDREN_STARTED_MAX} jobs")
-    is_veto = len(operations) == 1 and operations[0][0] == _VETO_REFUSAL
+    is_veto = len(operations) == 1 and operations[0][0] == VETO_REFUSAL
     veto = _apply_effects(apply, run_id, units) if is_veto else None
     if veto is not None:
         return veto

@@ -14,16 +14,23 @@ from typing import Any, Final
 import apsw
 
 from cluster.core.access.arguments import Args, named
-from cluster.core.access.event_permissions import ALL_KEYS, needs_for_pattern, needs_for_topic
+from cluster.core.access.event_permissions import (
+    ALL_DATA,
+    ALL_KEYS,
+    needs_for_pattern,
+    needs_for_topic,
+)
+from cluster.core.access.group_permissions import needs_for_working
 from cluster.core.access.permissions import as_list, as_text
 from cluster.core.access.redaction import REDACTED, REDACTED_JSON, Row, blank, without
 from cluster.core.access.rules import AccessRules, Grants, Needs, Redacting
-from cluster.core.machine.access.grants import Need, first_missing
+from cluster.core.machine.access.grants import ADMIN, ALL_TOPICS, Need, first_missing
 from cluster.core.machine.nesting import contents
 from cluster.features.workflows import origins, table
 from tremula.errors import Forbidden
 from tremula.events.topics import pattern_covers
 from tremula.limits.workflows import WAIT_SOURCES_MAX
+from tremula.protocol import CALL
 from tremula.requests import REQUESTS
 from tremula.values.rejection import Rejection
 
@@ -45,6 +52,17 @@ def _spawn(args: Args, connection: apsw.Connection) -> Needs:
     submissions = contents(REQUESTS["workflow.spawn"], list(args))
     queues = {as_text(named("job.submit", as_list(job)).queue) for _, job in submissions}
     return [Need("jobs.read", queue) for queue in sorted(queues)]
+
+
+def _call(args: Args, connection: apsw.Connection) -> Needs:
+    """Require what a worker and a caller need. A call is no effect, so `complete()` refuses it."""
+    yield from needs_for_working(as_text(args.group), connection)
+    for name, call in contents(REQUESTS["workflow.call"], list(args)):
+        if name == CALL:
+            topic = named(CALL, as_list(call)).topic
+            yield Need("topics.call", ALL_TOPICS if topic is None else as_text(topic))
+        else:
+            yield Need(ADMIN)
 
 
 def _may_read_origin(connection: apsw.Connection, grants: Grants, queue: str, job_id: int) -> bool:
@@ -70,6 +88,9 @@ def _needs_for_editing(connection: apsw.Connection, job_id: int) -> Needs:
 
 
 def _entry(entry: Row, request: Redacting) -> Row:
+    topic = entry["call"] and entry["call"]["topic"]
+    if topic and not (request.allows([Need("topics.call", topic)]) or request.allows(ALL_DATA)):
+        return _without_outcome(entry)
     return entry if request.allows(_needs_for_sources(entry["sources"])) else _without_event(entry)
 
 
@@ -80,7 +101,7 @@ def _without_event(entry: Row) -> Row:
 
 def _without_outcome(entry: Row) -> Row:
     hidden = without(_without_event(entry), "error", "error_type", "failures", "warning")
-    return {**hidden, "fingerprint": None}  # it would confirm a guess at the arguments
+    return {**hidden, "call": None, "fingerprint": None}  # that would confirm a guessed argument
 
 
 def _without_data(run: Row) -> Row:
@@ -125,7 +146,7 @@ def _children(children: list[Row], request: Redacting) -> list[Row]:
 
 
 RULES: Final = AccessRules(
-    needs={"sources": _wait, "children": _spawn},
+    needs={"sources": _wait, "children": _spawn, "run.call()": _call},
     redactions={"timeline": _timeline, "children": _children},
     job_checks={"workflows": _may_read_origin},
     job_edits={"workflows": _needs_for_editing},

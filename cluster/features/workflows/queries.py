@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+import apsw
+
 from cluster.core.server.context import ReadContext
 from cluster.core.server.listings import page_size
 from cluster.features.workflows import retries, table
@@ -41,7 +43,7 @@ def timeline(
         (job.id, max(after or 0, run.first_number - 1), page_size(limit)),
     )
     offset_ms = context.machine.offset_ms
-    entries = [_describe(row, offset_ms) for row in _page(rows)]
+    entries = [_describe(connection, row, offset_ms) for row in _page(rows)]
     status = connection.execute(
         "SELECT status FROM workflow_run_details WHERE id = ?", (job.id,)
     ).get
@@ -114,7 +116,7 @@ def _page(rows: Iterable[Any]) -> Iterator[Any]:
             return
 
 
-def _describe(row: Any, offset_ms: int) -> dict[str, Any]:
+def _describe(connection: apsw.Connection, row: Any, offset_ms: int) -> dict[str, Any]:
     details = dict(zip(_DETAILS, row, strict=False))
     entry = EntryRow(*row[len(_DETAILS) :])
     failures = [
@@ -122,6 +124,7 @@ def _describe(row: Any, offset_ms: int) -> dict[str, Any]:
         for attempt, ended_ms, error in table.unpack_list(entry.failures)
     ]
     error = failures[-1]["error"] if failures and entry.state != COMPLETED else None
+    call = table.call_of(connection, entry)
     counts = ("total", "started", "completed", "failed")
     return {
         "number": entry.number,
@@ -142,6 +145,18 @@ def _describe(row: Any, offset_ms: int) -> dict[str, Any]:
         "event": table.unpack_list(entry.event) or None,
         "revision": entry.revision,
         "children": {name: getattr(entry, name) for name in counts} if entry.total else None,
+        "call": None if call is None else _describe_call(call),
         **details,
         "is_in_branch": bool(details["is_in_branch"]),
+    }
+
+
+def _describe_call(call: table.CallRow) -> dict[str, Any]:
+    return {
+        "id": call.id,
+        "handler": call.handler,
+        "topic": call.topic,
+        "key": call.key,
+        "status": call.status,
+        "is_binary": bool(call.is_binary),
     }

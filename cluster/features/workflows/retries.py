@@ -103,7 +103,7 @@ def is_compensated(connection: apsw.Connection, run: RunRow) -> bool:
         return bool(fatal == Fatal.COMPENSATED)
     later_step = connection.execute(
         "SELECT 1 FROM workflow_entries WHERE run = ? AND number > ? AND started_ms >= ?"
-        " AND kind IN ('step', 'children') AND state = ? LIMIT 1",
+        " AND kind IN ('step', 'children', 'call') AND state = ? LIMIT 1",
         (run.id, number, ended_ms, COMPLETED),
     ).get
     return later_step is not None
@@ -126,7 +126,7 @@ def reopen_fatal_entries(apply: ApplyContext, run: RunRow) -> None:
         entry.fatal = Fatal.NO
         entry.attempts = 0
         entry.failed = 0
-        # `total` counts an entry's child jobs, so this is a step, a sleep or a wait.
+        # `total` counts an entry's child jobs, so this is a step, a call, a sleep or a wait.
         if not entry.total:
             entry.state = READY
             entry.ended_ms = None

@@ -8,6 +8,7 @@ begins an empty journal in the same job. Besides runs and entries, the tables ho
 - `workflow_matches`: events that must still be delivered to such waits;
 - `workflow_signals`: messages to a run that it has not waited for yet;
 - `workflow_children`: the child jobs of an entry, with their outcomes;
+- `workflow_calls`: the hook that an entry has called, and the id and status of that call;
 - `workflow_tasks`: work that the leader's timer does in slices (background.py).
 """
 
@@ -134,6 +135,21 @@ CREATE TABLE IF NOT EXISTS workflow_children(
     result ANY
 ) STRICT;
 CREATE INDEX IF NOT EXISTS workflow_children_by_entry ON workflow_children(run, number);
+CREATE TABLE IF NOT EXISTS workflow_calls(
+    run INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    id INTEGER UNIQUE,               -- this and the rest: see RunCall
+    handler TEXT,
+    topic TEXT,
+    key TEXT,
+    status TEXT,
+    is_binary INTEGER NOT NULL,
+    PRIMARY KEY(run, number)
+) STRICT, WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS workflow_call_deleted AFTER DELETE ON workflow_entries
+WHEN old.kind = 'call' BEGIN
+    DELETE FROM workflow_calls WHERE run = old.run AND number = old.number;
+END;
 CREATE TABLE IF NOT EXISTS workflow_tasks(
     task INTEGER NOT NULL,
     run INTEGER NOT NULL,
@@ -199,6 +215,20 @@ class EntryRow:
     event: bytes | None = None
 
 
+@dataclass(slots=True)
+class CallRow:
+    """A row of `workflow_calls`."""
+
+    run: int
+    number: int
+    id: int | None = None
+    handler: str | None = None
+    topic: str | None = None
+    key: str | None = None
+    status: str | None = None
+    is_binary: bool = False
+
+
 class Waiter(NamedTuple):
     """A row of `workflow_waits`, without what it waits for."""
 
@@ -220,10 +250,11 @@ def _writer(kind: type, name: str) -> tuple[str, Callable[[Any], Any]]:
 _WRITERS: Final = {
     RunRow: _writer(RunRow, "workflow_runs"),
     EntryRow: _writer(EntryRow, "workflow_entries"),
+    CallRow: _writer(CallRow, "workflow_calls"),
 }
 
 
-def store(connection: apsw.Connection, row: RunRow | EntryRow) -> None:
+def store(connection: apsw.Connection, row: RunRow | EntryRow | CallRow) -> None:
     statement, values = _WRITERS[type(row)]
     connection.execute(statement, values(row))
 
@@ -242,6 +273,20 @@ def entry_named(connection: apsw.Connection, run: RunRow, name: str) -> EntryRow
     query = "SELECT * FROM workflow_entries WHERE run = ? AND restarts = ? AND name = ?"
     row = connection.execute(query, (run.id, run.restarts, name)).get
     return None if row is None else EntryRow(*row)
+
+
+def call_of(connection: apsw.Connection, entry: EntryRow) -> CallRow | None:
+    """Return an entry's last call to a hook, if it has made one."""
+    if entry.kind != "call":
+        return None
+    query = "SELECT * FROM workflow_calls WHERE run = ? AND number = ?"
+    row = connection.execute(query, (entry.run, entry.number)).get
+    return None if row is None else CallRow(*row)
+
+
+def call_with_id(connection: apsw.Connection, call_id: int) -> CallRow | None:
+    row = connection.execute("SELECT * FROM workflow_calls WHERE id = ?", (call_id,)).get
+    return None if row is None else CallRow(*row)
 
 
 def count_waiting(connection: apsw.Connection, run_id: int) -> int:

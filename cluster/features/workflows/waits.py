@@ -129,7 +129,7 @@ def _last_step_revision(apply: ApplyContext, run: RunRow) -> int:
     """Return the revision at which a run last acted. A reply to that cannot be much older."""
     revision = apply.execute(
         "SELECT revision FROM workflow_entries WHERE run = ? AND number >= ?"
-        " AND kind IN ('step', 'children') ORDER BY number DESC LIMIT 1",
+        " AND kind IN ('step', 'children', 'call') ORDER BY number DESC LIMIT 1",
         (run.id, run.first_number),
     ).get
     return int(revision or 0)  # entry version 11 does not record it

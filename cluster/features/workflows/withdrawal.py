@@ -7,7 +7,7 @@ both cases the entry must stop waiting, and give back any signal that it has tak
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from cluster.core.machine.apply_context import ApplyContext
 from cluster.core.machine.operations import is_text
@@ -17,6 +17,8 @@ from tremula.limits.events import DELAY_MS_MAX, NAME_BYTES_MAX
 from tremula.values.arguments import is_count, malformed
 from tremula.values.rejection import Rejection
 from tremula.workflows.entries import COMPLETED, FAILED, INTERRUPTED_ERROR, READY, WAITING
+
+_WITHDRAWABLE: Final = {"wait": (WAITING, COMPLETED), "call": (WAITING,)}
 
 
 @journal.under_lease
@@ -28,7 +30,8 @@ def interrupt(
     `took_ms` is the duration of a step's interrupted attempt, if any. `after_ms` is counted from
     the start of the job's attempt.
     """
-    if kind not in ("step", "sleep", "wait", "children"):
+    is_call = kind == "call" and apply.version >= details.CALLS_SINCE
+    if not is_call and kind not in ("step", "sleep", "wait", "children"):
         return malformed("workflow.interrupt: expected the kind step, sleep, wait or children")
     durations = (after_ms, 0 if took_ms is None else took_ms)
     if not all(is_count(each) and each <= DELAY_MS_MAX for each in durations):
@@ -39,7 +42,7 @@ def interrupt(
     entry = journal.open_entry(apply, run, name, kind, will_wait=False)
     if isinstance(entry, Rejection):
         return entry
-    if kind == "step" and entry.state == COMPLETED:  # its effects are applied
+    if kind in ("step", "call") and entry.state == COMPLETED:  # its effects are applied
         return [entry.number, entry.state]
     _release(apply, entry)
     if took_ms is not None:
@@ -55,11 +58,11 @@ def interrupt(
 
 @journal.under_lease
 def withdraw(apply: ApplyContext, run: RunRow, name: Any) -> bool | Rejection:
-    """Apply `workflow.withdraw`: reset a wait, as if it had not begun."""
+    """Apply `workflow.withdraw`: reset a wait or a pending call, as if it had not begun."""
     if not is_text(name, NAME_BYTES_MAX):
         return malformed("workflow.withdraw: expected the name of a wait")
     entry = table.entry_named(apply.connection, run, name)
-    if entry is None or entry.kind != "wait" or entry.state not in (WAITING, COMPLETED):
+    if entry is None or entry.state not in _WITHDRAWABLE.get(entry.kind, ()):
         return False
     _release(apply, entry)
     entry.state = READY

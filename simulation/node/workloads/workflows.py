@@ -17,6 +17,7 @@ from simulation.node.environment import Environment
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import TIMEOUTS_MS, ClientsWorkload, LoopingClient
 from simulation.violation import Violation
+from simulation.workflows.called_hook import program_step
 from simulation.workflows.case import QUEUE, QUEUE_OPTIONS, Case
 from simulation.workflows.interpreter import workflows_for
 from simulation.workflows.model import problems_of
@@ -44,6 +45,7 @@ class Workflows(ClientsWorkload):
         """Register the workflows on one node."""
         for function in workflows_for({case.id: case for case in self.cases}):
             registry.add(function)
+        registry.add(program_step)
 
     def state_of(self, case: Case) -> str | None:
         """Return the state of a run's job, if a leader knows it."""

@@ -1,6 +1,6 @@
 """Bugs planted into workflows. Each breaks one guarantee."""
 
-from cluster.features.workflows import background, journal, lifecycle, matching, waits
+from cluster.features.workflows import background, hook_calls, journal, lifecycle, matching, waits
 from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.interruptions import Interruptions
@@ -12,7 +12,7 @@ STUCK = "Workflows are done"
 
 WORKFLOW_MUTANTS = [
     Mutant(
-        edit("a_recorded_step_runs_again", Journal._read_page,
+        edit("a_recorded_step_runs_again", Journal._store_page,
              'in page["entries"]:', 'in [e for e in page["entries"] if not e["result"]]:'),
         "ran again", pinned=QUIET,
     ),
@@ -60,5 +60,20 @@ WORKFLOW_MUTANTS = [
         edit("a_waiting_child_frees_its_slot", lifecycle.Runs.keeps_slot,
              "if parent is None:", "if True:"),
         "concurrent children", pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_withdrawn_call_commits", journal.stop_waiting,
+             "call_table.expire_now(apply.connection, call.id)", "pass"),
+        "but the log has", pinned=QUIET,
+    ),
+    Mutant(
+        edit("a_cancellation_hides_a_committed_call", TaskScheduler.wait_for_withdrawal,
+             "return has_ended", "return False"),
+        "but the log has|but a replay saw", pinned=QUIET,
+    ),
+    Mutant(
+        edit("the_outcome_of_a_call_is_lost", hook_calls.record_outcome,
+             "if row is None or", "if row is None or status == calls.DECLINED or"),
+        STUCK, pinned=QUIET,
     ),
 ]  # fmt: skip

@@ -15,6 +15,7 @@ from simulation.node.workloads.workflows import RUNS, Workflows
 from simulation.node.world import WORKLOADS, World
 from simulation.testing.asyncio_clients import HandlerClients
 from simulation.testing.virtual_loop import VirtualLoop
+from simulation.workflows.called_hook import program_step
 from simulation.workflows.case import Case
 from simulation.workflows.interpreter import workflows_for
 from tremula.runtime.tasks.callables import ON_ASYNCIO
@@ -45,6 +46,7 @@ class AsyncioWorkflows(Workflows):
 
         registry.add(attempt)
         registry.add(child)
+        registry.add(program_step)
 
 
 @pytest.mark.parametrize(

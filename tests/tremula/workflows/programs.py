@@ -15,6 +15,7 @@ import os
 import sys
 import threading
 from collections import defaultdict
+from contextlib import nullcontext
 from functools import partial, wraps
 from random import Random
 from typing import Any
@@ -34,6 +35,7 @@ from tremula.events.publisher import content
 CONCURRENT_RUNS = 25
 SLOTS = 200  # steps that never end must leave enough for the children
 CLIENT_OPTIONS = tremula.ClientOptions(timeout_ms=int(TIMEOUT_S * 1000))
+HAS_CALLS = hasattr(tremula.Run, "call")
 POLL_S = 0.02
 POLLS_PER_REQUEST = 10
 
@@ -68,6 +70,14 @@ def work(options: argparse.Namespace, cases: dict[str, Case]) -> None:
         trio.run(serve, tremula.open_trio_client)
 
 
+def serving_calls(client: Any) -> Any:
+    if not HAS_CALLS:
+        return nullcontext()
+    from simulation.workflows.called_hook import program_step
+
+    return client.hook_worker(program_step)
+
+
 async def drive(client: Any, case: Case) -> None:
     """Send the requests of a case until its run has ended."""
     state = None
@@ -99,7 +109,10 @@ async def read_logs(client: Any) -> dict[str | None, list[tuple[str, Any]]]:
 
 
 async def find_problems(options: argparse.Namespace) -> dict[int, list[str]]:
-    cases = {seed: Case(seed, options.runtime) for seed in range(options.first, options.end)}
+    cases = {
+        seed: Case(seed, options.runtime, has_calls=HAS_CALLS)
+        for seed in range(options.first, options.end)
+    }
     slots = trio.Semaphore(CONCURRENT_RUNS)
 
     async def run(case: Case) -> None:
@@ -111,7 +124,7 @@ async def find_problems(options: argparse.Namespace) -> dict[int, list[str]]:
         await client.request("queue.define", [QUEUE, QUEUE_OPTIONS])
         by_id = {case.id: case for case in cases.values()}
         threading.Thread(target=work, args=(options, by_id), daemon=True).start()
-        async with trio.open_nursery() as tasks:
+        async with serving_calls(client), trio.open_nursery() as tasks:
             for case in cases.values():
                 tasks.start_soon(run, case)
         logs = await read_logs(client)

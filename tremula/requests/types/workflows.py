@@ -90,18 +90,31 @@ class ChildCounts(TypedDict):
     failed: int
 
 
+class RunCall(TypedDict):
+    """An entry's last call to a hook. One that a veto rule has refused has only a status."""
+
+    id: Annotated[int | None, Doc("The revision of its event. Null if it was refused.")]
+    handler: str | None
+    topic: str | None
+    key: str | None
+    status: Annotated[
+        str | None, Doc("As for `hook.call`, or `withdrawn`, or a refusal's code. Null: it waits.")
+    ]
+    is_binary: Annotated[bool, Doc("Whether the entry's result is bytes, as a base64 string.")]
+
+
 class JournalEntry(TypedDict):
-    """A step, a wait or a set of children."""
+    """A step, a wait, a call to a hook or a set of children."""
 
     number: int
     name: Annotated[str, Doc("A repeated name ends with `#2`, `#3` and so on.")]
-    kind: Literal["step", "sleep", "wait", "children", "restart"]
+    kind: Literal["step", "sleep", "wait", "children", "restart", "call"]
     state: EntryState
     attempts: int
     started_ms: Time
     ended_ms: Time | None
     due_ms: Annotated[Time | None, Doc("The end of a sleep, a timeout or a backoff.")]
-    result: Annotated[str | None, Doc("A step's result, as JSON.")]
+    result: Annotated[str | None, Doc("As JSON. A declined call has `[reason, details]`.")]
     error: Annotated[str | None, Doc("The last error, unless the entry has completed.")]
     error_type: Annotated[str | None, Doc("The class name of that error's exception.")]
     is_interrupted: Annotated[bool, Doc("Whether it has failed because its task was cancelled.")]
@@ -111,6 +124,7 @@ class JournalEntry(TypedDict):
     event: Annotated[EventRecord | None, Doc("What arrived. A signal has its name as the topic.")]
     revision: Annotated[int | None, Doc("Of the log at a step, or up to which a wait has read it.")]
     children: ChildCounts | None
+    call: Annotated[RunCall | None, Doc("Null without the grant `topics.call` for its topic.")]
     fingerprint: Annotated[int | None, Doc("A checksum of the arguments. Null from release 0.4.")]
     is_in_branch: Annotated[bool, Doc("Whether a task that the function started has awaited it.")]
     position: Annotated[int | None, Doc("The order in which the function received the outcomes.")]

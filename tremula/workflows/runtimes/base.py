@@ -203,6 +203,13 @@ class LoopRuntime(Runtime):
     def is_cancel_pending(self) -> bool:
         """Check whether the current task will be cancelled at its next await."""
 
+    @abstractmethod
+    async def wait_while_cancelled(self, event: LoopEvent) -> None:
+        """Wait for an event in a task that is handling its cancellation."""
+
+    def defer_cancellation(self) -> None:
+        """Repeat the cancellation that this task has caught at its next await, as trio does."""
+
     def add_timer(self, timer: LoopTimer) -> None:
         self.has_set_timer = True
         self._timers.append(timer)

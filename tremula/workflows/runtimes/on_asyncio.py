@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -144,9 +145,21 @@ class AsyncioRuntime(LoopRuntime):
                 cancellations = cancellations or task.cancelling()
         del self._shielded[inner]
         if cancellations:
-            self._deferred[task] = cancellations
-            self._loop.call_soon(self._cancel_again, task)
+            self._defer(task, cancellations)
         return inner.result()
+
+    async def wait_while_cancelled(self, event: LoopEvent) -> None:
+        while not (event.is_set() or self._has_ended):
+            with suppress(asyncio.CancelledError):
+                await event.wait()
+
+    def defer_cancellation(self) -> None:
+        task = self.current_task()
+        self._defer(task, task.cancelling())
+
+    def _defer(self, task: asyncio.Task[Any], cancellations: int) -> None:
+        self._deferred[task] = cancellations
+        self._loop.call_soon(self._cancel_again, task)
 
     def _cancel_again(self, task: asyncio.Task[Any]) -> None:
         """Repeat a cancellation, unless the timeout or task group that caused it has exited."""

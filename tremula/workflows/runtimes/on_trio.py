@@ -153,6 +153,9 @@ class TrioRuntime(LoopRuntime):
         except trio.Cancelled:
             return await self.shield(work())
 
+    async def wait_while_cancelled(self, event: LoopEvent) -> None:
+        await self.shield(event.wait())
+
     async def run_step(self, step: RunningStep) -> Any:
         """A sync function gets a thread, except on the virtual time of a simulation."""
         deadline = inf if step.timeout_s is None else self.now() + step.timeout_s

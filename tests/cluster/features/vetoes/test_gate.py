@@ -52,6 +52,7 @@ async def test_every_effect_is_checked() -> None:
     harmless = {"delayed.cancel", "job.cancel", "kv.check"}
     others = {"group.checkpoint", "group.settle", "lease.revoke", "lock.acquire", "lock.release"}
     others |= {"workflow.step", "workflow.spawn", "workflow.restart", "hook.call", "timer.set"}
+    others |= {"workflow.call"}
     effects = {name for name, row in REQUESTS.items() if row.effect}
     assert effects - harmless == set(OPERATIONS) - others - {"etcd.txn", "job.define"}
 

@@ -1,0 +1,100 @@
+"""Workflows that call hooks, for simulated nodes."""
+
+import asyncio
+import copy
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from tremula import (
+    AsyncHookContext,
+    BlockingRun,
+    CallExpired,
+    CallFailed,
+    Decline,
+    GiveUp,
+    HookContext,
+    Run,
+    RunCancelled,
+    StepFailed,
+    hook,
+    workflow,
+)
+
+TIMEOUT_S = 0.1
+
+
+@dataclass
+class Balance:
+    cents: int
+
+
+@hook("money.added", partitions=1)
+def add(context: HookContext, cents: int) -> Balance:
+    balance = (context.store.get(str(context.key), int) or 0) + cents
+    if cents == 7:
+        raise GiveUp("broken")
+    if balance < 0:
+        raise Decline("too little", {"missing": -balance})
+    context.store.put(str(context.key), balance)
+    return Balance(balance)
+
+
+@hook("marks.set", partitions=1, concurrency=100, loop="asyncio")
+async def mark(context: AsyncHookContext, takes_s: float) -> bytes:
+    await asyncio.sleep(takes_s)
+    context.store.put(str(context.key), 1)
+    return b"\xff"
+
+
+@workflow("q")
+def outcomes(run: BlockingRun) -> list[Any]:
+    seen: list[Any] = [run.call("typed", add, 5, key="a").cents]
+    seen.append(run.call("named", "add", 1, key="a"))
+    seen.append(run.call("bytes", mark, 1, key="slow").hex())
+    for cents in (-10, 7, [1], 13):
+        try:
+            run.call("refused", "add", cents, key="a")
+        except Decline as refusal:
+            seen.append([refusal.reason, copy.copy(refusal).details])
+        except CallFailed as failure:
+            seen.append(failure.code)
+    try:
+        run.call("late", mark, 2, key="late", timeout="1s")
+    except CallExpired as expiry:
+        seen.append(expiry.code)
+    run.sleep("replay", "2s")
+    return seen
+
+
+@workflow("q", loop="asyncio")
+async def purchase(run: Run, takes_s: float) -> None:
+    await run.call("debit", add, -30, key="ann")
+    try:
+        await run.call("deliver", mark, takes_s, key=run.id, timeout="3s")
+    except (StepFailed, RunCancelled):
+        await run.call("refund", add, 30, key="ann")
+        raise
+
+
+@workflow("q", loop="asyncio")
+async def race(run: Run, given: tuple[str, float]) -> list[bool]:
+    """Return whether the function had the result right after a timeout, and in a replay."""
+    shape, takes_s = given
+    results = []
+
+    async def call() -> None:
+        results.append(await run.call("raced", mark, takes_s, key=run.id))
+        await run.sleep("after", "1h")
+
+    with suppress(TimeoutError):
+        if shape == "wait_for":
+            await asyncio.wait_for(call(), TIMEOUT_S)
+        async with asyncio.timeout(TIMEOUT_S):
+            if shape == "gather":
+                await asyncio.gather(run.sleep("beside", "1h"), call())
+            await call()
+    has_result = bool(results)
+    first = await run.step("note", lambda: has_result)
+    await run.sleep("replay", "500ms")
+    return [first, has_result]

@@ -1,0 +1,80 @@
+"""`run.call` on a simulated node. The generated programs check it under faults."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from simulation.testing import Cluster, SimulatedCluster
+from tests.tremula.workflows import calling_flows
+from tests.tremula.workflows.calling_flows import TIMEOUT_S, outcomes, purchase, race
+from tests.tremula.workflows.workers import LONG, fails, states
+from tremula import TrioClient
+
+pytestmark = pytest.mark.slow
+
+
+def simulated(test: Callable[[Cluster, TrioClient], Awaitable[None]]) -> Callable[[], None]:
+    async def scenario(cluster: Cluster) -> None:
+        async with cluster.client() as client:
+            await test(cluster, client)
+
+    return lambda: SimulatedCluster(1).run(scenario, hooks=[calling_flows], nodes=1, loop="trio")
+
+
+@simulated
+async def test_each_outcome_is_replayed(cluster: Cluster, client: TrioClient) -> None:
+    """A veto is an outcome too, so that the function can compensate."""
+    rule = {"name": "lucky", "topics": "money.*", "require": "json != 13", "covers_handlers": True}
+    await client.request("veto.set", [rule])
+    handle = await client.start_workflow(outcomes)
+    assert await handle.wait(timeout=LONG) == [
+        5, {"cents": 6}, "ff", ["too little", {"missing": 4}],
+        "call_failed", "invalid_payload", "vetoed", "call_expired",
+    ]  # fmt: skip
+    assert await client.get("a", int) == 6
+    assert await client.get("late") is None
+    event = cluster.events("hooks.group.called")[0]
+    entry = (await handle.timeline())["entries"][0]
+    assert (event.causation_id, event.revision) == (handle.id, entry["call"]["id"])
+
+
+@simulated
+async def test_a_saga_keeps_its_money(cluster: Cluster, client: TrioClient) -> None:
+    """It is declined and retried while its hook is disabled, is cancelled, and expires."""
+    handle = await client.start_workflow(purchase, 0)
+    await fails(handle, 'step "debit" failed: Decline: too little')
+    await client.put("ann", 100)
+    await client.hooks.disable("add")
+    await handle.retry()
+    await cluster.sleep("31s")
+    assert (await handle.timeline())["is_waiting"]
+    await client.hooks.enable("add")
+    await handle.wait(timeout=LONG)
+
+    cancelled = await client.start_workflow(purchase, 2, id="lost/1")
+    expired = await client.start_workflow(purchase, 4, id="lost/2")
+    await cluster.sleep("1s")
+    await cancelled.cancel()
+    await fails(expired, "only a forced retry")
+    await cluster.sleep("2s")
+    assert list((await states(cancelled)).values()) == ["completed", "cancelled", "completed"]
+    assert await client.get("ann", int) == 70
+    assert await client.count(prefix="lost/") == 0
+
+
+@simulated
+async def test_a_timeout_never_hides_a_result(cluster: Cluster, client: TrioClient) -> None:
+    """The hook commits just before, during and after the withdrawal of its call."""
+    cluster.slow_disk(cluster.names[0], 0.01)
+    for shape in ("timeout", "wait_for", "gather"):
+        commits = set()
+        for early_ms in range(0, 70, 7):
+            name = f"{shape}-{early_ms}"
+            given = shape, TIMEOUT_S - early_ms / 1000
+            seen = await (await client.start_workflow(race, given, id=name)).wait(timeout=LONG)
+            has_committed = await client.get(name) is not None
+            assert seen == [has_committed] * 2, name
+            commits.add(has_committed)
+        assert commits == {False, True}
