@@ -238,3 +238,9 @@ async def calls_of_runs(run: Run, blocking: BlockingRun) -> None:
     assert_type(await run.call("c", touch), None)
     assert_type(blocking.call("d", balance), int | None)
     await run.call("e", withdraw, "five")  # type: ignore[arg-type]
+
+
+async def contexts_of_runs(run: Run, blocking: BlockingRun) -> None:
+    assert_type(await run.context.client.count(), int)
+    assert_type(blocking.context.client.count(), int)
+    print(run.context.atempt)  # type: ignore[attr-defined]

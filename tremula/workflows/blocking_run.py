@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, TypeVarTuple, 
 from tremula.effects import Effects
 from tremula.jobs.functions import Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
+from tremula.runtime.calls.context import JobContext
 from tremula.runtime.tasks.coroutines import finish
 from tremula.workflows.pending import Pending
 from tremula.workflows.run import Hook, Run
@@ -39,7 +40,7 @@ class BlockingRun:
         """See `Run.id`."""
         self.job_id = run.job_id
         """See `Run.job_id`."""
-        self.context = run.context
+        self.context: JobContext = run.context
         """See `Run.context`."""
         self._run = run
 
