@@ -218,6 +218,8 @@ class StepCall(JournaledCall):
     async def _call_function(
         self, number: int, running: RunningStep, transaction: StepTransaction
     ) -> Any:
+        is_repeated = self.running is not None or self.entry is not None
+        may_have_run = is_repeated or self.journal.may_lack_step_of(self.task)
         self.running = running
         self.started_at = self.attempt.runtime.now()
 
@@ -229,7 +231,8 @@ class StepCall(JournaledCall):
 
         begun = self.journal.begun
         key = f"{begun.submitted_ms}-{self.attempt.job_id}-{begun.restarts}-{self.name}"
-        token = CURRENT_STEP.set(Step(self.name, number, key, should_stop, transaction.open))
+        step = Step(self.name, number, key, should_stop, transaction.open, may_have_run)
+        token = CURRENT_STEP.set(step)
         try:
             return await self.attempt.runtime.run_step(running)
         except (TimeoutError, StepStopped):

@@ -153,6 +153,7 @@ class Step(_StepFields):
 
     _should_stop: Callable[[], bool]  # not a field, because programs unpack the three fields
     _open_store: Callable[[], Store] | None
+    _may_have_run: bool
 
     def __new__(
         cls,
@@ -161,11 +162,18 @@ class Step(_StepFields):
         idempotency_key: str,
         should_stop: Callable[[], bool] = bool,
         open_store: Callable[[], Store] | None = None,
+        may_have_run: bool = False,
     ) -> Self:
         step = super().__new__(cls, name, attempt, idempotency_key)
         step._should_stop = should_stop
         step._open_store = open_store
+        step._may_have_run = may_have_run
         return step
+
+    @property
+    def may_have_run(self) -> bool:
+        """Whether the step may have been started before. `attempt` counts no crash or conflict."""
+        return self._may_have_run
 
     @property
     def store(self) -> Store:

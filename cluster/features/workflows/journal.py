@@ -76,6 +76,7 @@ def leased_run(apply: ApplyContext, group: str, run_id: int, token: int) -> RunR
             run = RunRow(run_id) if row[0] is None else RunRow(*row)
             run.handler = handler
             run.job_attempt = attempt
+            run.is_new = row[0] is None
             return run
     return None
 
@@ -216,6 +217,18 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         queue.make_ready(job)
     else:
         apply.wake_job_waiters(run_id)
+
+
+def mark_clean_stop(apply: ApplyContext, run_id: int) -> None:
+    """Let the next attempt know that this one has left no step unrecorded."""
+    if apply.version >= details.CLEAN_STOPS_SINCE:
+        apply.execute("INSERT OR IGNORE INTO workflow_clean_stops VALUES(?)", (run_id,))
+
+
+def take_clean_stop(apply: ApplyContext, run_id: int) -> bool:
+    """Remove that mark, and return whether the run had it."""
+    apply.execute("DELETE FROM workflow_clean_stops WHERE id = ?", (run_id,))
+    return apply.connection.changes() > 0
 
 
 def start_task(apply: ApplyContext, task: Task, run_id: int, number: int = 0) -> None:

@@ -72,6 +72,7 @@ class Runs(JobExtension):
         if run is None:
             return requested_ms
         self._apply.wake_job_waiters(job_id)  # ends the watch of this attempt
+        journal.mark_clean_stop(self._apply, job_id)
         if run.is_woken:
             return 0
         if run.cancellation == table.REQUESTED:

@@ -71,6 +71,9 @@ class Begun(NamedTuple):
     has_timers: Annotated[
         bool, Doc("Whether a sleep named `#timer ...` is a timer. Since entry version 13.")
     ] = False
+    has_all_steps: Annotated[
+        bool, Doc("Whether every step that was started is recorded. Since entry version 15.")
+    ] = False
 
 
 class StepFailure(TypedDict):
