@@ -75,6 +75,22 @@ class Benchmark:
         if on_leader:
             self._target(f"{name}, to DBOS", ratio, most=1)
 
+    async def calls(self) -> None:
+        async with RealCluster(self._folder / "calls") as cluster:
+            leader = await cluster.leader()
+            follower = min(cluster.nodes.keys() - {leader})
+            for via, role in ((leader, "the leader"), (follower, "a follower")):
+                with _our_programs(cluster, 1, via) as ours:
+                    for count in (1, 20):
+                        self._compare_calls(ours, count, f"time per call of {count} on {role}")
+
+    def _compare_calls(self, ours: Programs, count: int, name: str) -> None:
+        """Compare `run.call` with a step that uses `client.call`. The first turn warms up."""
+        times = ours.call("calls", count, self._options.seconds / 20, 12)[0][1:]
+        run_ms, step_ms = map(median, zip(*times, strict=True))
+        print(f"{name}: run.call {run_ms:.2f} ms, client.call in a step {step_ms:.2f} ms")
+        self._target(f"{name}, to a step", median(run / step for run, step in times), most=1)
+
     async def children(self) -> None:
         times = defaultdict(list)
 
@@ -166,7 +182,7 @@ def _cpu_s(cluster: RealCluster) -> float:
 
 
 def main() -> int:
-    parts = ["steps", "alone", "children", "length", "waiting"]
+    parts = ["steps", "alone", "calls", "children", "length", "waiting"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", default=sys.executable, help="has the peers' packages")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)

@@ -6,7 +6,16 @@ from functools import partial
 import trio
 from commands import serve
 
-from tremula import Run, TrioClient, open_trio_client, start_workflow, workflow
+from tremula import (
+    HookContext,
+    Run,
+    TrioClient,
+    current_step,
+    hook,
+    open_trio_client,
+    start_workflow,
+    workflow,
+)
 
 BATCH = 1000
 
@@ -34,17 +43,47 @@ async def waiter(run: Run) -> None:
         await run.wait_for_key(f"paid/{run.job_id}", timeout="3d")
 
 
+@hook("bench.called")
+async def callee(context: HookContext) -> int:
+    context.store.increment("calls")
+    return 1
+
+
+@workflow("bench")
+async def run_calls(run: Run, count: int) -> int:
+    return sum([await run.call("call", callee, key="k") for _ in range(count)])
+
+
+@workflow("bench")
+async def client_calls(run: Run, count: int) -> int:
+    async def call() -> int:
+        key = current_step().idempotency_key
+        return await run.context.client.call(callee, key="k", idempotency_key=key)
+
+    return sum([await run.step("call", call, cancellable=False) for _ in range(count)])
+
+
 async def execute(client: TrioClient, name: str, count: int) -> object:
     return await (await client.start_workflow(f"bench/{name}", count)).wait(timeout="10m")
 
 
-async def alone(client: TrioClient, steps: int, seconds: float) -> float:
+async def alone(client: TrioClient, steps: int, seconds: float, name: str = "steps") -> float:
     """Return the rate of one caller. As with DBOS, it is in the thread that executes the runs."""
     began, count = trio.current_time(), 0
     while not count or trio.current_time() < began + seconds:
-        assert await execute(client, "steps", steps) == steps
+        assert await execute(client, name, steps) == steps
         count += 1
     return count / (trio.current_time() - began)
+
+
+async def calls(client: TrioClient, count: int, seconds: float, turns: int) -> list[list[float]]:
+    """Return the milliseconds per call of `run.call` and of `client.call`, in each turn."""
+    names = ("run_calls", "client_calls")
+    async with client.hook_worker(callee):
+        return [
+            [1000 / count / await alone(client, count, seconds, name) for name in names]
+            for _ in range(turns)
+        ]
 
 
 async def suspend(client: TrioClient, count: int) -> int:
@@ -59,7 +98,8 @@ async def suspend(client: TrioClient, count: int) -> int:
 
 
 async def main() -> None:
-    functions = {each.__name__: each for each in (empty, steps, fan_out, waiter)}
+    jobs = (empty, steps, fan_out, waiter, run_calls, client_calls)
+    functions = {each.__name__: each for each in jobs}
     call = partial(trio.from_thread.run, trio_token=trio.lowlevel.current_trio_token())
     async with open_trio_client() as client, trio.open_nursery() as nursery:
         nursery.start_soon(partial(client.work, "bench", functions, concurrency=64))
@@ -67,6 +107,7 @@ async def main() -> None:
             lambda: serve(
                 partial(call, execute, client, "steps"),
                 alone=partial(call, alone, client),
+                calls=partial(call, calls, client),
                 fan_out=partial(call, execute, client, "fan_out"),
                 suspend=partial(call, suspend, client),
             )
