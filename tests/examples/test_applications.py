@@ -360,4 +360,10 @@ async def test_box_office(tmp_path: Path) -> None:
         assert "  seats.pay: done\n" in story
         assert "write tickets/A-1" in story
         assert "-> write    tickets/" in await office.do("cluster hook map")
+        await office.run_documented("cluster hook call vouchers --topic vouchers.give --key bob")
+        order = '{"guest": "bob", "seat": "A-1"}'
+        await office.run_documented(f"cluster workflow start sales redeem '{order}' --id 1")
+        await office.do("! cluster workflow wait sales redeem/1")
+        timeline = await office.run_documented("cluster workflow show sales redeem/1")
+        assert "call give back: completed" in timeline
     assert "3 passed" in await office.do("python3 -m pytest")
