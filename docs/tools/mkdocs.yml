@@ -32,6 +32,7 @@ nav:
           - guides/key-hooks.md
           - guides/hook-groups.md
           - guides/calls.md
+          - guides/combining-hooks.md
           - guides/timers.md
           - guides/shaping.md
           - guides/shell-hooks.md

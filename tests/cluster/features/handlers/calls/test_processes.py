@@ -10,7 +10,7 @@ import pytest
 from tests.harness.cli_node import run, running_node
 from tests.harness.paths import ROOT
 from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
-from tremula import ClientOptions, Forbidden, Vetoed, open_asyncio_client, open_client
+from tremula import ClientOptions, Forbidden, JobFailed, Vetoed, open_asyncio_client, open_client
 
 GUIDES = ROOT / "docs/guides"
 WORKER = [
@@ -79,3 +79,38 @@ async def spend_all(address: str, token: str) -> list[int]:
         return await asyncio.gather(
             *(client.call("spend", 1, key="bob", timeout="1m") for _ in range(500))
         )
+
+
+@pytest.mark.slow
+def test_the_three_forms_of_a_transfer(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A run needs the grant for its calls, and so does a reader of their outcomes."""
+    *parts, usage = blocks("combining-hooks.md")
+    (tmp_path / "bank.py").write_text("".join(parts))
+    bank = runpy.run_path(str(tmp_path / "bank.py"))
+    grants = [*WORKER, "jobs.work:bank", "topics.read:bank.*", "topics.publish:bank.*"]
+    with running_node(tmp_path) as address, open_client(address) as first:
+        monkeypatch.setenv("TREMULA_TOKEN", first.tokens.create("admin", ["admin"])["token"])
+        monkeypatch.setenv("TREMULA_ENDPOINTS", address)
+        with open_client() as admin:
+            team = admin.tokens.create("team", [*grants, "topics.call:bank.*"])["token"]
+            narrow = admin.tokens.create("narrow", grants)["token"]
+            with WorkerProcess(
+                address, tmp_path, *SUPERVISED, "bank", TREMULA_TOKEN=team
+            ) as worker:
+                worker.wait_for(HOOKS_READY)
+                capsys.readouterr()
+                exec(usage, {**bank, "client": admin})
+                assert capsys.readouterr().out.splitlines() == re.findall("# (.*)", usage)
+                handle = admin.start_workflow(bank["transfer"], bank["Transfer"]("ann", "zoe", 5))
+                with pytest.raises(JobFailed, match="no such account"):
+                    handle.wait()
+            assert admin.get("balances/ann", int) == 10
+        with open_client(address, options=ClientOptions(token=narrow)) as client:
+            seen = repr(client.job("bank", handle.id).timeline())
+            assert not re.search("zoe|no such account", seen)
+            call = ["hook.call", ["bank.credit", "ann", b"1", None, None, "credit", 1_000]]
+            args = ["job.bank", handle.id, 1, [[handle.id, [call]]], "c", [0, *[False] * 3, []]]
+            with pytest.raises(Forbidden, match=r"topics\.call"):
+                client.request("workflow.call", args)
