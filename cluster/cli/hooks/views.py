@@ -90,6 +90,8 @@ def _show_story(cli: Cli, story: Row) -> None:
         author = entry["source"] or entry["actor"]
         by = "" if author in (None, "anonymous") else f"  by {author}"
         lines.append(f"{entry['revision']}  {show_time(entry['time_ms'])}  {_summary(entry)}{by}")
+        if run := entry.get("run"):
+            lines.append(f"  from a run: cluster workflow show {run['queue']} {run['id']}")
         for each in entry["handled"]:
             lines += _handling_lines(each)
         if entry["more_writes"]:

@@ -20,6 +20,7 @@ from cluster.cli.framework.session import BreakGlass, Cli
 from cluster.cli.jobs import QueueArgument
 from cluster.cli.jobs.exact_values import ExactJobHandle, exact_content
 from tremula.client import Client
+from tremula.events.calls import DECLINED
 from tremula.events.event import Event
 from tremula.values import exact_json
 from tremula.workflows.starting import UNIQUE
@@ -169,6 +170,8 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
     out.line("")
     for entry in run["entries"]:
         state = "interrupted" if entry.get("is_interrupted") else entry["state"].replace("_", " ")
+        if _is_declined(entry):
+            state = DECLINED
         if entry["attempts"] > 1:
             state += f" after {entry['attempts']} attempts"
         out.line(
@@ -182,8 +185,17 @@ def _print_timeline(out: Output, run: dict[str, Any]) -> None:
     jobs.print_attempts(out, job["failures"])
 
 
+def _is_declined(entry: dict[str, Any]) -> bool:
+    call = entry.get("call")  # older nodes omit it
+    return call is not None and (entry["state"], call["status"]) == ("failed", DECLINED)
+
+
 def _details(entry: dict[str, Any]) -> Iterator[str]:
     """Yield the lines below an entry's heading."""
+    call = entry.get("call")
+    if call and call["id"]:
+        key = f" with key {call['key']}" if call["key"] else ""
+        yield f"to hook {call['handler']}: {call['topic']}{key}, event {call['id']}"
     for failure in entry["failures"]:
         yield f"attempt {failure['attempt']}: {failure['error']}"
     if entry["error"] and not entry["failures"]:
@@ -195,7 +207,8 @@ def _details(entry: dict[str, Any]) -> Iterator[str]:
     if event := entry["event"]:
         yield f"received {event['topic']}: {_format(event['content'])}"
     if entry["result"] is not None:
-        yield f"result: {_format(entry['result'])}"
+        label = "reason and details" if _is_declined(entry) else "result"
+        yield f"{label}: {_format(entry['result'])}"
     if children := entry["children"]:
         yield "{completed:,} of {total:,} completed, {failed:,} failed".format_map(children)
         for child in children["jobs"]:

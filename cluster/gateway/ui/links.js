@@ -1,4 +1,4 @@
-// Links to the pages of an event, a handler and a key.
+// Links to the pages of an event, a handler, a run and a key.
 
 import { h } from "./dom.js";
 import { number } from "./text.js";
@@ -7,6 +7,9 @@ import { screenUrl } from "./view.js";
 export const eventLink = (event) => h("a", { href: screenUrl("events", { event }) }, number(event));
 
 export const handlerLink = (handler) => h("a", { href: screenUrl("handlers", { handler }) }, handler);
+
+export const runLink = ({ queue, name, id }) =>
+  h("a", { href: screenUrl("runs", { queue, job: id }) }, `${name} ${id}`);
 
 /** Return null if there is no key. */
 export const storyLink = (key) =>

@@ -5,6 +5,7 @@ import { get, path, request } from "./api.js";
 import { badge, commandLine, definitionList, errorText, table } from "./components.js";
 import { h } from "./dom.js";
 import { inline, spacer } from "./layout.js";
+import { eventLink, handlerLink, storyLink } from "./links.js";
 import { ago, command, count, duration, formatTime, number, prettyJson, truncate } from "./text.js";
 
 const PAGE_SIZE = 50;
@@ -44,8 +45,14 @@ export function timeline(view, run) {
   ];
 }
 
+function entryBadge({ state, call, is_interrupted: isInterrupted }) {
+  if (isInterrupted) return badge("interrupted", "warning");
+  if (state === "failed" && call?.status === "declined") return badge("declined", "warning");
+  return badge(state, TONES[state]);
+}
+
 function entryItem(view, run, entry) {
-  const { state, event, children, started_ms: started, ended_ms: ended, due_ms: due } = entry;
+  const { state, call, event, children, started_ms: started, ended_ms: ended, due_ms: due } = entry;
   const isWaiting = state === "waiting";
   const code = (text) => h("pre", { tabindex: 0 }, prettyJson(text));
   return h(
@@ -53,7 +60,7 @@ function entryItem(view, run, entry) {
     { key: entry.number, class: "entry" },
     inline(
       h("strong", { class: "breaks" }, entry.name),
-      entry.is_interrupted ? badge("interrupted", "warning") : badge(state, TONES[state]),
+      entryBadge(entry),
       spacer(),
       h(
         "span",
@@ -63,10 +70,14 @@ function entryItem(view, run, entry) {
       ),
     ),
     definitionList([
+      ["hook", call?.handler && handlerLink(call.handler)],
+      ["topic", call?.topic],
+      ["key", storyLink(call?.key)],
+      ["event", call?.id && eventLink(call.id)],
       ["attempts", entry.attempts > 1 && number(entry.attempts)],
       [isWaiting ? "waits for" : "waited for", entry.sources.map(describeSource).join(" or ")],
       [
-        entry.kind === "step" ? "next attempt" : "until",
+        ["step", "call"].includes(entry.kind) ? "next attempt" : "until",
         isWaiting && due && `${formatTime(due)}, ${ago(due)}`,
       ],
       ["warning", entry.warning],

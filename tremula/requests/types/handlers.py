@@ -502,11 +502,20 @@ class Handling(TypedDict):
     call: NotRequired[CallSummary]
 
 
+class CallingRun(TypedDict):
+    """The workflow run that has made a call. It needs `jobs.read`."""
+
+    queue: str
+    name: str
+    id: Annotated[int, Doc("Of its job.")]
+
+
 class StoryEntry(StoryEvent):
     """An event of a key, and its handlers."""
 
     handled: list[Handling]
     more_writes: Annotated[bool, Doc("Whether the search for writes stopped at a limit.")]
+    run: NotRequired[CallingRun]
 
 
 class StoryTimer(Timer):

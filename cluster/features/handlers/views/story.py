@@ -20,6 +20,7 @@ import apsw
 
 from cluster.core.access.event_permissions import needs_for_pattern
 from cluster.core.access.worker_view import FilterView
+from cluster.core.machine.access.grants import Need
 from cluster.core.server.caller import Caller
 from cluster.core.server.context import ReadContext
 from cluster.core.server.event_store import with_index
@@ -42,6 +43,7 @@ from tremula.events import addressing, sources
 from tremula.events.event import ERASED_TEXT, Event
 from tremula.events.key_changes import KEY_CHANGED, KeyChange
 from tremula.events.topics import compiled
+from tremula.jobs.validation import QUEUE_PREFIX
 from tremula.limits import events as limits
 from tremula.runtime.api.delivery import Delivery, to_delivery, to_redelivery
 
@@ -82,6 +84,8 @@ def read(
     outcomes = CallOutcomes(state, context.node.machine.states[CallSummaries], grants)
     for entry in entries:
         if entry["kind"] == "call":
+            if run := _calling_run(state, viewer, entry["revision"]):
+                entry["run"] = run
             for handling in entry["handled"]:
                 outcomes.add_to(handling, handling["handler"], entry["revision"])
     timers = _timers(state, TimerStates(context.node, state), viewer, key)
@@ -279,6 +283,21 @@ class _Reader:
         if selects is not None and not selects(event):
             return []
         return [each for each, used in handler_groups.usage(self._state, name, own).items() if used]
+
+
+def _calling_run(state: apsw.Connection, viewer: Viewer, call_id: int) -> Row | None:
+    """Return the workflow run whose journal has a call, if the viewer may read its queue."""
+    found = state.execute(
+        "SELECT g.name, j.name, j.id FROM workflow_calls AS c CROSS JOIN jobs AS j ON j.id = run"
+        " CROSS JOIN consumer_groups AS g ON g.id = group_id WHERE c.id = ?",
+        (call_id,),
+    ).get
+    if found is None:
+        return None
+    group, name, job_id = found
+    queue = group.removeprefix(QUEUE_PREFIX)
+    is_readable = viewer.allows(Need("jobs.read", queue))
+    return {"queue": queue, "name": name, "id": job_id} if is_readable else None
 
 
 def _accompanies_write(event: Event) -> bool:

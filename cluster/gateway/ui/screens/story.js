@@ -13,7 +13,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import { card, inline, remark, spacer, stack } from "../layout.js";
-import { eventLink, handlerLink, storyLink } from "../links.js";
+import { eventLink, handlerLink, runLink, storyLink } from "../links.js";
 import { ago, command, formatTime } from "../text.js";
 
 const POLL_MS = 3_000;
@@ -88,7 +88,7 @@ function eventCard(view, { entries, before }) {
 }
 
 function entryItem(entry) {
-  const author = entry.source ?? entry.actor;
+  const author = entry.run ? runLink(entry.run) : (entry.source ?? entry.actor);
   return h(
     "li",
     { key: entry.revision, class: "entry breaks" },
@@ -97,7 +97,7 @@ function entryItem(entry) {
       h("strong", {}, entry.topic ?? entry.key),
       h("code", {}, entry.text),
       spacer(),
-      h("span", { class: "quiet" }, author && `by ${author} · `, formatTime(entry.time_ms)),
+      h("span", { class: "quiet" }, author && ["by ", author, " · "], formatTime(entry.time_ms)),
       eventLink(entry.revision),
     ),
     entry.handled.map(handling),

@@ -16,7 +16,7 @@ from tests.harness.cli_node import CommandResult, run
 from tests.harness.waiting import until_sync
 
 FLOWS = """
-from tremula import GiveUp, On, current_step, job, workflow
+from tremula import Decline, GiveUp, On, current_step, hook, job, workflow
 
 declined = set()
 
@@ -43,6 +43,14 @@ async def fulfil(run, order):
     got = await run.first("decision", On.signal("approve"), On.event("paid", key="7"), timeout="3d")
     await run.step("charge", charge, run.job_id)
     return got.content()
+
+@hook("stock.take")
+def take(context):
+    raise Decline("sold out", {"left": 0})
+
+@workflow("sales")
+def sell(run, item):
+    run.call("reserve", take, key=item)
 """
 
 
@@ -170,6 +178,26 @@ def test_a_run_in_the_dashboard(live: LiveGateway, browser: Page) -> None:
     page.wait_for("may start now")
     assert handle.wait(timeout="60s") == 9007199254740993
     assert page.unnamed_controls() == page.console_errors == page.failed_requests == []
+
+
+@pytest.mark.slow
+def test_a_call_and_its_run_link_to_each_other(live: LiveGateway, browser: Page) -> None:
+    """They do so on the command line and in the dashboard."""
+    environment = {"TREMULA_ENDPOINTS": str(live.node.config.listen.client)}
+    handle = live.client.start_workflow("sales/sell", "lamp")
+    until_sync(lambda: handle.timeline()["state"] == "dead")
+    show = f"workflow show sales {handle.id}"
+    assert show in run("hook", "story", "lamp", environment=environment).out
+    shown = run(*show.split(), environment=environment).out
+    assert "call reserve: declined\n    to hook take: stock.take with key lamp" in shown
+
+    Dashboard(browser, live.api.port).open_screen("story?key=lamp", "sold out")
+    browser.click(f"sell {handle.id}")
+    browser.wait_for(show)
+    assert "declined" in browser.text()
+    browser.click("lamp")
+    browser.wait_for("cluster hook story lamp")
+    assert browser.console_errors == browser.failed_requests == []
 
 
 @pytest.mark.slow
