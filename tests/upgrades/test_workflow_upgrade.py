@@ -15,11 +15,11 @@ import trio
 from tests.harness.previous_release import previous_release
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
-from tests.tremula.workflows.workers import LONG, connect, fails, suspended
+from tests.tremula.workflows.workers import LONG, connect, fails, suspended, working
 from tests.upgrades import upgraded_flows
 from tests.upgrades.releases import uses_new_entries
 from tests.upgrades.upgraded_flows import QUEUE
-from tremula import JobFailed, TrioClient
+from tremula import HookContext, JobFailed, Run, TrioClient, hook, workflow
 
 HOLD = "TREMULA__CLUSTER__HOLD_ENTRY_VERSION"
 EXPECTED = {
@@ -175,3 +175,28 @@ async def test_a_run_waits_for_a_held_upgrade_without_using_attempts(tmp_path: P
         await client.request("upgrade.confirm")
         assert await run.wait(timeout=LONG) == "ship"
     assert calls_of(tmp_path / "calls") == "charge ship"
+
+
+@pytest.mark.full
+async def test_a_call_waits_for_the_upgrade(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The run is postponed, and does not fail."""
+
+    @hook("doubled")
+    def double(context: HookContext, number: int) -> int:
+        return 2 * number
+
+    @workflow("calls")
+    async def flow(run: Run) -> int:
+        return await run.call("double", double, 21)
+
+    async with (
+        RealCluster(tmp_path, "a", environment={HOLD: "14"}) as cluster,
+        working(str(cluster.endpoint("a")), flow) as client,
+        client.hook_worker(double),
+    ):
+        handle = await client.start_workflow(flow, max_attempts=1)
+        await until(lambda: "run.call needs the upgrade" in caplog.text)
+        await client.request("upgrade.confirm")
+        assert await handle.wait(timeout=LONG) == 42

@@ -84,6 +84,8 @@ class HookCall(JournaledCall):
         self.is_cleanup |= not options.get("cancellable", True)
 
     async def start(self) -> None:
+        if not self.journal.has_calls:
+            raise self.attempt.postpone("run.call needs the upgrade to 0.8 to be confirmed")
         entry = await self.record("workflow.call", self.attempt.units([self._effect]), self.name)
         self.hold_until = self.attempt.runtime.now() + HOLD_S
         if entry.state != WAITING:

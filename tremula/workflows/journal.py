@@ -60,6 +60,7 @@ class Journal:
         self.attempt = attempt
         self.begun = Begun(*begun[: len(Begun._fields)])
         self.has_details = len(begun) > Begun._fields.index("origin")  # since entry version 12
+        self.has_calls = len(begun) > Begun._fields.index("has_all_steps")  # since entry version 15
         self.entries: dict[str, ReplayEntry] = {}
         self.replay = JournalReplay([])
         origin = self.begun.origin if self.has_details else claimed_origin
