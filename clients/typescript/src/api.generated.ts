@@ -16,6 +16,8 @@ export type Breakdown = { count: Integer; bytes: Integer; largest: Array<UsageGr
 /** How a call has ended. A node knows that only for recent calls. */
 export type CallSummary = { status: "call_expired" | "call_failed" | "declined" | "invalid_payload" | "returned"; text: string | null };
 export type Called = { result: unknown; result_encoding?: "base64" | "utf-8" };
+/** The workflow run that has made a call. It needs `jobs.read`. */
+export type CallingRun = { queue: string; name: string; id: Integer };
 /** A certificate that a node has loaded. */
 export type Certificate = { name: string; serial: string; key_id: string; expires_ms: Integer };
 /** The role of certificates that have no entry of their own. */
@@ -202,6 +204,8 @@ export type Role = { name: string; grants: Array<string>; built_in: boolean };
 export type RotatedToken = { name: string; kind: "certificate" | "token"; state: "expired" | "revoked" | "valid"; grants: Array<string>; roles: Array<string>; creator: string | null; created_ms: Integer; expires_ms: Integer | null; ended_ms: Integer | null; old_secret_until_ms: Integer | null; quota_bytes: Integer | null; used_bytes: Integer | null; quota_reset_ms: Integer | null; token: string | null };
 /** A webhook with its new secret, which is shown only once. */
 export type RotatedWebhook = { webhook: string; owner: string | null; version: Integer; url: string; events: string; definition: WebhookDefinition; secrets: { [name: string]: Array<Integer | null> }; is_verified: boolean | null; enabled: boolean; disabled_reason: string | null; abandoned: boolean; gap: Gap | null; dead_letters: Integer; failures?: Integer; last: Delivery | null; created_ms: Integer; actor: string | null; secret: string; public_key: string | null };
+/** An entry's last call to a hook. One that a veto rule has refused has only a status. */
+export type RunCall = { id: Integer | null; handler: string | null; topic: string | null; key: string | null; status: string | null; is_binary: boolean };
 export type RunTimeline = { queue: string; id: Integer; name: string; unique_key: string | null; state: "cancelled" | "completed" | "dead" | "held" | "ready" | "running" | "scheduled"; is_waiting: boolean; is_cancelling: boolean; parent: Integer | null; parent_queue: string | null; restarts: Integer; signals: { [name: string]: Integer }; run_id: string; status: string | null; deadline_ms: Integer | null; is_compensated: boolean; waiting: Array<Integer>; is_redacted: boolean; entries: Array<TimelineEntry>; more: boolean };
 /** A synthetic event. */
 export type SampleEvent = { topic?: string | null; key?: string | null; payload?: unknown };
@@ -227,7 +231,7 @@ export type StepFailure = { attempt: Integer; ended_ms: Integer; error: string }
 /** A page of the story of a key. */
 export type Story = { key: string; entries: Array<StoryEntry>; before: Integer | null; timers: Array<StoryTimer> };
 /** An event of a key, and its handlers. */
-export type StoryEntry = { revision: Integer; time_ms: Integer; kind: "call" | "change" | "delete" | "event" | "expiry" | "job" | "redelivery" | "timer" | "write"; topic: string | null; key: string | null; text: string | null; actor: string | null; source: string | null; handled: Array<Handling>; more_writes: boolean };
+export type StoryEntry = { revision: Integer; time_ms: Integer; kind: "call" | "change" | "delete" | "event" | "expiry" | "job" | "redelivery" | "timer" | "write"; topic: string | null; key: string | null; text: string | null; actor: string | null; source: string | null; handled: Array<Handling>; more_writes: boolean; run?: CallingRun };
 /** A summary of an event. A `change` comes from a pass or a retry of a hook on keys. */
 export type StoryEvent = { revision: Integer; time_ms: Integer; kind: "call" | "change" | "delete" | "event" | "expiry" | "job" | "redelivery" | "timer" | "write"; topic: string | null; key: string | null; text: string | null; actor: string | null; source: string | null };
 /** A timer, with its handler. */
@@ -237,7 +241,7 @@ export type Submitted = { id: Integer; is_new: boolean };
 export type TestDelivery = { url?: string; id?: string; bytes?: Integer; events?: Integer; status?: Integer; headers?: { [name: string]: string }; webhook: string; topic: string; duration_ms: Integer; error: string | null; request?: SentRequest; answer: string | null; answer_encoding?: "base64" | "utf-8" };
 /** A stream ticket. */
 export type Ticket = { ticket: string; expires_ms: Integer; revision: Integer };
-export type TimelineEntry = { number: Integer; name: string; kind: "children" | "restart" | "sleep" | "step" | "wait"; state: "cancelled" | "completed" | "failed" | "ready" | "timed_out" | "waiting"; attempts: Integer; started_ms: Integer; ended_ms: Integer | null; due_ms: Integer | null; result: string | null; error: string | null; error_type: string | null; is_interrupted: boolean; failures: Array<StepFailure>; sources: Array<Source>; source: Integer | null; event: Event | null; revision: Integer | null; children: ChildCounts | null; fingerprint: Integer | null; is_in_branch: boolean; position: Integer | null; interrupted_after_ms: Integer | null; warning: string | null };
+export type TimelineEntry = { number: Integer; name: string; kind: "call" | "children" | "restart" | "sleep" | "step" | "wait"; state: "cancelled" | "completed" | "failed" | "ready" | "timed_out" | "waiting"; attempts: Integer; started_ms: Integer; ended_ms: Integer | null; due_ms: Integer | null; result: string | null; error: string | null; error_type: string | null; is_interrupted: boolean; failures: Array<StepFailure>; sources: Array<Source>; source: Integer | null; event: Event | null; revision: Integer | null; children: ChildCounts | null; call: RunCall | null; fingerprint: Integer | null; is_in_branch: boolean; position: Integer | null; interrupted_after_ms: Integer | null; warning: string | null };
 /** A timer of a hook. */
 export type Timer = { id: Integer; key: string | null; name: string; topic: string; due_ms: Integer; revision: Integer | null; state?: "dead_letter" | "fired" | "missed" | "no_function" | "pending" | "suspended" };
 /** When a schedule fires. Exactly one of `when`, `cron`, `every_ms` and `at_ms` is required. */
