@@ -305,7 +305,7 @@ class World(Environment):
         self.faults.heal_only(quorum)
         self.record("world", f"only {', '.join(quorum)} are healed")
         self.is_in_liveness_phase = True
-        await self._wait_until(lambda: True, "the quorum runs", quorum)
+        await self._wait_until(liveness.is_deployed, "the quorum has the probes' hook", quorum)
         liveness.begin_probes()
         while not liveness.is_done():
             await self._supervise(quorum)

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import trio
 
+from hooks.replicated import callable_hooks
 from simulation.node.environment import Environment
 from simulation.node.lasting_faults import INTERMITTENT_KINDS, LASTING_KINDS, SETTLES_AFTER_S
 from simulation.node.machine import Machine
@@ -150,6 +151,13 @@ class Liveness(Workload):
         self._faulty = names[: len(self.world.options.lasting_faults)]
         self.quorum = sorted(names[len(self._faulty) :])
         return self.quorum
+
+    def is_deployed(self) -> bool:
+        """Return whether the hook can be called. The safety phase may have committed nothing."""
+        nodes = (machine.node for machine in self.world.machines.values() if machine.has_core)
+        return any(
+            callable_hooks.find(node.machine.connection, NAME, None) for node in nodes if node
+        )
 
     def begin_probes(self) -> None:
         """Start the probes, and soon afterwards the lasting faults."""
