@@ -1,4 +1,4 @@
-"""The tables of hooks on keys (docs/adr/0082-hooks-on-keys.md and 0102-exact-hooks-on-keys.md).
+"""The tables of hooks on keys (docs/adr/0082-hooks-on-keys.md).
 
 A *hook on keys* is a handler that follows the keys below a prefix instead of a topic. The state
 machine sends its consumer group one KEY_CHANGED event for each existing key, and then one for each

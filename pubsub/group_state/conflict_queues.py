@@ -1,4 +1,4 @@
-"""Let the jobs and steps that compete for a key run one at a time, oldest first (docs/adr/0101).
+"""Let the jobs and steps that compete for a key run one at a time, oldest first (docs/adr/0081).
 
 Only one of the transactions that read and write a key can commit, so running them all again would
 waste more runs the more there are. Instead, a loser joins the *conflict queue* of that key or

@@ -1,4 +1,4 @@
-"""Validate a transaction, and keep track of those that have conflicted (docs/adr/0101).
+"""Validate a transaction, and keep track of those that have conflicted (docs/adr/0081).
 
 A handler or job that reads the store is an optimistic transaction. Its effects begin with a *check*
 of what it has read. If any of that has changed, the transaction *conflicts* and runs again. It is

@@ -1,4 +1,4 @@
-"""Reserve what a transaction has read, for a few runs after a conflict (docs/adr/0101).
+"""Reserve what a transaction has read, for a few runs after a conflict (docs/adr/0081).
 
 The transaction of a handler or job *conflicts* if something that it has read changes before it
 commits. It then runs again, and on a busy key it could lose every time. A reservation stops the

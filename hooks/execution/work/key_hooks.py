@@ -1,4 +1,4 @@
-"""Turn the events and retries of a hook on keys into its work on one node (docs/adr/0102).
+"""Turn the events and retries of a hook on keys into its work on one node (docs/adr/0082).
 
 A *hook on keys* (`@hook(keys=...)`) follows the values below a key prefix. The cluster sends it a
 KEY_CHANGED event for each change. It also sends one for each existing key, in a *pass* that
