@@ -210,10 +210,15 @@ def _write_example(page: Path, folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
-    """Every `cluster` command succeeds on three real nodes. The hook, job and workflow all run."""
+    """On three real nodes, the first hook prints what is shown, and the other examples run."""
     _write_example(README, tmp_path)
     (commands,) = _commands(README)
-    output = _dev(tmp_path, commands, "--hooks", "hooks.toml")
+    steps = parse_steps(README.read_text())
+    session = ["sh", "-c", "\n".join(f"{step.command} 2>&1" for step in steps)]
+    output = _dev(tmp_path, [session, *commands], "--hooks", "hooks.toml")
+    shown = [line for step in steps for line in step.output]
+    assert shown
+    assert "\n".join(shown) + "\n" in output
     assert "hello" in output
     assert "350" in output.splitlines()
     with closing(sqlite3.connect(tmp_path / "report.db")) as database:
@@ -410,6 +415,11 @@ def test_the_changelog_has_this_version() -> None:
     """The package's version has a section."""
     text = (ROOT / "CHANGELOG.md").read_text()
     assert f"## [{__version__}]" in text
+
+
+def test_the_readme_names_this_version() -> None:
+    """It leaves out the patch number."""
+    assert f"This is version {__version__.rpartition('.')[0]}," in README.read_text()
 
 
 def test_no_document_has_placeholders() -> None:

@@ -177,6 +177,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     elsewhere = {"charge_order"}  # tests/simulation/testing/test_plugin.py
     # tests/test_guides.py
     elsewhere |= {"count_large", "print_label", "book_courier", "preview", "count_views"}
+    elsewhere |= {"take_seat"}  # tests/test_docs.py
     elsewhere |= {"spend", "remind"}  # tests/cluster/features/handlers/calls/
     elsewhere |= {"admit", "assign"}  # tests/hooks/execution/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)
