@@ -136,9 +136,7 @@ def limit(default: Number, description: str) -> Number:
 class HookLimits:
     """The configurable limits of one node's hook service."""
 
-    # Definitions. Aspen allows 64 handlers, names of 128 bytes, commands of 4 KiB, 30 s and 5
-    # retries. More retries are allowed here, because the last two of ten are only ten seconds
-    # apart.
+    # Definitions. Ten retries are allowed, because the last two are only ten seconds apart.
     handlers_max: int = limit(64, "Handlers on this node.")
     handler_name_bytes_max: int = limit(128, "Length of a handler name.")
     command_bytes_max: int = limit(4 * KIB, "Size of a command with its arguments.")
@@ -155,7 +153,7 @@ class HookLimits:
     labels_max: int = limit(32, "Labels of a node, a selector or a target.")
     directory_files_max: int = limit(256, "Files in the hooks directory.")
 
-    # Execution. Aspen allows 32 concurrent attempts and drops the 33rd; here it waits in the log.
+    # Execution. An event for which no attempt can start waits in the log.
     attempts_in_flight_max: int = limit(
         128, "Concurrent attempts on this node. Slow webhooks count only against each other."
     )

@@ -76,7 +76,7 @@ HISTORY_TRIMMED_ROWS_MAX: Final = 4_000  # changes deleted by one etcd.trim
 HISTORY_TRIMMED_BYTES_MAX: Final = 8 * MIB  # their size, after the first
 REVISION_RAISED_MAX: Final = 2**52  # for an import; JavaScript reads numbers below 2^53 exactly
 
-# Publishing. The header limits follow Aspen; HTTP servers usually allow 100 headers of 8 KiB.
+# Publishing. HTTP servers usually allow 100 headers of 8 KiB.
 PAYLOAD_BYTES_MAX: Final = 1 * MIB  # the payload of an event or job; NATS has the same default
 CONTENT_TYPE_BYTES_MAX: Final = 256  # a media type with parameters
 HEADERS_MAX: Final = 32  # headers of one event; HTTP servers: about 100
