@@ -2,8 +2,10 @@
 
 import inspect
 import json
+import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
+from pathlib import Path
 from typing import Any, Final
 
 from cluster.core.config.reference import FILE_KEYS
@@ -29,11 +31,28 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
   those keys in `[hooks]`.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
 """
+_TUNING_INTRODUCTION: Final = """\
+## Internal tuning
+
+These keys size a node's own batches, caches and timers. Keep their defaults, unless you are working
+on Tremula or a message names one. They go into the same sections of the file as the keys above.
+"""
+_TUNING: Final = tomllib.loads(Path(__file__).with_name("internal.toml").read_text())["tuning"]
 
 
 def render_reference() -> str:
     """Return the reference for all keys as Markdown, without a title."""
-    return "\n".join([_INTRODUCTION, *_render_sections(FILE_KEYS, "")])
+    return "\n".join([_INTRODUCTION, *_render_sections(FILE_KEYS, ""), *_render_tuning()])
+
+
+def _render_tuning() -> Iterator[str]:
+    yield _TUNING_INTRODUCTION
+    for path, names in _TUNING.items():
+        keys: Mapping[str, ConfigKey] = FILE_KEYS
+        for section in path.split("."):
+            keys = keys[section].parser.keys or {}
+        tuning = {name: keys[name] for name in names}
+        yield f"### Tuning in `[{path}]`\n\n{_render_table(tuning)}"
 
 
 def _render_sections(keys: Mapping[str, ConfigKey], prefix: str) -> Iterator[str]:
@@ -42,6 +61,7 @@ def _render_sections(keys: Mapping[str, ConfigKey], prefix: str) -> Iterator[str
             continue
         path = prefix + name
         rows = keys_of(HandlerDefinition) if inner is KEYS else inner
+        rows = {name: each for name, each in rows.items() if name not in _TUNING.get(path, ())}
         if plain := {name: each for name, each in rows.items() if each.parser.keys is None}:
             header = f"[{path}]" if key.parser.type == "table" else f"[[{path}]]"
             yield f"## `{header}`\n\n{key.description}\n\n{_render_table(plain)}"

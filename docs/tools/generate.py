@@ -29,7 +29,8 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
     "rejection-reasons": sections.render_rejection_reasons,
     "requests": render_markdown,
-    "limits": render_limits,
+    "limits": partial(render_limits, internal=False),
+    "internal-constants": partial(render_limits, internal=True),
     "longest-waits": sections.render_longest_waits,
     "job-states": sections.render_job_states,
     **{

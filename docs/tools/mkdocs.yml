@@ -200,3 +200,4 @@ nav:
           - reference/protocol-events.md
           - reference/protocol-groups.md
           - reference/protocol-etcd.md
+          - reference/internal-constants.md

@@ -1,4 +1,4 @@
-"""Check that docs/reference/limits.md lists every fixed limit with its value."""
+"""Check that the reference lists every fixed limit with its value."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tremula.limits import events as pubsub_limits
 from tremula.limits import keys as cluster_limits
 from tremula.limits import workflows as workflow_limits
 
-PAGE = ROOT / "docs/reference/limits.md"
+PAGES = [ROOT / "docs/reference/limits.md", ROOT / "docs/reference/internal-constants.md"]
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "": 1}
 UNITS |= {"ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 NOT_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")
@@ -31,8 +31,9 @@ def constants(module: ModuleType) -> dict[str, Any]:
 
 
 def documented() -> dict[str, int]:
-    """Return every limit on the page, in its smallest unit."""
-    rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) ?(\w*) \|", PAGE.read_text(), re.MULTILINE)
+    """Return every limit on the pages, in its smallest unit."""
+    text = "".join(page.read_text() for page in PAGES)
+    rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) ?(\w*) \|", text, re.MULTILINE)
     assert len(dict.fromkeys(row[0] for row in rows)) == len(rows), "a limit is listed twice"
     return {name: int(number.replace(",", "")) * UNITS[unit] for name, number, unit in rows}
 
