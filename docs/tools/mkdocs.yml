@@ -24,7 +24,12 @@ validation:
 nav:
   - Home: README.md
   - tutorial.md
-  - Guides:
+  - Concepts:
+      - concepts/overview.md
+      - concepts/guarantees.md
+      - concepts/glossary.md
+      - reference/measurements.md
+  - Guides for developers:
       - Hooks:
           - guides/hooks.md
           - guides/hook-transactions.md
@@ -69,57 +74,6 @@ nav:
           - guides/http.md
           - guides/command-line.md
           - guides/etcd.md
-      - Setting up a cluster:
-          - guides/one-node.md
-          - guides/deployment.md
-          - guides/containers.md
-          - guides/access.md
-          - guides/tls.md
-          - guides/gateway.md
-          - guides/tracing.md
-          - guides/forwarding.md
-          - guides/benchmarking.md
-      - Operating a cluster:
-          - guides/retention.md
-          - guides/backups.md
-          - guides/erasure.md
-          - guides/upgrading.md
-  - Runbooks:
-      - guides/troubleshooting.md
-      - runbooks/set-up.md
-      - runbooks/grow-to-three.md
-      - runbooks/upgrade.md
-      - runbooks/back-up.md
-      - runbooks/restore.md
-      - runbooks/rehearse-restore.md
-      - runbooks/restart-node.md
-      - runbooks/add-node.md
-      - runbooks/remove-node.md
-      - runbooks/renew-certificates.md
-      - runbooks/revoke-certificate.md
-      - runbooks/rotate-ca.md
-      - runbooks/erase-secret.md
-      - runbooks/node-down.md
-      - runbooks/quorum-lost.md
-      - runbooks/replace-node.md
-      - runbooks/damaged-state.md
-      - runbooks/slow-node.md
-      - runbooks/disk-full.md
-      - runbooks/quota-exceeded.md
-      - runbooks/failing-handler.md
-      - runbooks/consumer-lag.md
-      - runbooks/waiting-jobs.md
-      - runbooks/clock-skew.md
-      - runbooks/host-problems.md
-      - runbooks/access-warnings.md
-      - runbooks/review-definitions.md
-      - runbooks/tracing-fails.md
-      - runbooks/support-bundle.md
-  - Concepts:
-      - concepts/overview.md
-      - concepts/guarantees.md
-      - concepts/glossary.md
-      - adr/README.md
   - Python API:
       - reference/python.md
       - Connecting: reference/python/connecting.md
@@ -136,14 +90,15 @@ nav:
       - SQL outbox: reference/python/outbox.md
       - Django: reference/python/django.md
       - Testing: reference/python/testing.md
-  - Reference:
+  - Reference for developers:
       - Interfaces:
           - reference/cli.md
           - reference/command-line.md
           - reference/http.md
-          - reference/configuration.md
           - reference/events.md
           - reference/errors.md
+          - reference/limits.md
+          - reference/imports.md
           - reference/etcd.md
           - reference/from-etcd-or-consul.md
       - Rules for hooks:
@@ -178,7 +133,24 @@ nav:
           - reference/guessed-runtime.md
           - reference/simulated-cluster.md
           - reference/fake-cluster.md
-      - Operations:
+  - For operators:
+      - Setting up a cluster:
+          - guides/one-node.md
+          - guides/deployment.md
+          - guides/containers.md
+          - guides/access.md
+          - guides/tls.md
+          - guides/gateway.md
+          - guides/tracing.md
+          - guides/forwarding.md
+          - guides/benchmarking.md
+      - Operating a cluster:
+          - guides/retention.md
+          - guides/backups.md
+          - guides/erasure.md
+          - guides/upgrading.md
+      - Reference:
+          - reference/configuration.md
           - reference/nodes.md
           - reference/grants.md
           - reference/credentials.md
@@ -189,15 +161,44 @@ nav:
           - reference/tracing.md
           - reference/upgrade-notes.md
           - reference/metrics.md
-          - reference/limits.md
-          - reference/measurements.md
-      - Formats and protocols:
-          - reference/tuples.md
-          - reference/backup-format.md
-          - reference/imports.md
-          - reference/protocol.md
-          - reference/requests.md
-          - reference/protocol-events.md
-          - reference/protocol-groups.md
-          - reference/protocol-etcd.md
-          - reference/internal-constants.md
+  - Runbooks:
+      - guides/troubleshooting.md
+      - runbooks/set-up.md
+      - runbooks/grow-to-three.md
+      - runbooks/upgrade.md
+      - runbooks/back-up.md
+      - runbooks/restore.md
+      - runbooks/rehearse-restore.md
+      - runbooks/restart-node.md
+      - runbooks/add-node.md
+      - runbooks/remove-node.md
+      - runbooks/renew-certificates.md
+      - runbooks/revoke-certificate.md
+      - runbooks/rotate-ca.md
+      - runbooks/erase-secret.md
+      - runbooks/node-down.md
+      - runbooks/quorum-lost.md
+      - runbooks/replace-node.md
+      - runbooks/damaged-state.md
+      - runbooks/slow-node.md
+      - runbooks/disk-full.md
+      - runbooks/quota-exceeded.md
+      - runbooks/failing-handler.md
+      - runbooks/consumer-lag.md
+      - runbooks/waiting-jobs.md
+      - runbooks/clock-skew.md
+      - runbooks/host-problems.md
+      - runbooks/access-warnings.md
+      - runbooks/review-definitions.md
+      - runbooks/tracing-fails.md
+      - runbooks/support-bundle.md
+  - For client authors and contributors:
+      - reference/tuples.md
+      - reference/backup-format.md
+      - reference/protocol.md
+      - reference/requests.md
+      - reference/protocol-events.md
+      - reference/protocol-groups.md
+      - reference/protocol-etcd.md
+      - reference/internal-constants.md
+      - adr/README.md
