@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
 import pydantic
@@ -18,6 +18,7 @@ from tremula import HookContext, JobContext, hook, job
 from tremula.testing import FakeCluster
 from tremula.values.typed_json import decode
 
+T = TypeVar("T")
 ZOE = {"name": "zoe", "is_admin": True}
 ANN = {"name": "ann", "is_admin": False}
 # The options of the field `user_name`, and of its class.
@@ -219,25 +220,121 @@ def test_an_equal_record_from_a_constructor_gets_the_fields(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass"])
-def test_a_pairing_by_content_is_reported(kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    """A function that renumbers its records looks like one that sorts them."""
+@pytest.mark.parametrize("ranks", [(1, 0), (0, 2, 3), (5, 1, 7)])
+@pytest.mark.parametrize("renumber", [sorted, lambda ranks: range(len(ranks))])
+def test_numbers_move_no_field(
+    kind: str, ranks: Any, renumber: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The function may or may not have sorted the records too."""
     row = create_model("Row", rank=(int, ...))
-    renumber = rearranging(lambda rows: [row(rank=rank) for rank in range(len(rows))])
-    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: renumber(self.rows))
-    update({"rows": [ZOE | {"rank": 1}, ANN | {"rank": 0}]}, table)
-    assert "a validator may have replaced" in caplog.text
+    change = rearranging(lambda rows: [row(rank=n) for n in renumber([r.rank for r in rows])])
+    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: change(self.rows))
+    stored = [{"rank": rank, "tag": rank} for rank in ranks]
+    found = update({"rows": stored}, table)["rows"]
+    if tuple(renumber(ranks)) == ranks:
+        assert found == stored
+    else:
+        assert found == [{"rank": rank} for rank in renumber(ranks)]
+        assert "separated from their record" in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["model", "dataclass"])
-def test_renumbering_moves_no_field(kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Ann's new rank is Zoe's old one. Bob keeps his rank and his place."""
-    row = create_model("Row", rank=(int, ...))
-    renumber = rearranging(lambda rows: [row(rank=rank) for rank in range(len(rows))])
-    table = make_class(kind, {"rows": (list[row], None)}, {}, lambda self: renumber(self.rows))
-    bob = {"rank": 0, "name": "bob"}
-    found = update({"rows": [bob, ZOE | {"rank": 2}, ANN | {"rank": 3}]}, table)
-    assert found == {"rows": [bob, {"rank": 1}, {"rank": 2}]}
-    assert "separated from their record" in caplog.text
+def lowered(rows: list[Any]) -> list[Any]:
+    return [each | {"name": each["name"].lower()} for each in rows]
+
+
+def numbered(rows: list[Any]) -> list[Any]:
+    return [each | {"rank": rank} for rank, each in enumerate(rows)]
+
+
+def ordered(rows: list[Any]) -> list[Any]:
+    return sorted(rows, key=lambda each: each["name"])
+
+
+def with_ann(rows: list[Any]) -> list[Any]:
+    assert any(each["name"] == "ann" for each in rows)
+    return rows
+
+
+@pytest.mark.parametrize("kind", ["model", "slots", "before"])
+@pytest.mark.parametrize(
+    ("names", "change"),
+    [
+        ("Zoe Ann Bob", lowered),
+        ("Ann ANN Bob", lowered),
+        ("Zoe Ann Bob", lambda rows: numbered(ordered(lowered(rows)))),
+        ("Zoe Ann Cy", lambda rows: [each for each in lowered(rows) if each["name"] != "ann"]),
+        ("Zoe Bob Ann", lambda rows: with_ann(lowered(rows))),
+        ("Zoe Ann", lambda rows: ordered(lowered([rows[0], rows[1]]))),
+        (
+            "Zoe Bob",
+            lambda rows: [*lowered([r for r in rows if r["name"]]), {"name": "", "rank": 0}],
+        ),
+        ("row row row", numbered),
+        ("row row row", lambda rows: numbered(rows[::-1])),
+    ],
+)
+def test_a_function_may_construct_changed_records(kind: str, names: str, change: Any) -> None:
+    """The result is what it makes of the plain data, although it never sees the tags."""
+    member = make_class(kind.replace("before", "model"), {"name": (str, ""), "rank": (int, 0)}, {})
+
+    def from_data(rows: list[Any]) -> Any:
+        return change([{"name": each["name"], "rank": each["rank"]} for each in rows])
+
+    def rebuild(self: Any) -> None:
+        rows = [{"name": each.name, "rank": each.rank} for each in self.members]
+        self.members[:] = [member(**each) for each in change(rows)]
+
+    team = make_class(kind, {"members": (list[member], None)}, {}, rebuild)
+    if kind == "before":
+        hint = Annotated[list[member], pydantic.BeforeValidator(from_data)]
+        team = create_model("Team", members=(hint, ...))
+    stored = [{"name": name, "rank": 1, "tag": tag} for tag, name in enumerate(names.split())]
+    assert update({"members": stored}, team) == {"members": change(stored)}
+
+
+@pytest.mark.parametrize("swap", [list, by_name])
+def test_constructed_records_may_be_nested_or_change_fields(swap: Any) -> None:
+    """The outermost class rebuilds two levels."""
+    person = create_model("Person", name=(str, ...))
+    side = create_model("Side", name=(str, ...), members=(list[person], ...))
+
+    def rebuild(self: Any) -> None:
+        self.home, self.away = (
+            side(name=old.name.upper(), members=[person(name=p.name.upper()) for p in old.members])
+            for old in swap([self.home, self.away])
+        )
+
+    match = make_class("model", {"home": (side, ...), "away": (side, ...)}, {}, rebuild)
+    members = {"members": [ZOE, ANN]}
+    found = update({"home": ZOE | members, "away": ANN | members}, match)
+    for records in (found.values(), found["home"]["members"], found["away"]["members"]):
+        assert admins(records) == {"ZOE": True, "ANN": False}
+
+
+def test_a_generic_dataclass_may_construct_records() -> None:
+    """It is read again with its arguments."""
+
+    @dataclasses.dataclass
+    class Page(Generic[T]):
+        items: list[T]
+
+        def __post_init__(self: Any) -> None:
+            self.items[:] = [Member(name=each.name.upper()) for each in self.items]
+
+    found = update({"items": [ZOE, ANN]}, Page[Member])
+    assert admins(found["items"]) == {"ZOE": True, "ANN": False}
+
+
+@pytest.mark.slow
+def test_further_reads_take_linear_work() -> None:
+    """Each record is read alone, and not once for every other record."""
+    built: list[Any] = []
+    member = make_class("dataclass", {"name": (str, "")}, {}, lambda self: built.append(self))
+    lower = rearranging(lambda members: by_name([member(each.name.lower()) for each in members]))
+    team = make_class("dataclass", {"all": (list[member], None)}, {}, lambda self: lower(self.all))
+    stored = [{"name": f"N{tag}", "tag": tag} for tag in range(200)]
+    assert update({"all": stored}, team) == {"all": ordered(lowered(stored))}
+    assert len(built) < 20 * len(stored)
 
 
 def test_items_with_the_same_repr_are_not_equal() -> None:
@@ -250,8 +347,8 @@ def test_items_with_the_same_repr_are_not_equal() -> None:
     assert transact([ZOE, ANN], run) == [ANN, ZOE]
 
 
-def test_a_changed_and_rebuilt_record_gets_no_fields(caplog: pytest.LogCaptureFixture) -> None:
-    """Nothing says which one it was, so the loss is reported."""
+def test_a_changed_and_rebuilt_record_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """It gets the fields like a copy, even with a random default."""
 
     def shout(self: Any) -> None:
         self.members[:] = [
@@ -261,8 +358,8 @@ def test_a_changed_and_rebuilt_record_gets_no_fields(caplog: pytest.LogCaptureFi
     for kind in ("model", "dataclass"):
         team = make_class(kind, {"members": (list[Member], None)}, {}, shout)
         found = update({"members": [ZOE, ANN]}, team)
-        assert admins(found["members"]) == {"ZOE": None, "ANN": None}
-    assert "separated from their record" in caplog.text
+        assert admins(found["members"]) == {"ZOE": True, "ANN": False}
+    assert "a validator may have replaced" in caplog.text
 
 
 @pytest.mark.parametrize("kind", KINDS[2:])

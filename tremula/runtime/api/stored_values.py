@@ -54,7 +54,8 @@ _RETURNED: Final = (
 )
 _UNPAIRED: Final = (
     "a put drops unknown fields that a validator, a constructor or an AliasPath has separated from"
-    " their record: get and put the value as a dict to keep them, or pass keep_unknown=False"
+    " their record: to keep them, let it change records instead of constructing new ones, or get"
+    " and put the value as a dict; or pass keep_unknown=False"
 )
 _NOT_READ: Final = (
     "a put with keep_unknown=True keeps nothing unless its transaction has read the value as a"

@@ -5,26 +5,30 @@ serializer may sort a list, rename keys or swap fields, and pydantic does not sa
 So such a model is read once more, with a number in each object that its record keeps as an extra
 field. Where this *twin* equals the model, the numbers hold for the model too.
 
-A record loses its number if a function constructs it. It is then paired with an object of its field
-that reads as an equal record, or with none.
+A record loses its number if a function constructs it. rebuilt.py then weighs the evidence.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import cached_property, partial
 from typing import Any, Final
 
-from tremula.values import zoned_json
 from tremula.values.typed_json import models
 from tremula.values.typed_json.decoding import decode_inside
 from tremula.values.typed_json.encoding import COLLECTIONS, SCALARS, encode, encode_key
+from tremula.values.typed_json.rebuilt import Evidence, Pairs, Row, Rows, changed_fields, origins_of
 from tremula.values.typed_json.records import has_equality, is_model, stored_fields
 from tremula.values.typed_json.shapes import ClassSchema, Path, Shape, item_at, schema_of
 
 _CONTAINERS: Final = (*COLLECTIONS, Mapping)
+_REREADS_MAX: Final = 64  # times the size of a record's JSON, to keep the cost linear
+
+Reader = Callable[[Any], Any]  # constructs a record from JSON, and may raise anything
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +41,7 @@ class Node:
     stored: dict[str, Any] | None = None  # the JSON object of a record, once it is paired
     shape: Shape | None = None  # the names in that object, if pydantic has chosen them
     is_paired_by_content: bool = False  # so a function may have made it from another object
+    hint: Any = None  # of a generic dataclass, with its arguments
 
     def walk(self) -> list[Node]:
         nodes = [self]
@@ -86,7 +91,7 @@ class Pairing:
 
     def __init__(self, *, is_read: bool) -> None:
         self._is_read = is_read
-        self._claimed: set[int] = set()  # the objects that a twin has paired
+        self._claimed: set[int] = set()  # the objects whose records are known
         self._varying: set[tuple[type, str]] = set()  # the fields that differ in each read
 
     def pair(self, node: Node, data: Any, schema: ClassSchema | None = None) -> None:
@@ -101,6 +106,12 @@ class Pairing:
                 return
         for part, item in _enter(node, data, schema):
             self.pair(part, item, schema)
+
+    def complete(self, tree: Node) -> None:
+        """Pair the remaining records of a tree in which the decoded ones are paired."""
+        self._claimed = {id(node.stored) for node in tree.walk()}
+        for node in _nearest_records(tree).values():
+            self._pair_by_content(node, node.stored, None)
 
     def _pair_by_twin(self, model: Node, data: Any) -> None:
         claims: dict[int, list[Node]] = defaultdict(list)
@@ -129,40 +140,110 @@ class Pairing:
                 if not has_records and self._content(item) != self._content(other.get(name)):
                     self._varying.add((type(node.value), name))
 
-    def _pair_by_content(self, node: Node, data: Any, schema: ClassSchema) -> None:
-        if is_model(type(node.value)):
+    def _pair_by_content(
+        self, node: Node, data: Any, schema: ClassSchema | None, outer: _Holder | None = None
+    ) -> None:
+        if "__pydantic_core_schema__" in vars(type(node.value)):
             schema = schema_of(type(node.value))
-        items = dict(_enter(node, data, schema))
-        for name, part in node.parts.items():
-            place = items[part] if part in items else _renamed(node, name)
-            records = _nearest_records(part)
-            unpaired = {path: each for path, each in records.items() if each.stored is None}
-            for depth, kind in {(len(path), type(each.value)) for path, each in unpaired.items()}:
-                self._match(unpaired, dict(_objects_at(place, depth)), kind, schema)
-            for record in records.values():
-                self._pair_by_content(record, record.stored, schema)
+        _enter(node, data, schema)
+        if data is None or not node.parts:
+            return
+        holder = _Holder(node, data, schema, outer, self._content)
+        unpaired: dict[type, dict[Path, Node]] = defaultdict(dict)
+        for path, record in holder.records.items():
+            if record.stored is None:
+                unpaired[type(record.value)][path] = record
+        for kind, records in unpaired.items():
+            objects = holder.objects_beside(records)
+            objects = {path: v for path, v in objects.items() if id(v) not in self._claimed}
+            with suppress(RecursionError):  # a record contains itself
+                for path, source in self._match(holder, kind, records, objects).items():
+                    records[path].stored = objects[source]
+                    records[path].is_paired_by_content = True
+                    self._claimed.add(id(objects[source]))
+        for record in holder.records.values():
+            self._pair_by_content(record, record.stored, schema, holder)
 
     def _match(
-        self, records: dict[Path, Node], objects: dict[Path, Any], kind: type, schema: ClassSchema
-    ) -> None:
-        """Pair records with the objects that read as equal ones."""
-        sources: dict[Hashable, list[Path]] = defaultdict(list)
-        targets: dict[Hashable, list[Path]] = defaultdict(list)
-        for path, stored in objects.items():
-            if id(stored) not in self._claimed:
-                with suppress(Exception):  # it is of another class, whose validators raise anything
-                    alone = decode_inside(zoned_json.as_read(stored), kind, schema)
-                    sources[self._content(alone)].append(path)
-        for path, record in records.items():
-            if type(record.value) is kind and record.stored is None:
-                with suppress(RecursionError):  # it contains itself
-                    targets[self._content(record.value)].append(path)
-        must_stay = has_changed_records(sources, targets)
-        for content, paths in targets.items():
-            for target, source in _among_equals(paths, sources[content]):
-                if target == source or not must_stay:
-                    records[target].stored = objects[source]
-                    records[target].is_paired_by_content = True
+        self, holder: _Holder, kind: type, records: dict[Path, Node], objects: dict[Path, Any]
+    ) -> Pairs:
+        """Pair constructed records. Users' functions get other input only if that is needed."""
+        if not objects:
+            return {}
+        values = {path: each.value for path, each in records.items()}
+        evidence = self._evidence(holder, kind, values, objects)
+        if evidence.is_evident():
+            return {path: path for path in records}
+        if not self._is_read:
+            return evidence.by_fields(evidence.stored)
+        again = holder.read_keeping_strings()
+        if again.keys() >= values.keys():
+            again = {path: again[path] for path in values}
+            rows = self._rows(again)
+            if rows != evidence.records:  # they have random fields
+                evidence.ignore(changed_fields(evidence.records, rows))
+            if all(evidence.records[path].items() <= rows[path].items() for path in rows):
+                values = again
+        evidence.origins = origins_of({path: members_of(v) for path, v in values.items()}, objects)
+        if evidence.records == evidence.stored and (pairs := evidence.by_content()):
+            return pairs
+        return self._match_by_trials(holder, kind, evidence, objects)
+
+    def _match_by_trials(
+        self, holder: _Holder, kind: type, evidence: Evidence, objects: dict[Path, Any]
+    ) -> Pairs:
+        def read_moved(moves: Pairs) -> Rows:
+            with suppress(Exception):  # validators may raise anything
+                found = holder.read_with({new: objects[old] for new, old in moves.items()})
+                return self._rows(found)
+            return {}
+
+        added = list(map(self._row, holder.read_without(objects)))
+        equal = evidence.set_aside(added)
+        images: Rows = {}
+        try:
+            for path, made in holder.read_each(objects):
+                rows = [self._row(each) for each in made if type(each) is kind]
+                if own := [row for row in rows if row not in added]:
+                    (images[path],) = own
+        except Exception:  # as when a validator requires a certain record
+            images = {}
+        images = {path: row for path, row in images.items() if path in evidence.stored}
+        pairs = evidence.by_fields(images) if images else evidence.by_content()
+        if len(pairs) < len(evidence.records):
+            if images:
+                evidence.ignore(changed_fields(evidence.records, images))  # running numbers
+            ordered = evidence.by_order(read_moved)
+            if pairs.items() <= ordered.items():
+                pairs = ordered
+        return pairs | equal
+
+    def _evidence(
+        self, holder: _Holder, kind: type, values: dict[Path, Any], objects: dict[Path, Any]
+    ) -> Evidence:
+        stored: Rows = {}
+        for path, data in objects.items():
+            try:
+                stored[path] = self._row(_decode_copy(kind, holder.schema, data))
+            except Exception:  # it is of another class, or a validator has to convert it first
+                stored[path] = {"": path}
+        numbers = {
+            name
+            for path, each in values.items()
+            for name, item in members_of(each).items()
+            if isinstance(item, int | float | Decimal) and not holder.has_set(path)
+        }
+        return Evidence(self._rows(values), stored, numbers, [])
+
+    def _rows(self, records: dict[Path, Any]) -> Rows:
+        return {path: self._row(each) for path, each in records.items()}
+
+    def _row(self, record: Any) -> Row:
+        return {
+            name: self._content(item)
+            for name, item in members_of(record).items()
+            if (type(record), name) not in self._varying
+        }
 
     def _content(self, value: Any) -> Hashable:
         """Return what two reads of the same JSON have in common."""
@@ -199,13 +280,158 @@ class Pairing:
             self._claim_numbers(part, members.get(step), claims)
 
 
-def has_changed_records(before: Mapping[Any, object], after: Mapping[Any, object]) -> bool:
-    """Return whether a function has replaced some content with another. The keys are contents.
+class _Holder:
+    """A record with others inside, which can be read again with its objects rearranged."""
 
-    It may then have given a record the content of its neighbour, as by renumbering. So equal
-    content pairs only records that have also kept their places.
-    """
-    return bool(before.keys() - after.keys() and after.keys() - before.keys())
+    def __init__(
+        self,
+        node: Node,
+        data: Any,
+        schema: ClassSchema | None,
+        outer: _Holder | None,
+        content: Callable[[Any], Hashable],
+    ) -> None:
+        self.schema = schema
+        self.records = _records_inside(node)
+        self._node = node
+        self._data = data
+        self._outer = outer
+        self._content = content
+        self._size_read = 0
+
+    def has_set(self, path: Path) -> bool:
+        """Whether a record is in a set, where it has no place to keep."""
+        node = self._node.parts[path[0]]
+        for step in path[1:-1]:
+            node = node.parts.get(step, node)
+        return isinstance(node.value, set | frozenset)
+
+    def objects_beside(self, records: dict[Path, Node]) -> dict[Path, Any]:
+        """Return the stored objects of the fields that have these records."""
+        objects: dict[Path, Any] = {}
+        for name, depth in dict.fromkeys((path[0], len(path)) for path in records):
+            objects.update(_objects_at(item_at(self._data, self._locate(name)), depth, (name,)))
+        return objects
+
+    def read_with(self, items: dict[Path, Any]) -> dict[Path, Any]:
+        """Return the records that result if some of the JSON is replaced."""
+        located = {(*self._locate(path[0]), *path[1:]): item for path, item in items.items()}
+        data = _replaced(self._data, located)
+        if self._size_read > self._size_max:
+            raise ValueError("read too often")
+        self._size_read += len(repr(data))
+        found = _records_inside(tree_of(self._reader(data)))
+        return {path: node.value for path, node in found.items()}
+
+    def read_keeping_strings(self) -> dict[Path, Any]:
+        """Return the records of a read in which the stored strings keep their identity."""
+        token = models.KEEPS_STRINGS.set(True)
+        try:
+            return self.read_with({})
+        except Exception:  # validators may raise anything
+            return {}
+        finally:
+            models.KEEPS_STRINGS.reset(token)
+
+    def read_without(self, objects: dict[Path, Any]) -> list[Any]:
+        """Return the records that a function adds to containers without these objects."""
+        empty: dict[Path, Any] = {
+            path[:1]: [] if isinstance(path[1], int) else {} for path in objects if path[1:]
+        }
+        with suppress(Exception):  # validators may raise anything
+            return [record for path, record in self.read_with(empty).items() if path[:1] in empty]
+        return []
+
+    def read_each(self, objects: dict[Path, Any]) -> Iterator[tuple[Path, list[Any]]]:
+        """Yield the records that each object results in without the others."""
+        fields = {path[0]: path for path in objects}
+        for path, stored in objects.items():
+            if self._size_read > self._size_max // 2:  # the rest is for other evidence
+                raise ValueError("read too often")
+            try:
+                made = self._read_alone(stored, path, fields.values())
+            except Exception:  # the length may be fixed
+                found = self.read_with(dict.fromkeys(objects, stored))
+                made = [found[place] for place in found if place[0] == path[0]][:1]
+            yield path, made
+
+    def _read_alone(self, stored: Any, path: Path, others: Iterable[Path]) -> list[Any]:
+        """The object fills the other fields of its class too, because a function may swap them."""
+        found = self.read_with({each[:1]: _only(stored, each[1:]) for each in (*others, path)})
+        return [record for place, record in found.items() if place[0] == path[0]]
+
+    @cached_property
+    def _reader(self) -> Reader:
+        """Its own class, or the record around it if a function there has changed it."""
+        own = partial(_decode_copy, self._node.hint or type(self._node.value), self.schema)
+        outer = self._outer
+        if outer is None:
+            return own
+        with suppress(Exception):
+            if self._content(own(self._data)) == self._content(self._node.value):
+                return own
+
+        def read_inside(data: Any) -> Any:
+            others = outer._fields[type(self._node.value)].values()
+            (record,) = outer._read_alone(data, outer._paths[id(self._data)], others)
+            return record
+
+        return read_inside
+
+    @cached_property
+    def _paths(self) -> dict[int, Path]:
+        return {id(stored): path for path, stored in self.objects_beside(self.records).items()}
+
+    @cached_property
+    def _fields(self) -> dict[type, dict[Any, Path]]:
+        """For each class, the path of one stored record in each field."""
+        fields: dict[type, dict[Any, Path]] = defaultdict(dict)
+        for record in self.records.values():
+            if path := self._paths.get(id(record.stored)):
+                fields[type(record.value)][path[0]] = path
+        return fields
+
+    @cached_property
+    def _size_max(self) -> int:
+        return _REREADS_MAX * len(repr(self._data))
+
+    def _locate(self, name: Any) -> Path:
+        node = self._node
+        if not node.is_record:  # a RootModel
+            return ()
+        if node.shape is None:
+            return (name,)
+        return node.shape.locate(self._data).get(name) or (_former_name(node, name),)
+
+
+def _decode_copy(kind: type, schema: ClassSchema | None, data: Any) -> Any:
+    return decode_inside(_copy(data), kind, schema)
+
+
+def _copy(data: Any) -> Any:
+    """Copy the containers of JSON data, which a constructor may change."""
+    if type(data) is dict:
+        return {name: _copy(item) for name, item in data.items()}
+    return list(map(_copy, data)) if type(data) is list else data
+
+
+def _only(stored: Any, path: Path) -> Any:
+    """Return the containers on a path, with one object in them."""
+    for step in reversed(path):
+        stored = [stored] if isinstance(step, int) else {step: stored}
+    return stored
+
+
+def _replaced(data: Any, items: dict[Path, Any]) -> Any:
+    if () in items:
+        return items[()]
+    inner: dict[Any, dict[Path, Any]] = defaultdict(dict)
+    for path, item in items.items():
+        inner[path[0]][path[1:]] = item
+    copy = data.copy()
+    for step, group in inner.items():
+        copy[step] = _replaced(data[step], group)
+    return copy
 
 
 def _by_number(twin: Any) -> dict[int, Node]:
@@ -232,16 +458,23 @@ def _enter(node: Node, data: Any, schema: ClassSchema | None) -> list[tuple[Node
     return [(part, items[step]) for step, part in node.parts.items() if step in items]
 
 
-def _renamed(node: Node, name: str) -> Any:
-    """Return the former name's data, for a field that is not stored and that a validator has set.
+def _former_name(node: Node, name: str) -> str:
+    """Return the stored name of a field that a validator has set, or else its own.
 
     It is known only if a single unknown field has objects or arrays.
     """
     if not (node.stored and node.shape and name in getattr(node.value, "model_fields_set", ())):
-        return None
-    unknown = [item for key, item in node.stored.items() if key not in node.shape.known_names]
-    nested = [item for item in unknown if isinstance(item, dict | list)]
-    return nested[0] if len(nested) == 1 else None
+        return name
+    unknown = node.stored.keys() - node.shape.known_names
+    nested = [key for key in unknown if isinstance(node.stored[key], dict | list)]
+    return nested[0] if len(nested) == 1 else name
+
+
+def _records_inside(node: Node) -> dict[Path, Node]:
+    found: dict[Path, Node] = {}
+    for name, part in node.parts.items():
+        found |= _nearest_records(part, (name,))
+    return found
 
 
 def _nearest_records(node: Node, path: Path = ()) -> dict[Path, Node]:
@@ -272,20 +505,3 @@ def _objects_at(data: Any, depth: int, path: Path = ()) -> Iterator[tuple[Path, 
             yield from _objects_at(item, depth, (*path, step))
     elif isinstance(data, dict):
         yield path, data
-
-
-def _among_equals(targets: list[Path], sources: list[Path]) -> list[tuple[Path, Path]]:
-    """Pair records of one content. Several must all be under the same keys on both sides."""
-    if len(targets) == len(sources) == 1:
-        return [(targets[0], sources[0])]
-    if any(isinstance(step, int) for path in (*targets, *sources) for step in path[:-1]):
-        return []  # their containers may have changed places
-    targets = sorted(targets, key=_keys_in)
-    sources = sorted(sources, key=_keys_in)
-    if list(map(_keys_in, targets)) != list(map(_keys_in, sources)):
-        return []
-    return list(zip(targets, sources, strict=True))
-
-
-def _keys_in(path: Path) -> list[str]:
-    return [step for step in path if isinstance(step, str)]

@@ -16,19 +16,14 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass
+from types import GenericAlias
 from typing import Any, NamedTuple
 
 from tremula.values.exact_json import Number
 from tremula.values.typed_json import models, numbers
 from tremula.values.typed_json.decoding import ON_RECORD
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.pairing import (
-    Node,
-    Pairing,
-    has_changed_records,
-    members_of,
-    tree_of,
-)
+from tremula.values.typed_json.pairing import Node, Pairing, members_of, tree_of
 from tremula.values.typed_json.records import fields_of, is_model, is_record, stored_fields
 from tremula.values.typed_json.shapes import Path, Shape, schema_of
 
@@ -72,7 +67,8 @@ class Finder:
 
     def __init__(self) -> None:
         self._unknown: dict[int, Unknown] = {}
-        self._decoded: list[Any] = []  # the records whose JSON is known
+        self._decoded: list[tuple[Any, Any]] = []  # records with their JSON
+        self._hints: dict[int, GenericAlias] = {}  # by the identity of a generic dataclass
         self._is_incomplete = False
 
     def __enter__(self) -> Finder:
@@ -89,7 +85,8 @@ class Finder:
         tree = tree_of(value)
         nodes = tree.walk()
         records = {id(node.value): node.value for node in nodes if node.is_record}
-        self._follow_copies(records)
+        if not self._unknown.keys() <= records.keys():
+            self._follow_copies(tree)
         unknown = {key: self._unknown[key] for key in records if key in self._unknown}
         contents: dict[Node, str] = {}
         for node in nodes:
@@ -97,26 +94,38 @@ class Finder:
                 contents |= {item: _content(item) for item in node.parts.values()}
         return Original(tree, unknown, contents, self._is_incomplete)
 
-    def _follow_copies(self, records: dict[int, Any]) -> None:
+    def _follow_copies(self, tree: Node) -> None:
         """Handle a `__post_init__` that has replaced decoded records with its own."""
-        decoded = {id(each): each for each in self._decoded}
-        made = [each for key, each in records.items() if key not in decoded]
-        for kind in set(map(type, made)):
-            copies = [each for each in made if type(each) is kind]
-            sources = [v for key, v in decoded.items() if type(v) is kind and key not in records]
-            pairs = _pair_equal(sources, copies)
-            for source, copy in pairs:
-                if unknown := self._unknown.pop(id(source), None):
-                    self._unknown[id(copy)] = Unknown(copy, unknown.fields, True)
-            if len(pairs) < len(copies):
-                self._is_incomplete |= any(id(each) in self._unknown for each in sources)
+        stored = {id(record): data for record, data in self._decoded}
+        nodes = [node for node in tree.walk() if node.is_record]
+        for node in nodes:
+            node.stored = stored.get(id(node.value))
+            node.hint = self._hints.get(id(node.value))
+        made = [node for node in nodes if node.stored is None]
+        if not made:
+            return
+        Pairing(is_read=True).complete(tree)
+        # Of several classes that a union has tried on an object, the last one has read it.
+        readers = {id(data): id(record) for record, data in self._decoded}
+        for node in nodes:
+            unknown = self._unknown.get(readers.pop(id(node.stored), 0))
+            if unknown and node.is_paired_by_content:
+                self._unknown[id(node.value)] = Unknown(node.value, unknown.fields, True)
+        lost = {type(self._unknown[key].record) for key in readers.values() if key in self._unknown}
+        self._is_incomplete |= any(
+            node.stored is None and type(node.value) in lost for node in made
+        )
 
-    def _on_record(self, record: Any, data: Any, shape: Shape | None) -> None:
+    def _on_record(
+        self, record: Any, data: Any, shape: Shape | None, arguments: tuple[Any, ...]
+    ) -> None:
         """Hot path."""
+        if arguments:
+            self._hints[id(record)] = GenericAlias(type(record), arguments)
         if not is_model(type(record)):
             self._note(record, data, shape)
             return
-        self._decoded.append(record)
+        self._decoded.append((record, data))
         schema = schema_of(type(record))
         suspects = list(schema.root.with_unknown(data))
         if not (suspects or schema.may_hide_records):
@@ -138,7 +147,7 @@ class Finder:
     def _note(
         self, record: Any, data: dict[str, Any], shape: Shape | None, is_inherited: bool = False
     ) -> None:
-        self._decoded.append(record)
+        self._decoded.append((record, data))
         names = data.keys() - (
             shape.known_names if shape else stored_fields(record.__class__) or ()
         )
@@ -162,25 +171,6 @@ def _content(node: Node) -> str:
     ]
     extra = getattr(node.value, "__pydantic_extra__", None)
     return f"{type(node.value).__name__}({','.join(members)},{extra})"
-
-
-def _pair_equal(sources: list[Any], copies: list[Any]) -> list[tuple[Any, Any]]:
-    """Pair the records whose content occurs once on each side."""
-    before, after = _positions_by_content(sources), _positions_by_content(copies)
-    must_stay = has_changed_records(before, after)
-    pairs = []
-    for content, positions in after.items():
-        match before.get(content), positions:
-            case [source], [copy] if source == copy or not must_stay:
-                pairs.append((sources[source], copies[copy]))
-    return pairs
-
-
-def _positions_by_content(records: list[Any]) -> dict[str, list[int]]:
-    positions: dict[str, list[int]] = defaultdict(list)
-    for position, record in enumerate(records):
-        positions[_content(tree_of(record))].append(position)
-    return positions
 
 
 def _as_written(data: Any) -> Any:
