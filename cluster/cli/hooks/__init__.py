@@ -54,7 +54,7 @@ METRICS_COLUMNS = (
 
 _INFO_TABLES = (
     "definition", "local", "nodes", "partitions", "dead_letters", "letters", "node_metrics",
-    "defined_here", "failing_keys", "warnings", "hazards", "long_waits",
+    "defined_here", "failing_keys", "warnings", "hazards", "long_waits", "stuck_timers",
     "enabled", "registered", "removed", "groups", "key_progress", "functions", "resync_warning",
 )  # fmt: skip
 

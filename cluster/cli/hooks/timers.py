@@ -13,6 +13,7 @@ from cluster.cli.events.topics import LISTED_DEFAULT
 from cluster.cli.framework.names import HandlerName
 from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import Cli
+from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.api.results import Timer
 from tremula.errors import TremulaError
@@ -42,11 +43,18 @@ async def _list(
                 break
     more = len(found) > limit
     del found[limit:]
+    columns = ["id", "key", "name", "topic", "due", "revision"]
+    if cli.out.is_interactive:  # scripts rely on the number of columns
+        columns.append("state")
+    rows = ((t.id, t.key, t.name, t.topic, show_time(t.due_ms), t.revision, t.state) for t in found)
     cli.out.show_table(
         {"timers": [{**timer._asdict(), "state": timer.state} for timer in found], "more": more},
-        ["id", "key", "name", "topic", "due", "revision", "state"],
-        ((t.id, t.key, t.name, t.topic, show_time(t.due_ms), t.revision, t.state) for t in found),
+        columns,
+        (row[: len(columns)] for row in rows),
     )
+    for state, reason in STUCK_TIMER_STATES.items():
+        if count := sum(timer.state == state for timer in found):
+            cli.out.note(f"{count_of(count, 'timer')} cannot run ({reason})", style="yellow")
     if more:
         cli.out.note(f"showing the first {len(found)}; use --limit to show more")
 

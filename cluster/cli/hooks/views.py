@@ -96,7 +96,7 @@ def _show_story(cli: Cli, story: Row) -> None:
             lines += _handling_lines(each)
         if entry["more_writes"]:
             lines.append("  there may be more writes")
-    lines += map(_timer_line, story["timers"])
+    lines += (_timer_line(timer, cli.out.is_interactive) for timer in story["timers"])
     for line in lines:
         cli.out.line(escape_line(line))
 
@@ -115,13 +115,13 @@ def _handling_lines(handling: Row) -> Iterator[str]:
         yield f"    {write['revision']}  {_summary(write)}"
 
 
-def _timer_line(timer: Row) -> str:
+def _timer_line(timer: Row, is_interactive: bool) -> str:
     due = f"{timer['topic']} at {show_time(timer['due_ms'])}"
     text = f"timer {timer['name']} of {timer['handler']}: {due}"
     state = timer.get("state", "pending")  # older nodes omit it
     if state in STUCK_TIMER_STATES:
         return f"stuck {text}: {STUCK_TIMER_STATES[state]}"
-    return f"{state} {text}"
+    return f"{state if is_interactive else 'pending'} {text}"  # scripts look for that word
 
 
 def _summary(event: Row) -> str:
