@@ -19,15 +19,13 @@ from tremula.jobs.payloads import encode_value
 from tremula.runtime.api.value_types import decode_value
 from tremula.values import hazards, typed_json, zoned_json
 from tremula.values.typed_json.changes import log
-from tremula.values.typed_json.pairing import Node, tree_of
+from tremula.values.typed_json.restoration import Addition, Restoration, is_like
+from tremula.values.typed_json.trees import Node, tree_of
 from tremula.values.typed_json.unknown_fields import (
-    Addition,
     FieldName,
     Finder,
     Original,
-    Restoration,
     Unknown,
-    is_like,
     names_of,
 )
 
@@ -67,7 +65,15 @@ _NOT_READ: Final = (
 class _Read:
     hint: Any
     body: bytes
-    original: Original
+    tree: Node
+    finder: Finder
+    _original: Original | None = None
+
+    def original(self) -> Original:
+        """Return the unknown fields. The first call may run validators again."""
+        if self._original is None:
+            self._original = self.finder.original(self.tree)
+        return self._original
 
 
 class StoredValues:
@@ -75,7 +81,7 @@ class StoredValues:
 
     def __init__(self) -> None:
         self._reads: dict[str, list[_Read]] = {}
-        self._unknown: dict[int, Unknown] = {}  # of all keys, by the identity of the record
+        self._sources: dict[int, _Read] = {}  # of all keys, by the identity of each record
         self._has_typed_read = False
 
     def decode(self, key: str, body: bytes | None, hint: Any) -> Any:
@@ -85,25 +91,25 @@ class StoredValues:
         self._has_typed_read = True
         if body is None:
             return None
-        value, original = self._read(key, body, hint)
-        if original:
-            _log_once(key, names_of(original.unknown))
+        value, read = self._read(key, body, hint)
+        if read:
+            _log_once(key, read.finder.names())
         return value
 
     def to_put(self, key: str, value: object, keep_unknown: bool | None) -> object:
         """Return the value, or its bytes with the unknown fields that were read. Hot path."""
         if keep_unknown and not self._has_typed_read:
             _report(_NOT_READ)
-        if not (self._unknown or key in self._reads):
+        if not (self._sources or key in self._reads):
             return value
         body = encode_value(value)
         reads = self._reads.get(key, [])
         if keep_unknown is False:
             for read in self._reads.pop(key, ()):
-                for identity in read.original.unknown:
-                    self._unknown.pop(identity, None)
+                for node in read.tree.walk():
+                    self._sources.pop(id(node.value), None)
             return body
-        alike = [each for each in reads if is_like(value, each.original.tree.value)]
+        alike = [each for each in reads if is_like(value, each.tree.value)]
         if reads and _is_plain(value):
             if keep_unknown:
                 _report_missing(_DROPPED, reads[-1], body)
@@ -124,7 +130,7 @@ class StoredValues:
 
     def check_returned(self, effects: Iterable[Effect]) -> None:
         """Report a returned `put` that drops the unknown fields which were read. Hot path."""
-        for effect in effects if self._reads or self._unknown else ():
+        for effect in effects if self._reads or self._sources else ():
             name, arguments = effect
             value = getattr(effect, "_unencoded", None)
             if name != "put" or _is_plain(value):
@@ -135,26 +141,31 @@ class StoredValues:
                 _report_missing(_RETURNED, reads[-1], arguments[1])
 
     def _unknown_in(self, tree: Node) -> dict[int, Unknown]:
-        identities = {id(node.value) for node in tree.walk()} & self._unknown.keys()
-        return {identity: self._unknown[identity] for identity in identities}
+        found = {}
+        for identity in {id(node.value) for node in tree.walk()} & self._sources.keys():
+            if unknown := self._sources[identity].original().unknown.get(identity):
+                found[identity] = unknown
+        return found
 
-    def _read(self, key: str, body: bytes, hint: Any) -> tuple[Any, Original | None]:
+    def _read(self, key: str, body: bytes, hint: Any) -> tuple[Any, _Read | None]:
         if b"{" not in body:
             return decode_value(key, body, hint), None
         with Finder() as finder:
             value = decode_value(key, body, hint)
-        original = finder.original(value)
-        if original:
-            self._reads.setdefault(key, []).append(_Read(hint, body, original))
-            self._unknown |= original.unknown
-        return value, original
+        tree = finder.snapshot(value, body)
+        if tree is None:
+            return value, None
+        read = _Read(hint, body, tree, finder)
+        self._reads.setdefault(key, []).append(read)
+        self._sources |= {id(node.value): read for node in tree.walk() if node.is_record}
+        return value, read
 
     def _with_unknown_fields(
         self, key: str, value: object, body: bytes, reads: list[_Read], keep_unknown: bool | None
     ) -> bytes:
         """Return `body` with the unknown fields of these reads, and report the hazards."""
         tree = tree_of(value)
-        originals = [each.original for each in reads]
+        originals = [each.original() for each in reads]
         foreign = {
             identity: unknown
             for identity, unknown in self._unknown_in(tree).items()
@@ -163,7 +174,7 @@ class StoredValues:
         if foreign and not keep_unknown:
             _report(_NOT_CARRIED, names_of(foreign))
             foreign = {}
-        if not (reads or foreign):
+        if not (foreign or any(each.unknown or each.is_incomplete for each in originals)):
             return body
         data = zoned_json.loads(body)
         restoration = Restoration(tree, data, originals, foreign)
@@ -228,7 +239,7 @@ def _is_plain(value: object) -> bool:
 def _report_missing(message: str, read: _Read, body: object) -> None:
     """Report the unknown fields of a read, unless the class of the new body has written them."""
     lost = _count_names(read.body) - _count_names(body)
-    missing = [(kind, name) for kind, name in names_of(read.original.unknown) if name in lost]
+    missing = [(kind, name) for kind, name in names_of(read.original().unknown) if name in lost]
     if missing:
         _report(message, missing)
 

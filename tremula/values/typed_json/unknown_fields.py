@@ -1,20 +1,16 @@
-"""Find the stored fields that a class does not declare, and add them to a later value (ADR 0100).
+"""Find the stored fields that a class does not declare (ADR 0100).
 
 Old code must not drop a field that newer code has stored. During a read, a `Finder` notes the
 unknown fields of each *record* (a dataclass or a model) as it is constructed, before the class
-around it can move it. Before a write, a `Restoration` decides which record gets which of them.
-
-An object that was read keeps its unknown fields wherever it moves within the value. A new object
-gets those of the object that it replaces.
-
-It is recognized by its identity in the first case. In the second, it is matched by field name or
-key, or in a list by equal content.
+around it can move it. Before a write, restoration.py decides which record gets which of them.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Mapping
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from types import GenericAlias
 from typing import Any, NamedTuple
@@ -23,9 +19,17 @@ from tremula.values.exact_json import Number
 from tremula.values.typed_json import models, numbers
 from tremula.values.typed_json.decoding import ON_RECORD
 from tremula.values.typed_json.encoding import COLLECTIONS
-from tremula.values.typed_json.pairing import Node, Pairing, members_of, tree_of
-from tremula.values.typed_json.records import fields_of, is_model, is_record, stored_fields
-from tremula.values.typed_json.shapes import Path, Shape, schema_of
+from tremula.values.typed_json.pairing import Pairing, guess_by_position
+from tremula.values.typed_json.records import is_model, stored_fields
+from tremula.values.typed_json.shapes import ClassSchema, Path, Shape, schema_of
+from tremula.values.typed_json.tracing import copy_json
+from tremula.values.typed_json.trees import (
+    Node,
+    key_name,
+    members_of,
+    records_inside,
+    tree_of,
+)
 
 FieldName = tuple[type, str]  # a class, and a stored name that it does not declare
 
@@ -55,21 +59,21 @@ def names_of(records: dict[int, Unknown]) -> list[FieldName]:
     return list(dict.fromkeys(name for each in records.values() for name in each.names()))
 
 
-def is_like(value: Any, other: Any) -> bool:
-    """Whether two values have the same class, or are the same kind of container."""
-    if is_record(other):
-        return models.origin(type(value)) is models.origin(type(other))
-    return isinstance(value, Mapping if isinstance(other, Mapping) else COLLECTIONS)
-
-
 class Finder:
-    """Collects the unknown fields of the records that are decoded inside its `with` block."""
+    """Collects the unknown fields of the records that are decoded inside its `with` block.
+
+    Whatever runs users' functions again waits for `original`, which only a write calls.
+    """
 
     def __init__(self) -> None:
         self._unknown: dict[int, Unknown] = {}
         self._decoded: list[tuple[Any, Any]] = []  # records with their JSON
         self._hints: dict[int, GenericAlias] = {}  # by the identity of a generic dataclass
         self._is_incomplete = False
+        self._postponed: list[tuple[Context, Node, Any]] = []  # models with their JSON
+        self._item_classes: set[type] = set()  # in the containers of a `__post_init__`
+        self._likely_names: list[FieldName] = []  # the unknown fields of those
+        self._contents: dict[Node, str] = {}
 
     def __enter__(self) -> Finder:
         self._token = ON_RECORD.set(self._on_record)
@@ -78,21 +82,48 @@ class Finder:
     def __exit__(self, *error: object) -> None:
         ON_RECORD.reset(self._token)
 
-    def original(self, value: Any) -> Original | None:
-        """Return what a later write needs to know of the decoded value, if anything."""
-        if not (self._unknown or self._is_incomplete):
+    def snapshot(self, value: Any, body: bytes) -> Node | None:
+        """Return the structure of the decoded value, if it may have unknown fields."""
+        if self._item_classes and self._item_classes - {type(each) for each, _ in self._decoded}:
+            # A `__post_init__` has made records of plain data, which it may have overwritten.
+            stored = frozenset[str]().union(*_names_held(tree_of(json.loads(body)), None))
+            noted = [each.fields for each in self._unknown.values()]
+            self._is_incomplete |= bool(
+                stored.difference(*_names_held(tree_of(value), None), *noted)
+            )
+        if not (self._unknown or self._is_incomplete or self._postponed):
             return None
         tree = tree_of(value)
         nodes = tree.walk()
-        records = {id(node.value): node.value for node in nodes if node.is_record}
+        present = {id(node.value) for node in nodes}
+        if self._postponed or not self._unknown.keys() <= present:
+            for _, data in self._decoded:
+                _detach(data, present)
+        for node in nodes:
+            if isinstance(node.value, COLLECTIONS):
+                self._contents |= {item: fingerprint(item) for item in node.parts.values()}
+        return tree
+
+    def names(self) -> list[FieldName]:
+        """Return the unknown fields to log."""
+        unknown = {
+            key: self._unknown[key] for key in self._readers().values() if key in self._unknown
+        }
+        return names_of(unknown) + self._likely_names
+
+    def original(self, tree: Node) -> Original:
+        """Return what a write needs to know of a snapshot."""
+        for context, model, data in self._postponed:
+            context.run(self._note_model, model, data)
+        records = dict.fromkeys(id(node.value) for node in tree.walk() if node.is_record)
         if not self._unknown.keys() <= records.keys():
             self._follow_copies(tree)
         unknown = {key: self._unknown[key] for key in records if key in self._unknown}
-        contents: dict[Node, str] = {}
-        for node in nodes:
-            if isinstance(node.value, COLLECTIONS):
-                contents |= {item: _content(item) for item in node.parts.values()}
-        return Original(tree, unknown, contents, self._is_incomplete)
+        return Original(tree, unknown, self._contents, self._is_incomplete)
+
+    def _readers(self) -> dict[int, int]:
+        """Return the record of each object, by identity. Of a union's attempts, the last counts."""
+        return {id(data): id(record) for record, data in self._decoded}
 
     def _follow_copies(self, tree: Node) -> None:
         """Handle a `__post_init__` that has replaced decoded records with its own."""
@@ -104,17 +135,17 @@ class Finder:
         made = [node for node in nodes if node.stored is None]
         if not made:
             return
-        Pairing(is_read=True).complete(tree)
-        # Of several classes that a union has tried on an object, the last one has read it.
-        readers = {id(data): id(record) for record, data in self._decoded}
+        pairing = Pairing(is_read=True)
+        pairing.complete(tree)
+        readers = self._readers()
         for node in nodes:
             unknown = self._unknown.get(readers.pop(id(node.stored), 0))
             if unknown and node.is_paired_by_content:
                 self._unknown[id(node.value)] = Unknown(node.value, unknown.fields, True)
-        lost = {type(self._unknown[key].record) for key in readers.values() if key in self._unknown}
-        self._is_incomplete |= any(
-            node.stored is None and type(node.value) in lost for node in made
-        )
+        untraced = {type(node.value) for node in made if node.stored is None}
+        for source, reader in readers.items():
+            if lost := self._unknown.get(reader):
+                self._is_incomplete |= source in pairing.contested or type(lost.record) in untraced
 
     def _on_record(
         self, record: Any, data: Any, shape: Shape | None, arguments: tuple[Any, ...]
@@ -122,15 +153,26 @@ class Finder:
         """Hot path."""
         if arguments:
             self._hints[id(record)] = GenericAlias(type(record), arguments)
+        self._decoded.append((record, data))
         if not is_model(type(record)):
             self._note(record, data, shape)
+            if hasattr(record, "__post_init__"):
+                self._item_classes.update(_item_classes(record, data))
             return
-        self._decoded.append((record, data))
         schema = schema_of(type(record))
-        suspects = list(schema.root.with_unknown(data))
-        if not (suspects or schema.may_hide_records):
+        is_suspect = any(schema.root.with_unknown(data))
+        if not (is_suspect or schema.may_hide_records):
             return
         tree = tree_of(record)
+        if not (is_suspect or _has_undeclared_record(tree, schema.root)):
+            return
+        if schema.reads_in_place or not records_inside(tree):
+            self._note_model(tree, data)
+        elif Counter(_names_held(tree, schema)) != Counter(_names_held(tree_of(data), schema)):
+            self._postponed.append((copy_context(), tree, data))
+            self._likely_names += _likely_names(tree_of(record), data, schema)
+
+    def _note_model(self, tree: Node, data: Any) -> None:
         token = ON_RECORD.set(None)  # pairing decodes too
         try:
             Pairing(is_read=True).pair(tree, data)
@@ -139,20 +181,24 @@ class Finder:
         nodes = [node for node in tree.walk() if node.is_record]
         for node in nodes:
             if node.stored is not None:
-                self._note(node.value, node.stored, node.shape, node.is_paired_by_content)
+                self._decoded.append((node.value, node.stored))
+                self._note(
+                    node.value, node.stored, node.shape, node.extra, node.is_paired_by_content
+                )
+        suspects = schema_of(type(tree.value)).root.with_unknown(data)
         paired = {id(node.stored) for node in nodes}
         if any(node.stored is None for node in nodes) and not paired.issuperset(map(id, suspects)):
             self._is_incomplete = True
 
     def _note(
-        self, record: Any, data: dict[str, Any], shape: Shape | None, is_inherited: bool = False
+        self,
+        record: Any,
+        data: dict[str, Any],
+        shape: Shape | None,
+        extra: Collection[str] = (),
+        is_inherited: bool = False,
     ) -> None:
-        self._decoded.append((record, data))
-        names = data.keys() - (
-            shape.known_names if shape else stored_fields(record.__class__) or ()
-        )
-        if names and is_model(type(record)):
-            names -= fields_of(record).keys()  # the extra fields that it allows
+        names = _unknown_names(record, data, shape, extra)
         if names:
             fields = {name: _as_written(item) for name, item in data.items() if name in names}
             self._unknown[id(record)] = Unknown(record, fields, is_inherited)
@@ -163,11 +209,80 @@ class Finder:
                 self._is_incomplete |= not _is_covered(data[name], inner)
 
 
-def _content(node: Node) -> str:
+def _unknown_names(
+    record: Any, data: dict[str, Any], shape: Shape | None, extra: Collection[str]
+) -> set[str]:
+    names = data.keys() - (shape.known_names if shape else stored_fields(record.__class__) or ())
+    if names and is_model(type(record)):
+        return names.difference(extra, getattr(type(record), "model_fields", None) or vars(record))
+    return names
+
+
+def _item_classes(record: Any, data: dict[str, Any]) -> Iterator[type]:
+    """Yield the classes of the records in the stored lists and dicts of a dataclass. Hot path."""
+    for name in data:
+        items = getattr(record, name, None) if type(data[name]) in (list, dict) else None
+        if isinstance(items, list | dict):
+            kinds = set(map(type, items.values() if isinstance(items, dict) else items))
+            yield from filter(stored_fields, kinds)
+
+
+def _has_undeclared_record(node: Node, shape: Shape) -> bool:
+    """Whether a model has a record where its annotations ask for none."""
+    if shape.choices:
+        return any(_has_undeclared_record(node, each) for each in shape.choices)
+    if node.is_record and not shape.is_record:
+        return True
+    if models.is_root(node.value):
+        return any(_has_undeclared_record(part, shape) for part in node.parts.values())
+    for step, part in node.parts.items():
+        if isinstance(node.value, COLLECTIONS):
+            inner = shape.item(step)
+        else:
+            inner = shape.fields[step].shape if step in shape.fields else shape.others
+        if _has_undeclared_record(part, inner):
+            return True
+    return False
+
+
+def _detach(data: Any, present: set[int]) -> None:
+    """Copy the parts of JSON data that are present in its value, which the program may change."""
+    if type(data) in (list, dict) and id(data) not in present:
+        for step, item in members_of(data).items():
+            if id(item) in present:
+                data[step] = copy_json(item)
+            else:
+                _detach(item, present)
+
+
+def _likely_names(model: Node, data: Any, schema: ClassSchema) -> Iterator[FieldName]:
+    guess_by_position(model, data, schema)
+    for node in model.walk():
+        for name in sorted(_unknown_names(node.value, node.stored or {}, node.shape, node.extra)):
+            yield type(node.value), name
+
+
+def _names_held(node: Node, schema: ClassSchema | None) -> Iterator[frozenset[str]]:
+    """Yield the stored names of each record and dict. A read that has ignored one has others."""
+    if is_model(type(node.value)):
+        schema = schema_of(type(node.value))
+    given = [step for step in node.members if step not in node.defaulted]
+    if node.is_record:
+        shape = schema.of_record(type(node.value)) if schema else None
+        fields = shape.fields if shape else {}
+        names = [fields[name].stored_as if name in fields else name for name in given]
+        yield frozenset([*names, *node.extra])
+    elif isinstance(node.value, Mapping):
+        yield frozenset(map(key_name, given))
+    for step in node.parts.keys() & given:
+        yield from _names_held(node.parts[step], schema)
+
+
+def fingerprint(node: Node) -> str:
     """Return a string that equal values share. A repr may leave out the field that differs."""
     members = [
-        f"{step!r}:{_content(node.parts[step]) if step in node.parts else repr(item)}"
-        for step, item in members_of(node.value).items()
+        f"{step!r}:{fingerprint(node.parts[step]) if step in node.parts else repr(item)}"
+        for step, item in node.members.items()
     ]
     extra = getattr(node.value, "__pydantic_extra__", None)
     return f"{type(node.value).__name__}({','.join(members)},{extra})"
@@ -191,93 +306,3 @@ def _is_covered(data: Any, paths: list[Path]) -> bool:
     for path in paths:
         inner[path[0]].append(path[1:])
     return len(inner) >= len(data) and all(_is_covered(data[step], inner[step]) for step in inner)
-
-
-class Addition(NamedTuple):
-    """An unknown field, and the JSON object that gets it."""
-
-    name: FieldName
-    item: Any
-    target: dict[str, Any]
-    is_inherited: bool  # from another object
-
-
-class Restoration:
-    """Decides where the unknown fields of earlier reads belong in the JSON of a value."""
-
-    def __init__(
-        self, tree: Node, data: Any, reads: list[Original], carried: dict[int, Unknown]
-    ) -> None:
-        """`carried` are the fields of records that come from other keys."""
-        self.additions: list[Addition] = []
-        self.dropped: list[FieldName] = []  # other than by the removal of their record
-        self._unknown = dict(carried)
-        self._contents: dict[Node, str] = {}
-        self._read: dict[int, Node] = {}
-        for read in reads:
-            self._unknown |= read.unknown
-            self._contents |= read.contents
-            self._read |= {id(node.value): node for node in read.tree.walk()}
-        self._present = {id(node.value) for node in tree.walk()}
-        self._kept: set[int] = set()
-        self._new_classes: set[type] = set()
-        Pairing(is_read=False).pair(tree, data)
-        self._visit(tree, reads[-1].tree if reads else None)
-        if reads and self._new_classes:
-            used = [read for read in reads if id(read.tree.value) in self._kept]
-            self._note_copies((used or reads)[-1].tree)
-
-    def _visit(self, node: Node, replaced: Node | None) -> None:
-        if replaced and id(replaced.value) in self._present:
-            replaced = None
-        if replaced and not is_like(node.value, replaced.value):
-            if node.stored is not None:
-                self.dropped += [
-                    name for name in self._names_lost_with(replaced) if name[1] not in node.stored
-                ]
-            replaced = None
-        original = self._read.get(id(node.value), replaced)
-        source = original.value if original and id(node.value) not in self._unknown else node.value
-        self._kept.add(id(source))
-        if id(source) in self._unknown:
-            self._add(node, self._unknown[id(source)])
-        elif original is None and node.is_record:
-            self._new_classes.add(models.origin(type(node.value)))
-        earlier = original.parts if original else {}
-        if original and isinstance(node.value, COLLECTIONS):
-            earlier = self._match_items(node, original)
-        for step, part in node.parts.items():
-            self._visit(part, earlier.get(step))
-
-    def _add(self, node: Node, unknown: Unknown) -> None:
-        if node.stored is None:
-            self.dropped += unknown.names()
-            return
-        kind = type(unknown.record)
-        is_inherited = unknown.is_inherited or unknown.record is not node.value
-        for name, item in unknown.fields.items():
-            if name not in node.stored:
-                self.additions.append(Addition((kind, name), item, node.stored, is_inherited))
-
-    def _match_items(self, new: Node, old: Node) -> dict[int, Node]:
-        """Return the item that each new one is a copy of. Its index would not survive a removal."""
-        removed: dict[str, deque[Node]] = defaultdict(deque)
-        for item in old.parts.values():
-            if id(item.value) not in self._present:
-                removed[self._contents[item]].append(item)
-        sources = {}
-        for index, item in new.parts.items():
-            if id(item.value) not in self._read and (equal := removed[_content(item)]):
-                sources[index] = equal.popleft()
-        return sources
-
-    def _note_copies(self, old: Node) -> None:
-        """Count a removed record as dropped if a new one of its class may be a changed copy."""
-        for node in old.walk():
-            is_removed = id(node.value) not in self._kept
-            if is_removed and models.origin(type(node.value)) in self._new_classes:
-                self.dropped += self._names_lost_with(node)
-
-    def _names_lost_with(self, old: Node) -> list[FieldName]:
-        gone = [id(node.value) for node in old.walk() if id(node.value) not in self._present]
-        return [name for key in gone if key in self._unknown for name in self._unknown[key].names()]

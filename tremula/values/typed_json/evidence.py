@@ -1,8 +1,8 @@
-"""Find the stored object from which a user's function has constructed a record (ADR 0100).
+"""Decide from the trials of tracing.py which stored object a constructed record comes from.
 
-The function does not say, so it is given other input. Reading one object alone shows what becomes
-of it: "Ann" turns into "ann", say. A field identifies records if it has the same values in the
-whole result, which a running number has not. All such fields must agree on the object.
+Nothing here runs users' code. Reading one object alone shows what becomes of it: "Ann" turns into
+"ann", say. A field identifies records if it has the same values in the whole result, which a
+running number has not. All such fields must agree on the object.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from tremula.values.typed_json.shapes import Path
+from tremula.values.typed_json.trees import (
+    Row,
+)
 
-Row = dict[str, Hashable]  # the content of each field of a record
 Rows = dict[Path, Row]  # a path starts with a field of the record around them
 Pairs = dict[Path, Path]  # from a record to its stored object
 
