@@ -273,4 +273,6 @@ async def _result(returned: Any) -> Any:
 def _kinds_of(error: BaseException) -> set[str]:
     if isinstance(error, BaseExceptionGroup):
         return {kind for each in error.exceptions for kind in _kinds_of(each)}
+    if getattr(error, "code", None) == "withdrawn":  # by a failed `gather`
+        return {INTERRUPTED}
     return {FAILED if isinstance(error, StepFailed) else _ERRORS.get(type(error), _UNWINDING)}

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import accumulate
+from itertools import accumulate, dropwhile
 from typing import Any, NamedTuple
 
 from simulation.workflows.case import (
@@ -71,6 +71,7 @@ class _Model:
                 channel, message = content
                 self._channels[channel].append(message)
         self._calls: set[str] = set()  # that the model has made
+        self._returned_calls: set[str] = set()  # to hooks, except for cleanup
         self._problems: list[str] = []
 
     def check(self) -> list[str]:
@@ -132,7 +133,15 @@ class _Model:
         errors = set(self._outcome_of(branches.name).errors)
         if not errors <= raised | {INTERRUPTED} or (raised and not errors):
             self._problems.append(f"{branches.name} raised {sorted(errors)}, not {sorted(raised)}")
+        self._check_results_precede(branches)
         return errors
+
+    def _check_results_precede(self, branches: Branches) -> None:
+        """Check that the function has the results of its calls to hooks when their join ends."""
+        later = set(dropwhile(lambda name: name != branches.name, self._outcomes))
+        for call in calls_in((branches,)):
+            if call.name in later and call.name in self._returned_calls:
+                self._problems.append(f"{call.name} has returned after {branches.name} ended")
 
     def _outcome_of(self, name: str) -> StatementOutcome:
         """Return a statement's outcome. One without a record was cancelled before it started."""
@@ -148,6 +157,8 @@ class _Model:
             self._problems.append(f"{call.name} raised {outcome.errors}, not one of {allowed}")
         if isinstance(call, Step):
             self._step(outcome, past)
+            if call.is_call and not (is_cleanup or outcome.errors):
+                self._returned_calls.add(call.name)
             if not (is_cleanup or outcome.errors) and self._follows_cancellation(call.name):
                 self._problems.append(f"{call.name} has completed after the cancellation")
         elif isinstance(call, Children):

@@ -42,9 +42,25 @@ def _referenced_by(callback: Any) -> list[object]:
     return []
 
 
-def is_failed_gather(future: asyncio.Future[Any]) -> bool:
-    """Check whether the waiter of an unfinished task is a `gather` that has already ended."""
-    return future.done() and hasattr(future, "_children")
+def is_gather(future: asyncio.Future[Any]) -> bool:
+    return hasattr(future, "_children")
+
+
+def intercept_failure(gather: Any, on_failure: Callable[[BaseException], None]) -> None:
+    """Report the first error of one `gather`, which stays pending until `fail` is called."""
+
+    def set_exception(error: BaseException) -> None:
+        gather.set_exception = gather.set_result = lambda _: None
+        on_failure(error)
+
+    if not inspect.isfunction(gather.set_exception):  # it is still the method
+        gather.set_exception = set_exception
+
+
+def fail(future: asyncio.Future[Any], error: BaseException) -> None:
+    """Set the exception of a pending future, even if its failure is intercepted."""
+    if not future.done():
+        type(future).set_exception(future, error)
 
 
 def blocker_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
@@ -109,7 +125,15 @@ async def _probe() -> None:
     _expect("the callback of gather", lambda: gathered in waiters_of(blocker))
     blocker.set_result(None)
     await gathered
-    _expect("_GatheringFuture._children", lambda: is_failed_gather(gathered))
+    _expect("_GatheringFuture._children", lambda: is_gather(gathered))
+
+    errors: list[BaseException] = []
+    cancelled = asyncio.get_running_loop().create_future()
+    held = asyncio.gather(cancelled)
+    intercept_failure(held, errors.append)
+    cancelled.cancel()
+    await asyncio.sleep(0)
+    _expect("the failure of gather", lambda: bool(errors) and not held.done())
 
     group = asyncio.TaskGroup()
     await group.__aenter__()  # `async with` would wrap the error in a group

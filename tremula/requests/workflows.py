@@ -214,7 +214,7 @@ def workflow_call(
     group: str, run: Count, token: Count, effects: t.Units, name: str, call: t.CallDetails
 ) -> t.Recorded:
     """Call a hook, given as one `hook.call` in `effects`. The entry gets the call's outcome, and
-    the call can commit only while the entry waits."""
+    the call can commit only while the entry waits. Without effects, an open entry fails."""
 
 
 @_from_worker("workflow.restart", "operations:restart", GROWS, vetoed="job", is_sent_once=True)

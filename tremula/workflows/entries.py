@@ -25,6 +25,7 @@ TIMED_OUT: Final = "timed_out"
 CANCELLED: Final = "cancelled"
 
 WITHDRAWN: Final = "withdrawn"  # the status of a call to a hook whose entry has stopped waiting
+ABANDONED_ERROR: Final = "CallFailed: withdrawn, because another branch of its gather has raised"
 RESTART_ENTRY: Final = "#restart"
 TIMER_PREFIX: Final = "#timer "  # of a sleep that stands for a timer of asyncio or trio
 GENERATED_ID_PREFIX: Final = "run-"
@@ -71,6 +72,11 @@ class ReplayEntry:
     @property
     def is_interrupted(self) -> bool:
         return self.state == FAILED and self.error == INTERRUPTED_ERROR
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether it is a call to a hook that has failed because of another branch."""
+        return self.state == FAILED and self.error == ABANDONED_ERROR
 
 
 _FIELDS: Final = [each.name for each in fields(ReplayEntry)]

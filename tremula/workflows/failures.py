@@ -78,7 +78,7 @@ class CallHistory:
 
 
 def _is_interrupted(call: JournaledCall) -> bool:
-    return call.entry is not None and call.entry.is_interrupted
+    return call.entry is not None and (call.entry.is_interrupted or call.entry.is_abandoned)
 
 
 def _is_timeout(error: BaseException) -> bool:

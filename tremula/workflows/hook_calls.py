@@ -82,11 +82,16 @@ class HookCall(JournaledCall):
         self._effect = Effect(CALL, (topic, *event.arguments[1:], hook, timeout_ms or REPLY_MS_MAX))
         super().__init__(journal, name, "call", fingerprints.of_values([key, payload]))
         self.is_cleanup |= not options.get("cancellable", True)
+        self.is_abandoned = False  # see gathers.py
+
+    def is_registered(self, entry: ReplayEntry) -> bool:
+        return not self.is_abandoned
 
     async def start(self) -> None:
         if not self.journal.has_calls:
             raise self.attempt.postpone("run.call needs the upgrade to 0.8 to be confirmed")
-        entry = await self.record("workflow.call", self.attempt.units([self._effect]), self.name)
+        units = self.attempt.units([] if self.is_abandoned else [self._effect])
+        entry = await self.record("workflow.call", units, self.name)
         self.hold_until = self.attempt.runtime.now() + HOLD_S
         if entry.state != WAITING:
             await self.journal.reload(self.name)

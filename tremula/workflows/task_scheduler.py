@@ -11,6 +11,7 @@ The calls block, and the worker's task resumes them by these rules, of which the
    timer of the event loop is such an outcome. Cancelled calls to hooks are withdrawn first, so
    that the function gets the results of those that have committed before any cancellation.
 2. Branches that a failed `gather`, or the end of the function, has left behind are cancelled.
+   Their calls to hooks end first, and only then does that `gather` raise (gathers.py).
 3. New calls start once those branches have ended and all interruptions are recorded. If the
    thread of a step is left running, or a step needs another process, the other steps finish,
    and then the attempt ends.
@@ -33,6 +34,8 @@ from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
 from tremula.workflows.cancellation import Cancellation
 from tremula.workflows.entries import CANCELLED, WAITING, ReplayEntry
+from tremula.workflows.gathers import FailedGathers
+from tremula.workflows.hook_calls import HookCall
 from tremula.workflows.journal import Journal
 from tremula.workflows.left_steps import GRACE_S
 from tremula.workflows.open_calls import CallStage, OpenCalls, is_new_cancellation, order_of
@@ -64,6 +67,7 @@ class TaskScheduler(Scheduler):
         self._runtime = runtime
         self._calls = OpenCalls(runtime)
         self._timers = Timers(journal, runtime)
+        self._gathers = FailedGathers(self._attempt, runtime, self._note_held_gather)
         self._replay = journal.replay
         self._has_seen_exception = False  # without one there are no orphans
         self._wakeup = runtime.new_event()
@@ -84,6 +88,7 @@ class TaskScheduler(Scheduler):
         self.note_expired_timers()
         self._timers.note_call()
         self._calls.move(call, CallStage.BUSY)
+        self._gathers.opened(call)
         self._runtime.set_in_call(call.task, True)
         if call.is_in_branch and call.entry is not None:
             self._note_change(RESULT_ROUNDS)  # the first time, its siblings had time to start
@@ -94,6 +99,7 @@ class TaskScheduler(Scheduler):
         """Forget a call that returns to the function, and give the other tasks time to react."""
         self._timers.note_call()
         self._calls.remove(call)
+        self._gathers.closed(call)
         self._runtime.set_in_call(call.task, False)
         self._has_seen_exception |= has_raised
         if self._replay.has_branches:
@@ -190,6 +196,10 @@ class TaskScheduler(Scheduler):
         self._changed_at = self._runtime.now()
         self._wakeup.set()
 
+    def _note_held_gather(self) -> None:
+        self._has_seen_exception = True
+        self._note_change(SETTLE_ROUNDS)
+
     def _add_timer(self, timer: LoopTimer) -> None:
         self._timers.add(timer)
         if self._replay.timers:
@@ -203,6 +213,7 @@ class TaskScheduler(Scheduler):
                 self._attempt.left_steps.add(call.name, call.running)
             self._runtime.discard_result(call.task)
             self._calls.remove(call)
+        self._gathers.release_all()
         if self._restart is not None:
             self._restart.set()
         self._wakeup.set()
@@ -246,7 +257,11 @@ class TaskScheduler(Scheduler):
             self._attempt.check()
             if self._result is not None and not self._calls.all:
                 return
-            if self._has_news or self._runtime.now() >= self._polled_at + POLL_S:
+            if self._gathers.can_release:  # before any other outcome, as in each replay
+                if not self._settle():
+                    self._gathers.release_next()
+                    self._note_change(SETTLE_ROUNDS)
+            elif self._has_news or self._runtime.now() >= self._polled_at + POLL_S:
                 await self._poll()
             elif not await self._decide() and not self._has_news:
                 await self._wait_for_change()
@@ -338,6 +353,8 @@ class TaskScheduler(Scheduler):
         """Apply the other rules, once the function has received all outcomes."""
         calls = self._calls
         # Rule 2: cancel the branches that were left behind.
+        if abandoned := self._gathers.calls_to_abandon():
+            return await self._abandon(abandoned)
         orphans = self._find_orphans()
         if orphans is not None and self._cancel_orphans(orphans):
             return True
@@ -362,6 +379,17 @@ class TaskScheduler(Scheduler):
         if self._hold_until() is not None:
             return False
         return self._settle() or await self._handle_idle()
+
+    async def _abandon(self, abandoned: list[HookCall]) -> bool:
+        """Let calls to hooks record that they fail. Return False if they are all doing so."""
+        if self._has_unrecorded():
+            await self._record_pending()
+            return True
+        blocked = [call for call in abandoned if call not in self._calls[CallStage.BUSY]]
+        for call in blocked:
+            call.is_abandoned = True
+            self._resume(call, CallStage.BUSY)
+        return bool(blocked)
 
     async def _withdraw_calls(self) -> bool:
         """Withdraw the cancelled calls to hooks, and resume those that have ended first.

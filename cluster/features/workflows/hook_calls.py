@@ -25,7 +25,15 @@ from tremula.protocol import CALL
 from tremula.values.arguments import is_count, malformed
 from tremula.values.encoding import shorten
 from tremula.values.rejection import Rejection
-from tremula.workflows.entries import CANCELLED, COMPLETED, FAILED, READY, WAITING
+from tremula.workflows.entries import (
+    ABANDONED_ERROR,
+    CANCELLED,
+    COMPLETED,
+    FAILED,
+    READY,
+    WAITING,
+    WITHDRAWN,
+)
 
 _ERROR_TYPES: Final = {calls.DECLINED: "Decline", calls.EXPIRED: "CallExpired"}
 
@@ -40,13 +48,17 @@ def call(
     given = details.parse(given)
     if isinstance(given, Rejection):
         return given
-    entry = journal.open_entry(apply, run, name, "call")
+    entry = journal.open_entry(apply, run, name, "call", will_wait=bool(effects))
     if isinstance(entry, Rejection):
         return entry
-    if entry.state != READY:
+    if entry.state == WAITING and not effects:
+        journal.stop_waiting(apply, entry)
+    elif entry.state != READY:
         return [entry.number, entry.state]
     if not given.is_cleanup and journal.is_cancelled(run, given):
         return journal.save(apply, run, entry, CANCELLED, given)
+    if not effects:
+        return _abandon(apply, run, entry, given)
 
     row = table.CallRow(run.id, entry.number)
     match effects:
@@ -78,6 +90,18 @@ def call(
         (row.id,) = made
     table.store(apply.connection, row)
     return journal.save(apply, run, entry, state, given, size)
+
+
+def _abandon(
+    apply: ApplyContext, run: RunRow, entry: EntryRow, given: details.CallDetails
+) -> list[Any]:
+    """Fail an entry whose call was withdrawn, or never made."""
+    row = table.call_of(apply.connection, entry) or table.CallRow(run.id, entry.number)
+    row.status = WITHDRAWN
+    table.store(apply.connection, row)
+    entry.result = None
+    size = journal.add_failure(apply, entry, ABANDONED_ERROR)
+    return journal.save(apply, run, entry, FAILED, given, size)
 
 
 def _is_call(args: Any) -> bool:

@@ -98,3 +98,55 @@ async def race(run: Run, given: tuple[str, float]) -> list[bool]:
     first = await run.step("note", lambda: has_result)
     await run.sleep("replay", "500ms")
     return [first, has_result]
+
+
+@workflow("q", loop="asyncio")
+async def gathered(run: Run, given: tuple[str, float]) -> list[bool]:
+    """Return whether the function had the result when `gather` raised, and in a replay."""
+    shape, takes_s = given
+    results = []
+
+    async def call() -> None:
+        results.append(await run.call("raced", mark, takes_s, key=run.id))
+
+    async def insist() -> None:
+        while not results:
+            with suppress(CallFailed):
+                await call()
+
+    async def fail() -> None:
+        if shape == "expiry":
+            await run.call("late", mark, 1, key=f"{run.id}/late", timeout="100ms")
+        await run.step("check", asyncio.sleep, TIMEOUT_S)
+        raise ValueError("not a recorded failure")
+
+    task = asyncio.create_task(insist() if shape == "loop" else call())
+    if shape == "later":
+        await run.now()
+    with suppress(CallExpired, ValueError):
+        await asyncio.gather(fail(), asyncio.gather(task) if shape == "nested" else task)
+    has_result = bool(results)
+    if shape == "again":
+        with suppress(CallFailed):
+            await task
+    first = await run.step("note", lambda: has_result)
+    await run.sleep("replay", "500ms")
+    return [first, has_result]
+
+
+@workflow("q", loop="asyncio")
+async def purchases(run: Run, buyers: list[str]) -> None:
+    async def buy(buyer: str) -> None:
+        await run.call(f"debit {buyer}", add, -30, key=buyer)
+        try:
+            await run.call(f"deliver {buyer}", mark, 1, key=f"goods/{buyer}")
+        except StepFailed:
+            await run.call(f"refund {buyer}", add, 30, key=buyer)
+            raise
+
+    await asyncio.gather(*map(buy, buyers))
+
+
+@workflow("q", loop="asyncio")
+async def pair(run: Run) -> None:
+    await asyncio.gather(run.call("a", add, -1, key="cy"), run.call("b", mark, 1, key="pair"))

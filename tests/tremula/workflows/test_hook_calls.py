@@ -8,7 +8,15 @@ import pytest
 
 from simulation.testing import Cluster, SimulatedCluster
 from tests.tremula.workflows import calling_flows
-from tests.tremula.workflows.calling_flows import TIMEOUT_S, outcomes, purchase, race
+from tests.tremula.workflows.calling_flows import (
+    TIMEOUT_S,
+    gathered,
+    outcomes,
+    pair,
+    purchase,
+    purchases,
+    race,
+)
 from tests.tremula.workflows.workers import LONG, fails, states
 from tremula import TrioClient
 
@@ -78,3 +86,36 @@ async def test_a_timeout_never_hides_a_result(cluster: Cluster, client: TrioClie
             assert seen == [has_committed] * 2, name
             commits.add(has_committed)
         assert commits == {False, True}
+
+
+@simulated
+async def test_a_failed_gather_never_hides_a_result(cluster: Cluster, client: TrioClient) -> None:
+    """The hook commits just before, during and after the failure of another branch."""
+    cluster.slow_disk(cluster.names[0], 0.01)
+    for shape in ("expiry", "nested", "later", "again", "loop"):
+        commits = set()
+        for takes_ms in (60, 85, 100, 115, 130, 400):
+            name = f"{shape}-{takes_ms}"
+            handle = await client.start_workflow(gathered, (shape, takes_ms / 1000), id=name)
+            seen = await handle.wait(timeout=LONG)
+            has_committed = await client.get(name) is not None
+            assert seen == [has_committed] * 2, name
+            commits.add(has_committed)
+        assert commits == {False, True}
+
+
+@simulated
+async def test_the_branches_of_a_failed_gather_recover(
+    cluster: Cluster, client: TrioClient
+) -> None:
+    """Each can undo its own calls. If none does, a retry repeats the withdrawn ones."""
+    await client.put("ann", 100)
+    for buyers in (["ann", "bob"], ["bob", "ann"]):
+        await fails(await client.start_workflow(purchases, buyers), "too little")
+        assert await client.get("ann", int) == 100
+    handle = await client.start_workflow(pair)
+    await fails(handle, "too little")
+    await client.put("cy", 1)
+    await handle.retry()
+    await handle.wait(timeout=LONG)
+    assert await client.count(prefix="goods/") == 0

@@ -94,7 +94,7 @@ class ChildCounts(TypedDict):
 
 
 class RunCall(TypedDict):
-    """An entry's last call to a hook. One that a veto rule has refused has only a status."""
+    """An entry's last call to a hook. One that was vetoed or never sent has only a status."""
 
     id: Annotated[int | None, Doc("The revision of its event. Null if it was refused.")]
     handler: str | None

@@ -243,6 +243,9 @@ class LoopRuntime(Runtime):
     def branch_of(self, orphan: Any) -> Branch:
         return Branch(orphan, None)
 
+    def intercept_gathers(self, task: Any, hold: Callable[[Callable[[], None]], None]) -> None:
+        """If a `gather` around a task fails, pass `hold` the function that lets it raise."""
+
     def cancel(self, task: Any) -> None:
         """Cancel a task that the function has left behind, and the rest of its branch."""
 

@@ -54,6 +54,7 @@ class AsyncioRuntime(LoopRuntime):
         # The tasks whose cancellation `shield` has held back, with their count of cancellations.
         self._deferred: dict[asyncio.Task[Any], int] = {}
         self._is_cleanup: dict[asyncio.Task[Any], bool] = {}
+        self._held: dict[asyncio.Future[Any], BaseException] = {}  # gathers that have yet to raise
         self._has_ended = False
         asyncio_timers.observe(self._loop)
 
@@ -231,7 +232,8 @@ class AsyncioRuntime(LoopRuntime):
             for waiter in introspection.waiters_of(pending.pop()):
                 if waiter not in seen:
                     seen.add(waiter)
-                    pending.append(waiter)
+                    if waiter not in self._held:
+                        pending.append(waiter)
                     yield waiter
 
     def role_of(self, task: Any) -> TaskRole:
@@ -239,7 +241,7 @@ class AsyncioRuntime(LoopRuntime):
         ancestors = [task, *self.ancestors(task)]
         if self.root in ancestors:
             return TaskRole.AWAITED
-        if any(map(introspection.is_failed_gather, ancestors)):
+        if any(map(self._is_failed_gather, ancestors)):
             return TaskRole.ORPHAN
         return TaskRole.BACKGROUND
 
@@ -247,10 +249,33 @@ class AsyncioRuntime(LoopRuntime):
         """Return the child of a failed `gather` that waits for an orphan, and the error."""
         outermost = orphan
         for waiter in self.ancestors(orphan):
-            if introspection.is_failed_gather(waiter):
+            if waiter in self._held:
+                return Branch(outermost, self._held[waiter])
+            if self._is_failed_gather(waiter):
                 return Branch(outermost, waiter.exception())
             outermost = waiter
         return Branch(outermost, None)
+
+    def _is_failed_gather(self, waiter: asyncio.Future[Any]) -> bool:
+        return waiter in self._held or (waiter.done() and introspection.is_gather(waiter))
+
+    def intercept_gathers(self, task: Any, hold: Callable[[Callable[[], None]], None]) -> None:
+        def on_failure(gather: asyncio.Future[Any], error: BaseException) -> None:
+            self._held[gather] = error
+            tasks = (each for each in self.ancestors(gather) if isinstance(each, asyncio.Task))
+            parent = next(tasks, None)
+            hold(partial(self._release, gather, parent, parent.cancelling() if parent else 0))
+
+        for gather in filter(introspection.is_gather, self.ancestors(task)):
+            introspection.intercept_failure(gather, partial(on_failure, gather))
+
+    def _release(
+        self, gather: asyncio.Future[Any], parent: asyncio.Task[Any] | None, cancellations: int
+    ) -> None:
+        """Let a gather raise. A cancellation that it has absorbed meanwhile follows its error."""
+        introspection.fail(gather, self._held.pop(gather))
+        if parent and parent.cancelling() > cancellations and parent not in self._deferred:
+            self._defer(parent, parent.cancelling())
 
     def cancel(self, task: Any) -> None:
         # A task group ignores a cancelled child, and would continue as if it had succeeded.
@@ -262,7 +287,7 @@ class AsyncioRuntime(LoopRuntime):
         """Raise an error in the function, by failing the future on which it is blocked."""
         blocker = introspection.blocker_of(self.root)
         if blocker is not None and not introspection.is_handling_exception(self.root):
-            blocker.set_exception(error)
+            introspection.fail(blocker, error)
 
     def discard_result(self, task: Any) -> None:
         """Keep asyncio from logging that the task's exception was never retrieved."""

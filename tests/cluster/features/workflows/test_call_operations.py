@@ -59,6 +59,7 @@ ENDINGS = {
     "expire": expire,
     "restart": restart,
     "withdraw": lambda run: run.do("withdraw", "c"),
+    "abandon": lambda run: run.do("call", [], "c", DETAILS),
     "interrupt": lambda run: run.do("interrupt", "c", "call", None, 0, DETAILS),
     "erase": lambda run: erase(run.driver, None, run.id),
 }
