@@ -26,7 +26,7 @@ from hooks.limits import HookLimits
 from tremula.limits.events import INTEGER_MAX
 
 Blocked = Callable[[Item], bool]
-_CANCEL_POLL_MS: Final = 2_000  # for a hook's timer, which may be cancelled while its event waits
+_CANCEL_POLL_MS: Final = 2_000  # for a call or timer, which may be cancelled while its event waits
 _TIMERS_AT_ONCE: Final = 2_048  # the event loop runs before the rest
 _MAY_JOIN_BATCH: Final = frozenset((KeyState.READY, KeyState.BATCH, KeyState.CONFLICT))
 
@@ -245,8 +245,7 @@ class Scheduler:
     def _set_timer(self, key: KeyQueue, due_ms: int) -> None:
         key.due_ms = due_ms
         if (guard := key.events[0].guard) is not None:
-            check_ms = guard.deadline_ms if guard.is_call else self.now_ms + _CANCEL_POLL_MS
-            due_ms = min(due_ms, check_ms)
+            due_ms = min(due_ms, guard.deadline_ms, self.now_ms + _CANCEL_POLL_MS)
         if due_ms != INTEGER_MAX:
             self._timers.push(due_ms, key)
 

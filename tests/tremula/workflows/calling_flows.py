@@ -16,6 +16,7 @@ from tremula import (
     HookContext,
     Run,
     RunCancelled,
+    Snooze,
     StepFailed,
     hook,
     workflow,
@@ -34,6 +35,8 @@ def add(context: HookContext, cents: int) -> Balance:
     balance = (context.store.get(str(context.key), int) or 0) + cents
     if cents == 7:
         raise GiveUp("broken")
+    if cents == 8:
+        raise Snooze("1h")
     if balance < 0:
         raise Decline("too little", {"missing": -balance})
     context.store.put(str(context.key), balance)
@@ -150,3 +153,10 @@ async def purchases(run: Run, buyers: list[str]) -> None:
 @workflow("q", loop="asyncio")
 async def pair(run: Run) -> None:
     await asyncio.gather(run.call("a", add, -1, key="cy"), run.call("b", mark, 1, key="pair"))
+
+
+@workflow("q", loop="asyncio")
+async def impatient(run: Run) -> int:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(run.call("snoozed", add, 8, key="a"), 1)
+    return (await run.call("next", add, 1, key="a", timeout="3s")).cents

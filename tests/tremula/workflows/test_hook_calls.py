@@ -119,3 +119,10 @@ async def test_the_branches_of_a_failed_gather_recover(
     await handle.retry()
     await handle.wait(timeout=LONG)
     assert await client.count(prefix="goods/") == 0
+
+
+@simulated
+async def test_a_withdrawn_call_frees_its_key(cluster: Cluster, client: TrioClient) -> None:
+    """A refund must not wait for the snooze of the call that it replaces."""
+    handle = await client.start_workflow(calling_flows.impatient)
+    assert await handle.wait(timeout=LONG) == 1
