@@ -119,10 +119,7 @@ class Execution:
             entry = call.entry
             if entry is not None and entry.fingerprint not in (None, call.fingerprint):
                 await self._report_other_arguments(call)
-            if entry is None or not entry.has_ended:
-                entry = await self._work_until_ended(call)
-                self.journal.note_new_outcome(call.task)
-            elif self.scheduler.is_behind_timer(entry):
+            if entry is None or not entry.has_ended or self.scheduler.is_behind_timer(entry):
                 entry = await self._work_until_ended(call)
             result = await self._receive(call, entry)
             has_raised = False

@@ -69,7 +69,6 @@ class Journal:
         self.has_deadline = False
         self.status: str | None = None  # as the function has last set it
         self.receipts: list[tuple[str, int]] = []  # these go out with the next write
-        self._advanced_tasks: set[object] = set()  # are further than in any earlier attempt
         self._published_status: str | None = None
         self._warnings: list[tuple[str, str]] = []
         self._is_cancelling = self.begun.is_cancelled  # as of the last poll
@@ -165,15 +164,6 @@ class Journal:
         position = self.replay.receive(name)
         if position is not None and self.has_details:
             self.receipts.append((name, position))
-
-    def note_new_outcome(self, task: object) -> None:
-        """Note that a task gets an outcome which no earlier attempt had."""
-        if not (self.begun.has_all_steps or self.replay.unreached):
-            self._advanced_tasks.add(task)
-
-    def may_lack_step_of(self, task: object) -> bool:
-        """Check whether an earlier attempt may have started a task's next step, unrecorded."""
-        return not self.begun.has_all_steps and task not in self._advanced_tasks
 
     def take_receipts(self) -> list[tuple[str, int]]:
         taken = self.receipts[:RECEIPTS_MAX]

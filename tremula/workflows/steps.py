@@ -219,7 +219,7 @@ class StepCall(JournaledCall):
         self, number: int, running: RunningStep, transaction: StepTransaction
     ) -> Any:
         is_repeated = self.running is not None or self.entry is not None
-        may_have_run = is_repeated or self.journal.may_lack_step_of(self.task)
+        may_have_run = is_repeated or not self.journal.begun.has_all_steps
         self.running = running
         self.started_at = self.attempt.runtime.now()
 

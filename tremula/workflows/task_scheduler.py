@@ -542,6 +542,8 @@ class TaskScheduler(Scheduler):
             return True
         self._replay.has_branches |= bool(timers)  # if one fires meanwhile, nothing may start
         await self._timers.record_pending(dict.fromkeys(timers + self._runtime.pending_timers()))
+        if any(call.running is not None for call in self._calls[CallStage.NEW]):
+            raise await self._release()  # a suspension would claim that all steps are recorded
         raise await self._suspend(waiting)
 
     async def _has_timer_just_fired(self) -> bool:

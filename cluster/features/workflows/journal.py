@@ -219,16 +219,31 @@ def wake(apply: ApplyContext, run_id: int, added_bytes: int = 0) -> None:
         apply.wake_job_waiters(run_id)
 
 
+def reset_clean_stops(apply: ApplyContext, run_id: int) -> None:
+    """Note that a run begins an empty journal, none of whose steps has started."""
+    if apply.version >= details.CLEAN_STOPS_SINCE:
+        apply.execute("INSERT OR REPLACE INTO workflow_clean_stops VALUES(?, 1)", (run_id,))
+
+
 def mark_clean_stop(apply: ApplyContext, run_id: int) -> None:
     """Let the next attempt know that this one has left no step unrecorded."""
-    if apply.version >= details.CLEAN_STOPS_SINCE:
-        apply.execute("INSERT OR IGNORE INTO workflow_clean_stops VALUES(?)", (run_id,))
+    apply.execute("UPDATE workflow_clean_stops SET is_stopped = 1 WHERE id = ?", (run_id,))
 
 
-def take_clean_stop(apply: ApplyContext, run_id: int) -> bool:
-    """Remove that mark, and return whether the run had it."""
-    apply.execute("DELETE FROM workflow_clean_stops WHERE id = ?", (run_id,))
-    return apply.connection.changes() > 0
+def take_clean_stop(apply: ApplyContext, run: RunRow) -> bool:
+    """Note that an attempt begins, and return whether all earlier ones have stopped cleanly.
+
+    A lost attempt is never forgotten: a deploy or a race can put its step anywhere later.
+    """
+    if run.is_new:
+        statement = "INSERT OR REPLACE INTO workflow_clean_stops VALUES(?, 0)"
+    else:
+        statement = "UPDATE workflow_clean_stops SET is_stopped = 0 WHERE id = ? AND is_stopped"
+    apply.execute(statement, (run.id,))
+    if apply.connection.changes():
+        return True
+    apply.execute("DELETE FROM workflow_clean_stops WHERE id = ?", (run.id,))
+    return False
 
 
 def start_task(apply: ApplyContext, task: Task, run_id: int, number: int = 0) -> None:

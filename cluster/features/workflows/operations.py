@@ -82,7 +82,7 @@ def begin_attempt(apply: ApplyContext, run: table.RunRow) -> list[Any]:
         # `has_timers`: the cluster can record the timers of the function's event loop.
         begun.append(True)
     if apply.version >= details.CLEAN_STOPS_SINCE:
-        begun.append(run.is_new or journal.take_clean_stop(apply, run.id))
+        begun.append(journal.take_clean_stop(apply, run))
     return begun
 
 
@@ -222,7 +222,7 @@ def restart(
     job_tables.edit(apply.connection, found[0].id, run.id, payload, content_type, headers)
     journal.cancel_waiting(apply, run.id)
     table.add_task(apply.connection, Task.PURGE, run.id, run.next_number)
-    journal.mark_clean_stop(apply, run.id)
+    journal.reset_clean_stops(apply, run.id)
     run.restarts += 1
     run.first_number = run.next_number
     run.size_bytes = 0

@@ -9,7 +9,7 @@ begins an empty journal in the same job. Besides runs and entries, the tables ho
 - `workflow_signals`: messages to a run that it has not waited for yet;
 - `workflow_children`: the child jobs of an entry, with their outcomes;
 - `workflow_calls`: the hook that an entry has called, and the id and status of that call;
-- `workflow_clean_stops`: the runs whose last attempt has recorded all steps that it started;
+- `workflow_clean_stops`: the runs whose past attempts have recorded all steps that they started;
 - `workflow_tasks`: work that the leader's timer does in slices (background.py).
 """
 
@@ -151,7 +151,10 @@ CREATE TRIGGER IF NOT EXISTS workflow_call_deleted AFTER DELETE ON workflow_entr
 WHEN old.kind = 'call' BEGIN
     DELETE FROM workflow_calls WHERE run = old.run AND number = old.number;
 END;
-CREATE TABLE IF NOT EXISTS workflow_clean_stops(id INTEGER PRIMARY KEY) STRICT;
+CREATE TABLE IF NOT EXISTS workflow_clean_stops(
+    id INTEGER PRIMARY KEY,
+    is_stopped INTEGER NOT NULL      -- no attempt has begun since
+) STRICT;
 CREATE TRIGGER IF NOT EXISTS workflow_run_deleted AFTER DELETE ON workflow_runs BEGIN
     DELETE FROM workflow_clean_stops WHERE id = old.id;
 END;
