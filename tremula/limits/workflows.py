@@ -23,3 +23,4 @@ RUN_WATCH_MS: Final = 2_000  # how long `workflow.watch` waits at most
 RUN_WATCH_PENDING_MAX: Final = 128  # open requests of a connection, above which it does not wait
 UNKNOWN_HANDLER_MS: Final = 30_000  # how long `run.call` waits for its hook to be registered
 CALL_RETRY_MS: Final = 1_000  # how often it tries meanwhile, or while too many calls are stored
+CALLS_WAITING_MAX: Final = 128  # of one run to hooks; further ones are sent when those end

@@ -29,6 +29,7 @@ from typing import Any, Final
 
 import outcome
 
+from tremula.limits.workflows import CALLS_WAITING_MAX
 from tremula.runtime.api.exceptions import Snooze
 from tremula.workflows.attempt import REFUSALS
 from tremula.workflows.calls import JournaledCall
@@ -360,6 +361,7 @@ class TaskScheduler(Scheduler):
             return True
         # Rule 3: record what is pending, and then start new calls.
         startable = list(calls[CallStage.NEW]) if orphans is None else orphans.startable()
+        startable = self._within_wait_limit(startable)
         is_active = self._result is None or startable or calls[CallStage.WAITING]
         if is_active and self._has_unrecorded():
             await self._record_pending()
@@ -379,6 +381,13 @@ class TaskScheduler(Scheduler):
         if self._hold_until() is not None:
             return False
         return self._settle() or await self._handle_idle()
+
+    def _within_wait_limit(self, new: list[JournaledCall]) -> list[JournaledCall]:
+        """Leave out the calls to hooks that must wait for others to end, or the run would fail."""
+        started = [*self._calls[CallStage.WAITING], *self._calls[CallStage.BUSY]] if new else []
+        free = CALLS_WAITING_MAX - sum(call.kind == "call" for call in started)
+        excess = set([call for call in new if call.kind == "call"][max(0, free) :])
+        return [call for call in new if call not in excess]
 
     async def _abandon(self, abandoned: list[HookCall]) -> bool:
         """Let calls to hooks record that they fail. Return False if they are all doing so."""

@@ -160,3 +160,8 @@ async def impatient(run: Run) -> int:
     with suppress(TimeoutError):
         await asyncio.wait_for(run.call("snoozed", add, 8, key="a"), 1)
     return (await run.call("next", add, 1, key="a", timeout="3s")).cents
+
+
+@workflow("q", loop="asyncio")
+async def payroll(run: Run, count: int) -> None:
+    await asyncio.gather(*(run.call(f"pay {n}", add, 1, key=f"paid/{n}") for n in range(count)))

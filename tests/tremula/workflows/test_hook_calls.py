@@ -126,3 +126,17 @@ async def test_a_withdrawn_call_frees_its_key(cluster: Cluster, client: TrioClie
     """A refund must not wait for the snooze of the call that it replaces."""
     handle = await client.start_workflow(calling_flows.impatient)
     assert await handle.wait(timeout=LONG) == 1
+
+
+@pytest.mark.full
+@simulated
+async def test_a_run_makes_more_calls_than_can_wait(cluster: Cluster, client: TrioClient) -> None:
+    """It is suspended meanwhile, and does not fail because its hook is slow."""
+    await client.call("add", 1, key="first")
+    await client.hooks.disable("add")
+    handle = await client.start_workflow(calling_flows.payroll, 300)
+    await cluster.sleep("2s")
+    assert (await handle.timeline())["is_waiting"]
+    await client.hooks.enable("add")
+    await handle.wait(timeout=LONG)
+    assert await client.count(prefix="paid/") == 300
