@@ -96,14 +96,14 @@ def end(connection: apsw.Connection, outcome: list[Any], kept_until_ms: int) -> 
         "UPDATE calls SET status = ?2, payload = ?3, content_type = ?4, due_ms = ?5 WHERE id = ?1",
         (*outcome, kept_until_ms),
     )
-    _count(connection, 0, len(outcome[2]))
+    add_to_totals(connection, 0, len(outcome[2]))
 
 
 def delete(connection: apsw.Connection, call_ids: list[int], size: int) -> None:
     """Delete calls that have ended. `size` is that of their outcomes."""
     if call_ids:
         connection.executemany("DELETE FROM calls WHERE id = ?", [(each,) for each in call_ids])
-        _count(connection, -len(call_ids), -size)
+        add_to_totals(connection, -len(call_ids), -size)
 
 
 def next_due(connection: apsw.Connection) -> int | None:
@@ -111,7 +111,7 @@ def next_due(connection: apsw.Connection) -> int | None:
     return due_ms
 
 
-def _count(connection: apsw.Connection, calls: int, size: int) -> None:
+def add_to_totals(connection: apsw.Connection, calls: int, size: int) -> None:
     connection.execute(
         "INSERT INTO call_totals VALUES(0, ?1, ?2)"
         " ON CONFLICT DO UPDATE SET calls = calls + ?1, bytes = bytes + ?2",

@@ -46,7 +46,7 @@ REQUESTS_WAITING_MAX: Final = 100_000  # requests whose reply is pending or not 
 REPLY_MS_MAX: Final = 7 * 86_400_000  # how long a request stays open; a person may reply
 REPLY_KEPT_MS: Final = 15_000  # extra time for a requester that must first find another node
 REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024  # replies that have not been fetched yet
-CALLS_MAX: Final = 1_000_000  # calls that wait, or have ended within REPLY_KEPT_MS
+CALLS_MAX: Final = 1_000_000  # waiting calls of clients, and all that ended within REPLY_KEPT_MS
 CALLS_BYTES_MAX: Final = 1024 * 1024 * 1024  # of their results
 REQUESTS_EXPIRED_MAX: Final = 1_000  # requests deleted by one reply.expire or call.expire
 

@@ -88,6 +88,8 @@ def call(
             state = FAILED
     else:
         (row.id,) = made
+        # It may wait for days, so it counts only once it ends. Or one hook could stop all calls.
+        call_table.add_to_totals(apply.connection, -1, 0)
     table.store(apply.connection, row)
     return journal.save(apply, run, entry, state, given, size)
 
@@ -138,6 +140,7 @@ def record_outcome(
     row = table.call_with_id(apply.connection, call_id)
     if row is None or row.status is not None:
         return
+    call_table.add_to_totals(apply.connection, 1, 0)
     row.status = status
     row.is_binary = status == calls.RETURNED and content_type is None
     table.store(apply.connection, row)

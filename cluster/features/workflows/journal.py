@@ -194,6 +194,7 @@ def stop_waiting(apply: ApplyContext, entry: EntryRow) -> None:
     call = table.call_of(apply.connection, entry)
     if call is not None and call.id is not None and call.status is None:
         call_table.expire_now(apply.connection, call.id)
+        call_table.add_to_totals(apply.connection, 1, 0)  # see `hook_calls.call`
         call.status = WITHDRAWN
         table.store(apply.connection, call)
     if entry.kind == "wait":

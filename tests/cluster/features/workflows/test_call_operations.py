@@ -70,6 +70,7 @@ ENDINGS = {
 def test_the_first_to_commit_decides(run: Worker, ending: str, is_hook_first: bool) -> None:
     """An entry that has stopped waiting fences its call, and nothing hides a result."""
     assert call(run) == call(run) == [1, "waiting"]
+    assert select(run.driver, "calls FROM call_totals") == 0, "it takes no client's slot"
     if is_hook_first:
         finish(run)
     ENDINGS[ending](run)
@@ -77,6 +78,7 @@ def test_the_first_to_commit_decides(run: Worker, ending: str, is_hook_first: bo
     state = select(run.driver, "state FROM workflow_entries WHERE number = 1")
     assert (state == "completed") == is_hook_first
     assert select(run.driver, "count(*) FROM calls") == 1
+    assert select(run.driver, "calls FROM call_totals") == 1
 
 
 def test_a_cancellation_spares_a_compensation(run: Worker) -> None:
