@@ -17,7 +17,7 @@ from tremula.effects import Effect, Effects, as_list, submit
 from tremula.jobs.functions import P, Submittable, shows_last_overload
 from tremula.jobs.options import JobOptions
 from tremula.limits.workflows import STATUS_BYTES_MAX
-from tremula.runtime.calls.async_contexts import AsyncJobContext
+from tremula.runtime.calls.async_contexts import RunContext
 from tremula.runtime.calls.current_step import CURRENT_STEP
 from tremula.runtime.calls.results import limited_json, result_type
 from tremula.values import typed_json
@@ -72,7 +72,7 @@ class Run:
         """The id that the run was started with, or else "run-" and the id of its job."""
         self.job_id: int = execution.attempt.job_id
         """The id of the run's job."""
-        self.context: AsyncJobContext = context
+        self.context: RunContext = context
         """The context of the job's current attempt."""
         self._execution = execution
         self._journal = execution.journal

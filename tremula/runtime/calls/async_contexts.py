@@ -1,6 +1,6 @@
 """The annotations for the context of an async function. They differ only for type checkers."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tremula.runtime.api.context import HookContext
 from tremula.runtime.calls.context import JobContext
@@ -20,6 +20,15 @@ if TYPE_CHECKING:
     class AsyncJobContext(AsyncHookContext, JobContext):  # type: ignore[misc]
         """A `JobContext` whose store and client are awaited."""
 
+    class RunContext(AsyncJobContext):
+        """The context of an async workflow, whose store and client block in its sync steps."""
+
+        @property
+        def store(self) -> Any: ...
+        @property
+        def client(self) -> Any: ...
+
 else:
     AsyncHookContext = HookContext
     AsyncJobContext = JobContext
+    RunContext = JobContext
