@@ -154,6 +154,8 @@ TABLES = (
     "workflow_tasks",
     "workflow_entry_details",
     "workflow_run_details",
+    "workflow_calls",
+    "workflow_clean_stops",
 )
 
 CHANGED = "hooks.audit.changed"
