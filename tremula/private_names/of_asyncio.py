@@ -46,6 +46,11 @@ def is_gather(future: asyncio.Future[Any]) -> bool:
     return hasattr(future, "_children")
 
 
+def was_cancelled(gather: Any) -> bool:
+    """Check whether a `gather` has passed a cancellation on to its tasks."""
+    return bool(gather._cancel_requested)
+
+
 def intercept_failure(gather: Any, on_failure: Callable[[BaseException], None]) -> None:
     """Report the first error of one `gather`, which stays pending until `fail` is called."""
 
@@ -128,10 +133,10 @@ async def _probe() -> None:
     _expect("_GatheringFuture._children", lambda: is_gather(gathered))
 
     errors: list[BaseException] = []
-    cancelled = asyncio.get_running_loop().create_future()
-    held = asyncio.gather(cancelled)
+    held = asyncio.gather(asyncio.get_running_loop().create_future())
     intercept_failure(held, errors.append)
-    cancelled.cancel()
+    held.cancel()
+    _expect("_GatheringFuture._cancel_requested", lambda: was_cancelled(held))
     await asyncio.sleep(0)
     _expect("the failure of gather", lambda: bool(errors) and not held.done())
 

@@ -165,3 +165,12 @@ async def impatient(run: Run) -> int:
 @workflow("q", loop="asyncio")
 async def payroll(run: Run, count: int) -> None:
     await asyncio.gather(*(run.call(f"pay {n}", add, 1, key=f"paid/{n}") for n in range(count)))
+
+
+@workflow("q", loop="asyncio")
+async def refused_in_time(run: Run, timeout_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            with suppress(Decline):
+                await asyncio.gather(run.call("a", add, -1), run.call("b", mark, 1, key=run.id))
+            await run.sleep("after", "1h")

@@ -28,7 +28,10 @@ def simulated(test: Callable[[Cluster, TrioClient], Awaitable[None]]) -> Callabl
         async with cluster.client() as client:
             await test(cluster, client)
 
-    return lambda: SimulatedCluster(1).run(scenario, hooks=[calling_flows], nodes=1, loop="trio")
+    def run() -> None:
+        SimulatedCluster(1).run(scenario, hooks=[calling_flows], nodes=1, loop="trio")
+
+    return run
 
 
 @simulated
@@ -88,6 +91,7 @@ async def test_a_timeout_never_hides_a_result(cluster: Cluster, client: TrioClie
         assert commits == {False, True}
 
 
+@pytest.mark.full
 @simulated
 async def test_a_failed_gather_never_hides_a_result(cluster: Cluster, client: TrioClient) -> None:
     """The hook commits just before, during and after the failure of another branch."""
@@ -140,3 +144,12 @@ async def test_a_run_makes_more_calls_than_can_wait(cluster: Cluster, client: Tr
     await client.hooks.enable("add")
     await handle.wait(timeout=LONG)
     assert await client.count(prefix="paid/") == 300
+
+
+@simulated
+async def test_a_refusal_does_not_hide_a_timeout(cluster: Cluster, client: TrioClient) -> None:
+    """Both reach a `gather`, which can raise only one."""
+    cluster.slow_disk(cluster.names[0], 0.01)
+    for timeout_ms in range(5, 60, 8):
+        handle = await client.start_workflow(calling_flows.refused_in_time, timeout_ms / 1000)
+        await handle.wait(timeout="10s")

@@ -262,19 +262,20 @@ class AsyncioRuntime(LoopRuntime):
     def intercept_gathers(self, task: Any, hold: Callable[[Callable[[], None]], None]) -> None:
         def on_failure(gather: asyncio.Future[Any], error: BaseException) -> None:
             self._held[gather] = error
-            tasks = (each for each in self.ancestors(gather) if isinstance(each, asyncio.Task))
-            parent = next(tasks, None)
-            hold(partial(self._release, gather, parent, parent.cancelling() if parent else 0))
+            hold(partial(self._release, gather))
 
         for gather in filter(introspection.is_gather, self.ancestors(task)):
             introspection.intercept_failure(gather, partial(on_failure, gather))
 
-    def _release(
-        self, gather: asyncio.Future[Any], parent: asyncio.Task[Any] | None, cancellations: int
-    ) -> None:
-        """Let a gather raise. A cancellation that it has absorbed meanwhile follows its error."""
-        introspection.fail(gather, self._held.pop(gather))
-        if parent and parent.cancelling() > cancellations and parent not in self._deferred:
+    def _release(self, gather: asyncio.Future[Any]) -> None:
+        """Let a gather raise. If its error would hide a cancellation, that follows afterwards."""
+        error = self._held.pop(gather)
+        tasks = (each for each in self.ancestors(gather) if isinstance(each, asyncio.Task))
+        parent = next(tasks, None)
+        introspection.fail(gather, error)
+        if isinstance(error, asyncio.CancelledError) or not introspection.was_cancelled(gather):
+            return
+        if parent is not None and parent.cancelling() and parent not in self._deferred:
             self._defer(parent, parent.cancelling())
 
     def cancel(self, task: Any) -> None:
