@@ -242,7 +242,7 @@ async def calls_of_runs(run: Run, blocking: BlockingRun) -> None:
 
 async def contexts_of_runs(run: Run, blocking: BlockingRun) -> None:
     assert_type(run.context.attempt, int)
-    await run.context.client.count()
-    await run.step("sync", lambda: run.context.client.count() + run.context.store.get("a", int))
+    assert_type(await run.context.client.count(), int)
+    await run.step("sync", lambda: 1 + run.context.store.get("a", int))
     assert_type(blocking.context.client.count(), int)
     print(run.context.atempt)  # type: ignore[attr-defined]

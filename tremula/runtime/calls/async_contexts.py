@@ -21,12 +21,10 @@ if TYPE_CHECKING:
         """A `JobContext` whose store and client are awaited."""
 
     class RunContext(AsyncJobContext):
-        """The context of an async workflow, whose store and client block in its sync steps."""
+        """The context of an async workflow, whose store blocks in its sync steps."""
 
         @property
         def store(self) -> Any: ...
-        @property
-        def client(self) -> Any: ...
 
 else:
     AsyncHookContext = HookContext
