@@ -178,6 +178,7 @@ def test_every_hook_of_the_manual_has_a_test() -> None:
     # tests/test_guides.py
     elsewhere |= {"count_large", "print_label", "book_courier", "preview", "count_views"}
     elsewhere |= {"take_seat"}  # tests/test_docs.py
+    elsewhere |= {"move", "pay", "credit", "withdraw"}
     elsewhere |= {"spend", "remind"}  # tests/cluster/features/handlers/calls/
     elsewhere |= {"admit", "assign"}  # tests/hooks/execution/transactions/test_ranges_simulated.py
     found = re.findall(r"^@hook\(.*\n(?:async )?def (\w+)", "".join(blocks("python")), re.MULTILINE)

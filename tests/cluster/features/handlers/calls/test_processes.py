@@ -103,7 +103,7 @@ def test_the_three_forms_of_a_transfer(
                 capsys.readouterr()
                 exec(usage, {**bank, "client": admin})
                 assert capsys.readouterr().out.splitlines() == re.findall("# (.*)", usage)
-                handle = admin.start_workflow(bank["transfer"], bank["Transfer"]("ann", "zoe", 5))
+                handle = admin.start_workflow(bank["wire"], bank["Transfer"]("ann", "zoe", 5))
                 with pytest.raises(JobFailed, match="no such account"):
                     handle.wait()
             assert admin.get("balances/ann", int) == 10
