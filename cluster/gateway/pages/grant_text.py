@@ -44,7 +44,7 @@ _GRANTS: Final = {
     "group.read()": "groups.use:GROUP and topics.read for its pattern",
     "group.work()": "groups.use:GROUP and topics.read for its pattern",
     "complete()": "the same as for fetch, and the grants for the effects",
-    "run.call()": "the same as for fetch, and `topics.call` for the topic",
+    "run.call()": "the same as for fetch, and topics.call for the topic",
     "letter.edit()": "groups.use:GROUP, and topics.read and topics.publish for its pattern",
     "schedule()": "schedules.write:NAME and the grants for the effects",
     "schedules()": "schedules.read:*",
