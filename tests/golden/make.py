@@ -25,6 +25,7 @@ Later formats add:
 - 14: a chain of events with a source and a raised hop limit, a compared digest, a job that
   takes no options from its definition, an event whose worker was lost, and a group of hooks with
   a timer, a finished call and a waiting one
+- 15: a hazard, and a run that waits for its call to that group
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from simulation.node.hook_worker import HookWorker
 from tests.harness.ports import free_ports
 from tests.harness.processes import RealCluster
 from tests.harness.waiting import until
+from tests.tremula.workflows.workers import suspended
 from tremula import Effect, Run, workflow
 from tremula.client import Client, ClientOptions, open_client
 from tremula.effects import publish_later
@@ -157,6 +159,7 @@ async def make(target: Path) -> None:
                 await make_etcd(client)
                 await make_retries(client)
                 await make_run(client)
+                await make_calling_run(client)
                 await make_former_token(cluster, client)
                 operator = await make_access(client)
                 async with connect(cluster, operator) as second:
@@ -421,6 +424,19 @@ async def make_run(client: Client) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(client.work, "flows", flow)
         await until(is_waiting)
+        nursery.cancel_scope.cancel()
+
+
+async def make_calling_run(client: Client) -> None:
+    """Format 15: suspend a run whose call waits for a hook."""
+
+    @workflow("flows")
+    async def caller(run: Run) -> None:
+        await run.call("hold", "seats", topic="seats.hold", key="3")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.work, "flows", caller)
+        await suspended(await client.start_workflow(caller))
         nursery.cancel_scope.cancel()
 
 

@@ -150,10 +150,15 @@ def check_chain_and_older_job(machine: Machine, events: list[Event]) -> None:
 def check_runs(machine: Machine) -> None:
     """Format 11 has a suspended workflow run."""
     execute = machine.connection.execute
-    entries = execute("SELECT kind, state, result FROM workflow_entries ORDER BY number").fetchall()
+    query = "SELECT kind, state, result FROM workflow_entries ORDER BY run, number"
+    entries = execute(query).fetchall()
     if machine.entry_version < 11:
         assert entries == []
         return
+    if machine.entry_version >= 15:
+        assert entries.pop() == ("call", "waiting", None)  # of a second run
+        query = "SELECT key, is_stopped FROM workflow_calls JOIN workflow_clean_stops s ON s.id=run"
+        assert execute(query).get == ("3", 1)
     if machine.entry_version >= 13:
         assert entries.pop() == ("sleep", "waiting", None)  # the timer around the wait
     assert entries == [
@@ -163,7 +168,7 @@ def check_runs(machine: Machine) -> None:
     assert execute("SELECT name FROM workflow_signals").get == "note"
     assert machine.states[WaitIndex].keys == {"flows.paid": {"1"}}
     if machine.entry_version >= 12:
-        query = "SELECT fingerprint, position FROM workflow_entry_details ORDER BY number"
+        query = "SELECT fingerprint, position FROM workflow_entry_details ORDER BY run, number"
         step, child, wait, *_ = execute(query)
         assert (step, child[1], wait) == ((fingerprints.of_step(len, ["abc"]), None), 1, (0, None))
         run, status = execute("SELECT id, status FROM workflow_run_details").get
@@ -198,7 +203,8 @@ def check_calls_and_timers(machine: Machine) -> None:
     assert group is not None
     assert group.function_of("seats.free") == "free"
     assert execute("SELECT key, name, topic FROM timers").get == ("1", "t", "seats.free")
-    assert execute("SELECT status FROM calls ORDER BY id").get == ["returned", None]
+    of_runs = [None] if machine.entry_version >= 15 else []
+    assert execute("SELECT status FROM calls ORDER BY id").get == ["returned", None, *of_runs]
 
 
 def check_switches(machine: Machine) -> None:
