@@ -54,6 +54,10 @@ START_ROUNDS: Final = 8  # in which new tasks, also nested ones, make their firs
 TIMER_ROUNDS: Final = 8  # in which a timer cancels a call, also through `wait_for` and a group
 TIMER_HOLD_S: Final = 5.0  # how long an idle run stays in memory for a timer that is not durable
 UNWIND_S: Final = 1.0  # after which a function that has not unwound is cancelled
+DISCARDED_WARNING: Final = (
+    "the hook has committed, but a cancelled gather or wait_for may discard its result. Pass"
+    " timeout= to run.call, or note the result in the task that makes the call"
+)
 TIMER_WARNING: Final = (
     "this timer of asyncio or trio is not recorded: it does not wake a suspended run, and each"
     " replay waits for it again. Pass timeout= to the step or wait, or use run.sleep"
@@ -101,6 +105,8 @@ class TaskScheduler(Scheduler):
         self._timers.note_call()
         self._calls.remove(call)
         self._gathers.closed(call)
+        if call.kind == "call" and not has_raised and self._runtime.may_discard_result(call.task):
+            self._journal.warn(call.name, DISCARDED_WARNING)
         self._runtime.set_in_call(call.task, False)
         self._has_seen_exception |= has_raised
         if self._replay.has_branches:

@@ -174,3 +174,11 @@ async def refused_in_time(run: Run, timeout_s: float) -> None:
             with suppress(Decline):
                 await asyncio.gather(run.call("a", add, -1), run.call("b", mark, 1, key=run.id))
             await run.sleep("after", "1h")
+
+
+@workflow("q", loop="asyncio")
+async def two_timeouts(run: Run, takes_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S):
+            return bool(await asyncio.wait_for(run.call("raced", mark, takes_s, key=run.id), 60))
+    return False

@@ -243,6 +243,10 @@ class LoopRuntime(Runtime):
     def branch_of(self, orphan: Any) -> Branch:
         return Branch(orphan, None)
 
+    def may_discard_result(self, task: Any) -> bool:
+        """Check whether a task is only a call, whose result goes to a cancelled waiter."""
+        return False
+
     def intercept_gathers(self, task: Any, hold: Callable[[Callable[[], None]], None]) -> None:
         """If a `gather` around a task fails, pass `hold` the function that lets it raise."""
 

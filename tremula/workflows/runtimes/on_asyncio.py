@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 
 from tremula.private_names import of_asyncio as introspection
 from tremula.runtime.tasks.callables import is_async, resolve
+from tremula.workflows.pending import PendingCall
 from tremula.workflows.runtimes import asyncio_timers
 from tremula.workflows.runtimes.base import (
     Branch,
@@ -259,6 +260,16 @@ class AsyncioRuntime(LoopRuntime):
     def _is_failed_gather(self, waiter: asyncio.Future[Any]) -> bool:
         return waiter in self._held or (waiter.done() and introspection.is_gather(waiter))
 
+    def may_discard_result(self, task: Any) -> bool:
+        parent = self._parent_of(task)
+        if parent is None or not parent.cancelling() or parent in introspection.waiters_of(task):
+            return False
+        return isinstance(task.get_coro(), PendingCall)
+
+    def _parent_of(self, future: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
+        tasks = (each for each in self.ancestors(future) if isinstance(each, asyncio.Task))
+        return next(tasks, None)
+
     def intercept_gathers(self, task: Any, hold: Callable[[Callable[[], None]], None]) -> None:
         def on_failure(gather: asyncio.Future[Any], error: BaseException) -> None:
             self._held[gather] = error
@@ -270,8 +281,7 @@ class AsyncioRuntime(LoopRuntime):
     def _release(self, gather: asyncio.Future[Any]) -> None:
         """Let a gather raise. If its error would hide a cancellation, that follows afterwards."""
         error = self._held.pop(gather)
-        tasks = (each for each in self.ancestors(gather) if isinstance(each, asyncio.Task))
-        parent = next(tasks, None)
+        parent = self._parent_of(gather)
         introspection.fail(gather, error)
         if isinstance(error, asyncio.CancelledError) or not introspection.was_cancelled(gather):
             return
