@@ -177,5 +177,5 @@ async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path)
     unexpected = {REQUESTS[name].permission for name in run.accepted - expected}
     # A member that is in no group needs no grant. `others` covers those in a group.
     without_grant = {"", "member()", "members()"}
-    for_topics = {"pattern()", "subscribe()", "read()", "query()", "respond()"}
+    for_topics = {"pattern()", "subscribe()", "read()", "query()", "respond()", "timers()"}
     assert unexpected <= without_grant | for_topics | READS_KEYS
