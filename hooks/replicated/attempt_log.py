@@ -120,6 +120,12 @@ def contains(connection: apsw.Connection, handler: str, key: AttemptKey) -> bool
     return bool(connection.execute(query, (handler, *key)).get)
 
 
+def has_up_to(connection: apsw.Connection, handler: str, revision: int) -> bool:
+    """Return whether an attempt is stored for this event or an earlier one."""
+    query = "SELECT 1 FROM deliveries WHERE handler = ? AND revision <= ? LIMIT 1"
+    return connection.execute(query, (handler, revision)).get is not None
+
+
 def forget(connection: apsw.Connection, handler: str) -> None:
     """Delete the history of a removed handler."""
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))

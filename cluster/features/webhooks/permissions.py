@@ -26,13 +26,22 @@ from cluster.features.webhooks.owner_permissions import (
     needs_as_owner,
     needs_for_change,
 )
-from hooks.replicated import owners, registrations
+from hooks.replicated import attempt_log, owners, registrations
 
 
 def _change_webhook(args: Args, connection: apsw.Connection) -> Needs:
     """Require `handlers`, and read access to the webhook's events before and after the change."""
     yield Need("handlers")
     yield from needs_for_change(args, connection)
+    definition = args.get("definition")  # only an update has one
+    owner = definition.get(owners.KEY) if isinstance(definition, dict) else None
+    if owner is not None and owners.find(connection, args.webhook) is None:
+        # The owner will see all deliveries, and those of an earlier pattern may quote anything.
+        handler = registrations.find(connection, args.webhook)
+        if handler is not None and attempt_log.has_up_to(
+            connection, args.webhook, handler.revision
+        ):
+            yield from ALL_DATA
 
 
 def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:

@@ -118,6 +118,7 @@ async def _check_refusals(tenants: Tenants) -> None:
         (["job.find", "shop-events", {"error": "S3"}], "topics.read:>"),
         (["dlq.edit", "job.shop-events", event_job, b""], "topics.read:>"),
         (["webhook.recover", "ep_shop", 0], "topics.read:>"),
+        (["webhook.update", "ep_shop", {"owner": "shop"}], "topics.read:>"),
         (["webhook.resend", "ep_vault", 1], "topics.read:vault.direct"),
         (["webhook.enable", "ep_vault", "earliest"], "topics.read:vault.direct"),
         (["webhook.delete", "ep_vault"], "topics.read:vault.direct"),
