@@ -3,7 +3,7 @@
 For `def on_order(context, order: Order)`, `call_hook` finds the parameter once, caches it on the
 function, and decodes each payload as an `Order`. A batch hook gets a list. A hook on keys
 (`@hook(keys=PREFIX)`) gets a `Change` with the key's new and old value. `validate_hook` checks the
-signature when the module is loaded.
+signature when the module is loaded, and `encode_for_hook` encodes for that parameter.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,6 +15,7 @@ from typing import Any, Final
 from tremula.events.event import KV_WRITE_COMMITTED, SYSTEM_TOPICS
 from tremula.events.key_changes import KeyChange
 from tremula.jobs.definition import definition_of
+from tremula.jobs.options import JSON, as_json
 from tremula.jobs.parameters import is_decorated, is_required
 from tremula.runtime.api.change import Change
 from tremula.runtime.api.context import HookContext
@@ -46,6 +47,25 @@ class PayloadType:
         if self._is_change:
             hint = arguments[0] if arguments else Any
         self._value = ValueType(hint)
+
+    def encode(self, payload: object) -> tuple[object, str | None]:
+        """Return a payload and a content type to publish, from which `decode` restores it."""
+        if self._value.hint is Any and not isinstance(payload, str):
+            return payload, None
+        if isinstance(payload, str | bytes) and self._is_restored_raw(payload):
+            return payload, None
+        if isinstance(payload, bytes) or self._value.is_bytes:
+            raise TypeError("either both the payload and the parameter must be bytes, or neither")
+        data = typed_json.encode_as(payload, self._value.hint, typed_json.Severity.CONVERTED)
+        return as_json(data), JSON
+
+    def _is_restored_raw(self, payload: str | bytes) -> bool:
+        """Without JSON, a parameter that also takes numbers would read "12" as 12."""
+        body = payload.encode() if isinstance(payload, str) else payload
+        try:
+            return bool(self._value.decode(body) == payload)
+        except (TypeError, ValueError):
+            return False
 
     def decode(self, delivery: Delivery) -> object:
         """Return the payload. A mismatch raises Refused, which prevents retries. Hot path."""
@@ -106,7 +126,7 @@ class PayloadParameter:
         """Raises TypeError if its annotation cannot be resolved."""
         self._parameter = parameter
         hint = typed_json.annotation(function, parameter.name)
-        self._single = PayloadType(hint)
+        self.single = PayloadType(hint)
         self._item: PayloadType | None = None
         kind, arguments = hints.resolve(hint)
         if kind in (list, Sequence, Iterable, Any):
@@ -122,7 +142,7 @@ class PayloadParameter:
 
     def takes_changes(self, *, is_batch: bool) -> bool:
         """Return whether a hook on keys can have this parameter. Raises TypeError."""
-        return (self.item_type() if is_batch else self._single).takes_changes
+        return (self.item_type() if is_batch else self.single).takes_changes
 
     def call(self, function: Callable[..., Any], context: HookContext) -> object:
         """Call the function with its context and the decoded payload. Hot path."""
@@ -131,7 +151,7 @@ class PayloadParameter:
             payload = list(map(self.item_type().decode, context.deliveries))
         else:
             (delivery,) = context.deliveries
-            payload = self._single.decode(delivery)
+            payload = self.single.decode(delivery)
         if context.deliveries[0].is_change:
             context.usage.changes = (*payload,) if context.is_batch else (payload,)
         if self._parameter.kind is Parameter.KEYWORD_ONLY:
@@ -141,12 +161,28 @@ class PayloadParameter:
 
 def call_hook(function: Callable[..., Any], context: HookContext) -> object:
     """Call a function with `@hook`, with the payload if it takes one. Hot path."""
+    parameter = _cached_parameter(function)
+    return function(context) if parameter is None else parameter.call(function, context)
+
+
+def encode_for_hook(function: Callable[..., Any], payload: object) -> tuple[object, str | None]:
+    """Return a payload and its content type. Raises TypeError or ValueError if it does not fit."""
+    parameter = _cached_parameter(function)
+    if parameter is not None:
+        return parameter.single.encode(payload)
+    for second in _parameters(function)[1:2]:
+        if payload is not None and second.default is not Parameter.empty:
+            raise TypeError(f'"{second.name}" would keep its default: remove that default')
+    return payload, None
+
+
+def _cached_parameter(function: Callable[..., Any]) -> PayloadParameter | None:
     owner, parameter = getattr(function, _CACHE, (None, None))
     if owner is not function:  # a wrapper may have copied the attribute
         parameter = _find_parameter(function)
         with suppress(AttributeError):  # a bound method has no attributes of its own
             setattr(function, _CACHE, (function, parameter))
-    return function(context) if parameter is None else parameter.call(function, context)
+    return parameter
 
 
 def validate_hook(function: Callable[..., Any], batch_max: object = None) -> str | None:

@@ -9,6 +9,7 @@ from tremula.effects import Effect, publish, publish_later
 from tremula.events.topics import is_reserved
 from tremula.runtime.api.marks import MARK, function_name
 from tremula.runtime.calls.hook_results import target_of
+from tremula.runtime.calls.payloads import encode_for_hook
 from tremula.values.hazards import CURRENT_CONTEXT
 from tremula.values.units import Duration
 
@@ -49,7 +50,8 @@ def send(
     """Publish to the topic of a hook's function, as in `send(credit, 30, key="bob")`.
 
     Pass `topic` if the function's pattern has a wildcard. With a `delay`, this is `publish_later`.
-    With a `name` too, a hook sets a timer for a function of its own handler.
+    With a `name` too, a hook sets a timer for a function of its own handler. Raises `TypeError` if
+    the function would not get the payload as it was sent.
     """
     if isinstance(hook, str):
         raise TypeError("send: expected a function with @hook; for a topic, use publish")
@@ -63,9 +65,15 @@ def send(
         )
     if name is not None:
         _check_timer(hook, handler, delay)
+    try:
+        body, content_type = encode_for_hook(hook, payload)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"send: the payload does not fit {function_name(hook)}: {error}") from None
     if delay is None:
-        return publish(topic, payload, key=key, headers=headers)
-    return publish_later(topic, payload, key=key, headers=headers, delay=delay, name=name)
+        return publish(topic, body, key=key, content_type=content_type, headers=headers)
+    return publish_later(
+        topic, body, key=key, content_type=content_type, headers=headers, delay=delay, name=name
+    )
 
 
 def _check_timer(hook: object, handler: str, delay: Duration | None) -> None:

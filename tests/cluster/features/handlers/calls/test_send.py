@@ -19,6 +19,11 @@ class Payment:
     euros: Decimal
 
 
+@dataclass
+class Refund:
+    euros: Decimal
+
+
 @bank.hook("bank.pay")
 async def pay(context: HookContext) -> list[Effect]:
     payment = Payment(Decimal("0.30"))
@@ -64,6 +69,49 @@ def test_an_unclear_target_is_refused(target: Any, options: dict[str, Any], mess
     """The event would not reach the function as written."""
     with pytest.raises(TypeError, match=message):
         send(target, **options)
+
+
+def receiver(hint: object, received: list[object]) -> Any:
+    def receive(context: HookContext, payload: object) -> None:
+        received.append(payload)
+
+    receive.__annotations__["payload"] = hint
+    return hook("inbox")(receive)
+
+
+@pytest.mark.parametrize(
+    ("hint", "payload"),
+    [(str, '"a"'), (int | str, "12"), (Any, "true"), (str | None, None), (bytes, b"1")],
+)
+def test_a_payload_keeps_its_type(fake_cluster: FakeCluster, hint: object, payload: object) -> None:
+    """A string stays one, even if it looks like JSON."""
+    received: list[object] = []
+    receive = receiver(hint, received)
+    fake_cluster.client.batch([send(receive, payload)])
+    fake_cluster.run_hooks(receive)
+    assert received == [payload]
+
+
+@pytest.mark.parametrize(
+    ("hint", "payload"),
+    [(Payment | Refund, Refund(Decimal(1))), (bytes | None, None), (int, "five"), (int, None)],
+)
+def test_a_payload_that_would_not_arrive_is_refused(hint: object, payload: object) -> None:
+    """Otherwise the sender would commit, and a refund could be booked as a payment."""
+    with pytest.raises(TypeError, match="does not fit receive"):
+        send(receiver(hint, []), payload)
+
+
+def test_a_parameter_with_a_default_takes_no_payload() -> None:
+    """A type checker accepts this, but the hook would get 1."""
+
+    @hook("add")
+    def add(context: HookContext, amount: int = 1) -> None:
+        pass
+
+    assert send(add) == publish("add", None)
+    with pytest.raises(TypeError, match='"amount" would keep its default'):
+        send(add, 30)
 
 
 def test_a_timer_for_another_handler_is_refused(fake_cluster: FakeCluster) -> None:
