@@ -257,7 +257,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "hooks.report": [1, [["heartbeat", 1]]],
     "hooks.info": [Id.HOOK],
     "hooks.metrics": [Id.HOOK],
-    "hooks.map": [Id.HOOK],
+    "hooks.map": [Id.HOOK, True],
     "hooks.story": ["k", 1000, 10],
     "hooks.history": [Id.HOOK, 10],
     "hooks.explain": [{"topic": "unused.a", "payload": {"a": 1}, "key": "k", "handler": Id.HOOK}],

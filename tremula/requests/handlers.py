@@ -331,8 +331,9 @@ def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     for_deployer="handler or all",
     gets_caller=True,
 )
-def hooks_map(handler: str | None = None) -> t.ApplicationMap:
-    """Return the map of the application, or of one handler with its inputs and outputs."""
+def hooks_map(handler: str | None = None, workflows: bool | None = None) -> t.ApplicationMap:
+    """Return the map of the application, or of one handler with its inputs and outputs.
+    With `workflows`, each workflow and signal is a node. Otherwise runs count as jobs."""
 
 
 @Request(

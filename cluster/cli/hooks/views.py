@@ -26,10 +26,13 @@ async def _map(
         str | None, typer.Option(help="Show only this handler, with its inputs and outputs.")
     ] = None,
     mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid flowchart.")] = False,
+    workflows: Annotated[
+        bool, typer.Option("--workflows", help="Show each workflow with its starts and signals.")
+    ] = False,
 ) -> None:
     """Show what triggers each hook and what it writes, from definitions and recent events."""
     async with cli.client() as client:
-        found = await client.hooks.map(handler)
+        found = await client.hooks.map(handler, workflows=workflows)
     if mermaid:
         cli.out.show(found, lambda: cli.out.line(found["mermaid"]))
     else:

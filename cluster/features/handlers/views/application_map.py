@@ -63,7 +63,7 @@ _ADDRESSED_KINDS: Final = {
 _OUTPUT_KINDS: Final = {"topic": "publish", "keys": "write", "queue": "submit"}
 
 
-async def read(node: Node, caller: Caller, handler: str | None) -> object:
+async def read(node: Node, caller: Caller, handler: str | None, workflows: bool | None) -> object:
     """Serve `hooks.map`."""
     listed = await requests.list_(
         node, caller, omit_quiet=handler is None, after=None, limit=MAP_NODES_MAX, search=handler
@@ -73,7 +73,7 @@ async def read(node: Node, caller: Caller, handler: str | None) -> object:
         return unknown_handler(handler, (row["handler"] for row in listed))
     grants = caller.authorizer.admitted.grants
     now_ms = node.wall_ms()
-    signals = list(node.machine.states[RecentSignals])
+    signals = list(node.machine.states[RecentSignals]) if workflows else None
     return await read_in_thread(
         node, lambda state: _build(state, Viewer(state, grants), handlers, handler, signals, now_ms)
     )
@@ -84,20 +84,23 @@ def _build(
     viewer: Viewer,
     handlers: dict[str, Row],
     only: str | None,
-    signals: list[RecentSignal],
+    signals: list[RecentSignal] | None,
     now_ms: int,
 ) -> Row:
+    """Build the response. If `signals` is None, workflows are drawn like other jobs."""
     window = log.newest(state, MAP_EVENTS_MAX, VIEW_BYTES_MAX)
     oldest = window[0][0] if window else None
     rate_ms = _RATE_MS
     if oldest is not None and oldest.revision > log.first_revision(state):
         rate_ms = max(1, min(rate_ms, now_ms - oldest.wall_ms))
-        signals = [each for each in signals if each.revision >= oldest.revision]
+        signals = signals and [each for each in signals if each.revision >= oldest.revision]
     definitions = viewer.definitions(handlers)
-    workflows = find_workflows(state, viewer, definitions.values(), signals)
+    workflows: Workflows = {}
+    if signals is not None:
+        workflows = find_workflows(state, viewer, definitions.values(), signals)
     builder = _Builder(state, viewer, definitions, workflows)
     builder.count(window, now_ms - rate_ms)
-    builder.count_signals(signals, now_ms - rate_ms)
+    builder.count_signals(signals or [], now_ms - rate_ms)
     builder.add_pending_timers()
     graph = builder.graph
     vertices, edges, omitted = graph.select(only)

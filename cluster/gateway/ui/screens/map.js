@@ -19,6 +19,7 @@ import { command, count, formatTime } from "../text.js";
 import { screenUrl } from "../view.js";
 import { Zoom } from "../zoom.js";
 
+const BAD_REQUEST = 400;
 const POLL_MS = 5_000;
 const RESIZE_MS = 100;
 const PAGES = {
@@ -40,14 +41,17 @@ export function map(view) {
   const state = { graph: null, problem: null, draft: null };
 
   const load = async (_, update, options) => {
-    update.graph = await get("/map", {}, options);
+    update.graph = await get("/map", { workflows: true }, options).catch((problem) => {
+      if (problem.status !== BAD_REQUEST) throw problem;
+      return get("/map", {}, options); // the node has an older release
+    });
   };
 
   const show = () =>
     view.show(
       screenLayout({
         title: "Map",
-        action: commandLine(command("hook", "map")),
+        action: commandLine(command("hook", "map", "--workflows")),
         problem: state.problem,
         list: state.graph && content(view, state, zoom),
       }),
@@ -95,7 +99,7 @@ function content(view, state, zoom) {
         { class: "entry" },
         h("summary", {}, "Export as Mermaid"),
         copyable(graph.mermaid, "diagram"),
-        commandLine(command("hook", "map", "--mermaid")),
+        commandLine(command("hook", "map", "--mermaid", "--workflows")),
       ),
     ),
   );

@@ -199,9 +199,15 @@ class Hooks:
         args = [name, limit]
         return dict(await self._requesting.request("hooks.history", args, **wait))
 
-    async def map(self, name: str | None = None, **wait: Unpack[TimeoutOptions]) -> Details:
-        """Return what triggers each hook and what it writes, as `nodes`, `edges` and `mermaid`."""
-        return dict(await self._requesting.request("hooks.map", [name], **wait))
+    async def map(
+        self, name: str | None = None, *, workflows: bool = False, **wait: Unpack[TimeoutOptions]
+    ) -> Details:
+        """Return what triggers each hook and what it writes, as `nodes`, `edges` and `mermaid`.
+
+        With `workflows`, each workflow and signal is a node. Otherwise runs count as jobs.
+        """
+        args = [name, True] if workflows else [name]  # older nodes take only the name
+        return dict(await self._requesting.request("hooks.map", args, **wait))
 
     async def story(
         self,

@@ -38,19 +38,31 @@ async def pay(context: HookContext) -> Effect:
 
 
 async def names(client: TrioClient, kind: str) -> list[str]:
-    return [each["name"] for each in (await client.hooks.map())["nodes"] if each["kind"] == kind]
+    found = await client.hooks.map(workflows=True)
+    return [each["name"] for each in found["nodes"] if each["kind"] == kind]
+
+
+async def edges(client: TrioClient, *, workflows: bool) -> set[str]:
+    found = await client.hooks.map(workflows=workflows)
+    return {"{source} {kind} {target} {count}".format(**each) for each in found["edges"]}
 
 
 @pytest.mark.slow
 @workers.simulated(hooks=[orders, fulfil])
 async def test_a_workflow_has_its_starts_signals_and_writes(teams: Teams) -> None:
-    """The names of signals are limited, and need a grant."""
+    """They are drawn only on request. The names of signals are limited, and need a grant."""
     admin = teams.admin
     await admin.call(place)
     await admin.call(pay)
     await teams.cluster.sleep(1)
-    found = await admin.hooks.map()
-    assert {"{source} {kind} {target} {count}".format(**each) for each in found["edges"]} == {
+    assert await edges(admin, workflows=False) == {
+        "topic:placed call hook:orders/place 1",
+        "hook:orders/place submit queue:q 1",
+        "queue:q job hook:fulfil 1",
+        "topic:paid call hook:orders/pay 1",
+        "queue:q write keys:parcels/ 1",
+    }
+    assert await edges(admin, workflows=True) == {
         "topic:placed call hook:orders/place 1",
         "hook:orders/place start workflow:q/fulfil 1",
         "queue:q job workflow:q/fulfil 1",
@@ -59,10 +71,10 @@ async def test_a_workflow_has_its_starts_signals_and_writes(teams: Teams) -> Non
         "signal:q/fulfil/paid signal workflow:q/fulfil 1",
         "workflow:q/fulfil write keys:parcels/ 1",
     }
-    assert "parcels/" in (await admin.hooks.map("fulfil"))["mermaid"]
+    assert "parcels/" in (await admin.hooks.map("fulfil", workflows=True))["mermaid"]
     await admin.batch([signal_workflow(fulfil, "1", f"item.{number}") for number in range(20)])
     assert len(await names(admin, "signal")) == MAP_OUTPUTS_MAX + 1
     observer = await teams.connect(await teams.token("observer", "observe"))
     assert await names(observer, "signal") == ["any signal"]
     team = await teams.connect(await teams.token("team", "handlers.manage:other"))
-    assert "fulfil" not in repr(await team.hooks.map())
+    assert "fulfil" not in repr(await team.hooks.map(workflows=True))
