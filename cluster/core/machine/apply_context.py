@@ -72,7 +72,7 @@ class ApplyContext(Apply):
         "alarms", "capture", "compared_keys", "deferred", "execute", "gate", "history",
         "is_prepaid", "is_published", "is_result_needed", "key_changes", "key_event_bytes",
         "last_check", "members", "next_client_id", "operation", "own_leases_only", "payer",
-        "quotas", "rows", "run_request", "sessions", "states", "term",
+        "quotas", "rows", "run_request", "sessions", "states", "term", "undo",
     )  # fmt: skip
 
     def __init__(
@@ -94,6 +94,7 @@ class ApplyContext(Apply):
         self.is_published = routing.topic_filter(settings.publish_topics(connection))
         self.gate: Gate | None = None
         self.states = FeatureStates()
+        self.undo: list[Callable[[], object]] | None = None  # None outside of `atomically`
         self.history = Recorder.load(connection)  # None while no member needs it
         self.deferred = DeferredValues(connection)
         # The member ids for which etcd's NOSPACE alarm is set. Any alarm counts as a full disk.
@@ -196,6 +197,11 @@ class ApplyContext(Apply):
         rows = self.connection.execute("SELECT member_id FROM etcd_alarms")
         self.alarms[:] = sorted(int(member_id) for (member_id,) in rows)
 
+    def on_rollback(self, undo: Callable[[], object]) -> None:
+        """Call `undo` if a savepoint around the current operation is rolled back."""
+        if self.undo is not None:
+            self.undo.append(undo)
+
     def atomically(self, steps: Callable[[], Any]) -> Any:
         """Run `steps` under a savepoint, and undo them if they return a Rejection.
 
@@ -204,11 +210,18 @@ class ApplyContext(Apply):
         if self.history is not None:
             self.history.flush()
         deferred = self.deferred.by_revision
+        outer = self.undo
+        undo = self.undo = []
         result = super().atomically(steps)
+        self.undo = outer
         if result.__class__ is Rejection:
+            for each in reversed(undo):
+                each()
             self.deferred.roll_back(deferred, self.revision)
             self.rows.clear()
             while self.key_changes and self.key_changes[-1][1].revision > self.revision:
                 self.key_changes.pop()
             self.history = self.history and Recorder.load(self.connection)
+        elif outer is not None:
+            outer += undo
         return result

@@ -10,6 +10,7 @@ from cluster.core.node.timers import LeaderTimer
 from cluster.features.erasure import table as erasure_table
 from cluster.features.erasure.purge import Purger
 from cluster.features.space.defrag import Defragmenter
+from cluster.features.workflows.recent_signals import RecentSignals
 from pubsub.group_state.call_summaries import CallSummaries
 
 
@@ -20,6 +21,7 @@ def _install(node: Node) -> None:
     def on_erased(revision: int) -> None:
         node.hooks.note_erasure(revision)
         node.machine.states[CallSummaries].note_erasure(revision)
+        node.machine.states[RecentSignals].clear()  # their names may contain data
 
     purger = Purger(node.replica, node.housekeeping, node.client, rewrite, on_erased)
     node.on_metadata.append(purger.applied)  # before the hook service starts attempts

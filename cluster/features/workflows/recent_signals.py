@@ -7,7 +7,7 @@ from tremula.limits.events import MAP_EVENTS_MAX
 
 
 class RecentSignal(NamedTuple):
-    """A signal without its value. Its transaction may have been rejected afterwards."""
+    """A signal without its value."""
 
     queue: str
     workflow: str
@@ -23,3 +23,7 @@ class RecentSignals(deque[RecentSignal]):
 
     def __init__(self) -> None:
         super().__init__(maxlen=MAP_EVENTS_MAX)
+
+    def drop_newest(self) -> None:
+        if self:  # a transaction may have had more signals than fit
+            self.pop()

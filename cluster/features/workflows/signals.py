@@ -58,17 +58,18 @@ def signal(
         return Rejection("unknown_job", f"run {run} was moved: signal it in its new queue")
     if job.state in (states.COMPLETED, states.CANCELLED):
         return 0 if optional else Rejection("run_ended", f"run {run} is {states.NAMES[job.state]}")
-    _note_for_map(apply, queue, job.name, name)
     origin = (*expand_meta(apply.meta), apply.wall_ms, apply.log_index)
     event = msgpack.packb(Event(apply.revision, name, None, data, *origin, 0, size))
-    if _deliver(apply, job.id, name, event):
-        return job.id
-    query = "SELECT count(*), coalesce(max(number), 0) FROM workflow_signals WHERE run = ?"
-    count, last = apply.execute(query, (job.id,)).get
-    if count >= SIGNALS_MAX:
-        detail = f"run {run} has {SIGNALS_MAX} buffered signals: retry when it has received some"
-        return Rejection("limit_exceeded", detail)
-    _buffer(apply, job.id, last + 1, name, event)
+    if not _deliver(apply, job.id, name, event):
+        query = "SELECT count(*), coalesce(max(number), 0) FROM workflow_signals WHERE run = ?"
+        count, last = apply.execute(query, (job.id,)).get
+        if count >= SIGNALS_MAX:
+            detail = (
+                f"run {run} has {SIGNALS_MAX} buffered signals: retry when it has received some"
+            )
+            return Rejection("limit_exceeded", detail)
+        _buffer(apply, job.id, last + 1, name, event)
+    _note_for_map(apply, queue, job.name, name)
     return job.id
 
 
@@ -86,7 +87,9 @@ def give_back(apply: ApplyContext, entry: EntryRow) -> None:
 def _note_for_map(apply: ApplyContext, queue: str, workflow: str, name: str) -> None:
     source = sources.in_meta(apply.meta)
     _, _, causation_id, _, _ = expand_meta(apply.meta)
-    apply.states[RecentSignals].append(
+    recent = apply.states[RecentSignals]
+    apply.on_rollback(recent.drop_newest)
+    recent.append(
         RecentSignal(queue, workflow, name, source, causation_id, apply.revision, apply.wall_ms)
     )
 

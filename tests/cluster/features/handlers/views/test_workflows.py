@@ -8,6 +8,7 @@ from tremula import (
     Effect,
     HookContext,
     HookGroup,
+    Rejected,
     Run,
     TrioClient,
     put,
@@ -54,6 +55,8 @@ async def test_a_workflow_has_its_starts_signals_and_writes(teams: Teams) -> Non
     admin = teams.admin
     await admin.call(place)
     await admin.call(pay)
+    with pytest.raises(Rejected):
+        await admin.batch([signal_workflow(fulfil, run, "rolled_back") for run in ("1", "none")])
     await teams.cluster.sleep(1)
     assert await edges(admin, workflows=False) == {
         "topic:placed call hook:orders/place 1",
@@ -76,5 +79,8 @@ async def test_a_workflow_has_its_starts_signals_and_writes(teams: Teams) -> Non
     assert len(await names(admin, "signal")) == MAP_OUTPUTS_MAX + 1
     observer = await teams.connect(await teams.token("observer", "observe"))
     assert await names(observer, "signal") == ["any signal"]
+    await admin.request("erasure.start", [None, await admin.publish("secret", b"x")])
+    await teams.cluster.sleep(1)
+    assert await names(admin, "signal") == []
     team = await teams.connect(await teams.token("team", "handlers.manage:other"))
     assert "fulfil" not in repr(await team.hooks.map(workflows=True))
