@@ -27,6 +27,7 @@ CANCELLED: Final = "cancelled"  # stopped because its partition or the session w
 POSTPONED: Final = "not_yet"  # the job was postponed
 EFFECTS_REFUSED: Final = "effects_refused"  # it succeeded, but its effects were rejected
 CONFLICT: Final = "conflict"  # what it had read was changed, so it did not count
+UNKNOWN_CALL: Final = {"status": "unknown", "text": None}  # DONE does not say how a call ended
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ class PastAttempt:
     output: str  # the tail of a command's output
     function: str | None = None  # the function that ran, if the handler is a `HookGroup`
     key: str | None = None  # set if all of its events have the same key
+    is_call: bool = False
 
     @property
     def revision(self) -> int:
@@ -53,6 +55,9 @@ class PastAttempt:
         own = {name: getattr(self, name) for name in self.__slots__}
         if self.function is None:
             del own["function"]
+        del own["is_call"]
+        if self.is_call and self.outcome == DONE:
+            own["call"] = UNKNOWN_CALL
         return {"revision": self.revision, "events": len(self.revisions), **own}
 
 
@@ -108,6 +113,7 @@ class History:
                 output="" if outcome is None else keep_tail(outcome.output, limits.error_bytes_max),
                 function=attempt.handler.function_of(attempt.delivery.topic),
                 key=keys.pop() if len(keys) == 1 else None,
+                is_call=attempt.delivery.is_call,
             )
         )
 
@@ -120,11 +126,12 @@ class History:
         duration_ms: int,
         function: str | None = None,
         key: str | None = None,
+        is_call: bool = False,
     ) -> None:
         """Record that the first attempt for one event has succeeded. Hot path."""
         output = output and keep_tail(output, self._limits.error_bytes_max)
         done = PastAttempt(
-            (revision,), 1, started_ms, duration_ms, DONE, None, output, function, key
+            (revision,), 1, started_ms, duration_ms, DONE, None, output, function, key, is_call
         )
         self._past_of(handler).append(done)
         self._activity[handler].count(started_ms, duration_ms)

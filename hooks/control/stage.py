@@ -18,6 +18,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from hooks.attempts import history
+from hooks.attempts.history import UNKNOWN_CALL
 from hooks.configuration.definition import HandlerDefinition
 from hooks.routing import NO_CHANGE, OTHER_KEY, Decision, RoutingVerdict
 from tremula.runtime.api.delivery import Delivery
@@ -260,11 +261,16 @@ def merge(responses: Iterable[Sequence[Row]]) -> list[Row]:
     """Return the best row for each handler and group, with the attempts from all nodes."""
     best: dict[tuple[str, str], Row] = {}
     attempts: dict[tuple[str, str], list[Any]] = {}
+    calls: dict[tuple[str, str], Row] = {}  # a node forgets outcomes when it restarts
     for row in (row for rows in responses for row in rows):
         key = (row["handler"], row.get("group") or "")
         attempts.setdefault(key, []).extend(row.get("attempts") or ())
         if key not in best or _rank(row) < _rank(best[key]):
             best[key] = row
+        if row.get("call", UNKNOWN_CALL) != UNKNOWN_CALL:
+            calls[key] = row["call"]
+    for key, call in calls.items():
+        best[key] = {**best[key], "call": call}
     return [{**best[key], "attempts": sorted(attempts[key], key=_started)} for key in sorted(best)]
 
 

@@ -11,7 +11,7 @@ import apsw
 
 from tremula.limits.events import CALL_TEXT_BYTES_MAX, PAST_CALL_HANDLERS_MAX, PAST_CALLS_MAX
 
-_COLUMNS: Final = f"status, length(payload), substr(payload, 1, {CALL_TEXT_BYTES_MAX})"
+_COLUMNS: Final = f"status, length(payload), substr(payload, 1, {CALL_TEXT_BYTES_MAX}), caller"
 
 
 class CallSummary(NamedTuple):
@@ -20,6 +20,7 @@ class CallSummary(NamedTuple):
     status: str
     size_bytes: int  # of its result, refusal or error
     start: bytes | None  # the first of those bytes, or None after an erasure
+    caller: str | None = None
 
 
 class CallSummaries:
@@ -37,12 +38,12 @@ class CallSummaries:
             " ORDER BY due_ms, id LIMIT ?",
             (count,),
         )
-        for handler, call_id, status, size_bytes, start in rows:
+        for handler, call_id, *row in rows:
             if handler not in self._by_handler:
                 self._by_handler[handler] = OrderedDict()
             self._by_handler.move_to_end(handler)
             kept = self._by_handler[handler]
-            kept[call_id] = self._summary(call_id, status, size_bytes, start)
+            kept[call_id] = self._summary(call_id, *row)
             if len(kept) > PAST_CALLS_MAX:
                 kept.popitem(last=False)
             self._has_texts |= call_id > self._erased_to
@@ -66,9 +67,13 @@ class CallSummaries:
         self._has_texts = False
         for kept in self._by_handler.values():
             for call_id, summary in list(kept.items()):
-                kept[call_id] = CallSummary(summary.status, summary.size_bytes, None)
+                kept[call_id] = CallSummary(
+                    summary.status, summary.size_bytes, None, summary.caller
+                )
 
-    def _summary(self, call_id: int, status: str, size: int, start: bytes | None) -> CallSummary:
+    def _summary(
+        self, call_id: int, status: str, size: int, start: bytes | None, caller: str | None
+    ) -> CallSummary:
         if call_id <= self._erased_to:
-            return CallSummary(status, size, None)
-        return CallSummary(status, size, start or b"")  # the substr of an empty blob is NULL
+            return CallSummary(status, size, None, caller)
+        return CallSummary(status, size, start or b"", caller)  # substr of an empty blob is NULL

@@ -12,12 +12,14 @@ from typing import Any
 
 import apsw
 
-from cluster.core.access.event_permissions import needs_for_pattern
-from cluster.core.access.rules import Grants
+from cluster.core.access.event_permissions import ALL_DATA
 from cluster.core.machine.access.grants import ALL_TOPICS, Need, first_missing
-from hooks.attempts.history import DONE
+from cluster.core.server.caller import Caller
+from cluster.features.handlers.call_requests import is_own_call
+from cluster.features.handlers.permissions import own_handlers
+from hooks.attempts.history import UNKNOWN_CALL
+from pubsub import log
 from pubsub.group_state.call_summaries import CallSummaries, CallSummary
-from pubsub.lookup import EventLookup
 from tremula.events import calls
 from tremula.events.event import ERASED_TEXT
 
@@ -25,38 +27,45 @@ Row = dict[str, Any]
 
 
 class CallOutcomes:
-    """The outcomes as one reader may see them."""
+    """The outcomes as one reader may see them.
 
-    def __init__(
-        self, state: apsw.Connection, summaries: CallSummaries, grants: Grants | None
-    ) -> None:
+    A result may quote anything that its hook can read. So it is shown only to its caller, and to a
+    reader that may read all data and make every call.
+    """
+
+    def __init__(self, state: apsw.Connection, summaries: CallSummaries, reader: Caller) -> None:
         self._state = state
         self._summaries = summaries
-        self._grants = grants
-        self._lookup = EventLookup()
+        self._reader = reader
+        grants = reader.authorizer.admitted.grants
+        any_call = Need("topics.call", ALL_TOPICS)
+        self._sees_statuses = grants is None or not first_missing(grants, ALL_DATA)
+        self._sees_texts = grants is None or not first_missing(grants, [*ALL_DATA, any_call])
+        self._own_handlers = [] if self._sees_statuses else own_handlers(grants or (), state)
+        self._first_revision = log.first_revision(state)
 
-    def add_to(self, row: Row, handler: str, revision: int) -> None:
-        """Add the field `call`, if an event is a call to this handler with a known outcome."""
-        summary = self._summaries.find(self._state, handler, revision)
-        if summary is not None:
-            text = text_of(summary) if self._may_read(revision) else None
-            row["call"] = {"status": summary.status, "text": text}
+    def describe(self, handler: str, call_id: int) -> Row:
+        """Return the field `call` for a call to this handler."""
+        summary = self._summaries.find(self._state, handler, call_id)
+        if summary is None:
+            return UNKNOWN_CALL
+        if self._sees_texts or is_own_call(summary.caller, self._reader):
+            is_retained = call_id >= self._first_revision
+            return {"status": summary.status, "text": text_of(summary) if is_retained else None}
+        if self._sees_statuses or handler in self._own_handlers:
+            return {"status": summary.status, "text": None}
+        return UNKNOWN_CALL
+
+    def add_to(self, row: Row, call_id: int, *, is_done: bool) -> None:
+        """Add the field `call` if it is known, or if the row alone would suggest a success."""
+        call = self.describe(row["handler"], call_id)
+        if is_done or call != UNKNOWN_CALL:
+            row["call"] = call
 
     def add_to_attempts(self, attempts: list[Row], handler: str) -> None:
         for attempt in attempts:
-            if attempt["outcome"] == DONE:
-                self.add_to(attempt, handler, attempt["revision"])
-
-    def _may_read(self, call_id: int) -> bool:
-        if self._covers(ALL_TOPICS):
-            return True
-        event = self._lookup.event_at(self._state, call_id)
-        return event is not None and self._covers(event.data[1])
-
-    def _covers(self, topic: str) -> bool:
-        """A result may quote its payload, and anything that the hook reveals to its callers."""
-        needs = [Need("topics.call", topic), *needs_for_pattern(topic)]
-        return self._grants is None or first_missing(self._grants, needs) is None
+            if "call" in attempt:
+                attempt["call"] = self.describe(handler, attempt["revision"])
 
 
 def text_of(summary: CallSummary) -> str:

@@ -63,6 +63,12 @@ def resolve_inner_topic(
     return True
 
 
+def is_own_call(owner: str | None, caller: Caller) -> bool:
+    """Check whether a client is the principal that has made a call."""
+    is_operator = caller.principal.startswith(_OPERATOR) and str(owner).startswith(_OPERATOR)
+    return owner == caller.principal or is_operator
+
+
 class CallWaiters:
     """The clients of one node that wait for the outcomes of calls. They share one task."""
 
@@ -116,8 +122,7 @@ class CallWaiters:
         if found is None:
             return [call_id] if call_id > machine.revision else _UNKNOWN
         owner, outcome = found
-        is_operator = caller.principal.startswith(_OPERATOR) and str(owner).startswith(_OPERATOR)
-        return outcome if owner == caller.principal or is_operator else _UNKNOWN
+        return outcome if is_own_call(owner, caller) else _UNKNOWN
 
     def _add(self, call_id: int, caller: Caller, done: Done, timeout_ms: int) -> None:
         if not self._deadlines:

@@ -36,14 +36,15 @@ from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
 from hooks.control import queries as control_queries
 from hooks.control.counts import Counts, counts_of
+from hooks.control.stage import Stage
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
 from hooks.replicated import registrations
-from pubsub import groups
+from pubsub import groups, log
 from pubsub.consumer_groups import sleeping
 from pubsub.group_state.call_summaries import CallSummaries
 from tremula.errors import NoLeader, Overloaded, Timeout
-from tremula.events import catalogue
+from tremula.events import addressing, catalogue
 from tremula.events.event import Event
 from tremula.values.rejection import Rejection
 
@@ -101,8 +102,7 @@ async def history(node: Node, caller: Caller, handler: str, limit: int | None) -
 
 
 def _call_outcomes(node: Node, caller: Caller) -> CallOutcomes:
-    grants = caller.authorizer.admitted.grants
-    return CallOutcomes(node.machine.connection, node.machine.states[CallSummaries], grants)
+    return CallOutcomes(node.machine.connection, node.machine.states[CallSummaries], caller)
 
 
 async def settings(node: Node) -> object:
@@ -124,11 +124,14 @@ async def explain(node: Node, caller: Caller, question: dict[str, Any]) -> objec
         _visible(node, caller, *ALL_DATA),
     )
     revision = question.get("revision")
-    if revision is not None and not isinstance(found, Rejection):
+    if revision is None or isinstance(found, Rejection):
+        return found
+    event = log.event_at(node.machine.connection, revision)
+    if event is not None and event.topic == addressing.CALLED:
         outcomes = _call_outcomes(node, caller)
         for row in found["handlers"]:
             if row["group"] is not None:
-                outcomes.add_to(row, row["handler"], revision)
+                outcomes.add_to(row, revision, is_done=row["stage"] == Stage.DONE)
                 outcomes.add_to_attempts(row["attempts"], row["handler"])
     return found
 

@@ -23,10 +23,12 @@ const TONES = {
   call_expired: "bad",
 };
 
+const CALL_LABELS = { returned: "done", unknown: "ended" };
+
 export const stageBadge = (stage) => badge(stage, TONES[stage] ?? "");
 
 /** How a call has ended. Only one that has returned is "done". */
-export const callBadge = ({ status }) => stageBadge(status === "returned" ? "done" : status);
+export const callBadge = ({ status }) => stageBadge(CALL_LABELS[status] ?? status);
 
 /** The result or the reason of a call, if it has one. */
 export const callText = (call) => (call?.text === "null" ? null : call?.text);

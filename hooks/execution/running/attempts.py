@@ -175,7 +175,14 @@ class Attempts:
             function = functions.find(item.delivery.topic) if functions and item.delivery else None
             key = item.delivery.event.key if item.delivery else None
             history.record_success(
-                name, item.revision, output, wall_ms + offset_ms, took_ms, function, key
+                name,
+                item.revision,
+                output,
+                wall_ms + offset_ms,
+                took_ms,
+                function,
+                key,
+                item.is_call,
             )
             work.metrics.record(outcome, took_ms)
             work.end((item,), outcome, now_ms, 0.0, took_ms)

@@ -232,12 +232,14 @@ class Catalogue(TypedDict):
 
 
 class CallSummary(TypedDict):
-    """How a call has ended. A node knows that only for recent calls."""
+    """How a call has ended. It is `unknown` for an old call, or without the grants."""
 
-    status: Literal["returned", "declined", "invalid_payload", "call_failed", "call_expired"]
+    status: Literal[
+        "returned", "declined", "invalid_payload", "call_failed", "call_expired", "unknown"
+    ]
     text: Annotated[
         str | None,
-        Doc("The start of its result or reason. Null without `topics.read` and `topics.call`."),
+        Doc("The start of its result or reason. Null if the reader may not see it."),
     ]
 
 

@@ -74,20 +74,19 @@ def read(
     state: apsw.Connection,
 ) -> Row:
     """Serve `hooks.story`, in a thread."""
-    grants = caller.authorizer.admitted.grants
-    viewer = Viewer(state, grants)
+    viewer = Viewer(state, caller.authorizer.admitted.grants)
     last = limits.INTEGER_MAX if before is None else before - 1
     size = min(limit or _ENTRIES_DEFAULT, limits.STORY_ENTRIES_MAX)
     entries, older = with_index(
         context.node, lambda _, index: _Reader(state, index, viewer).page(key, last, size), state
     )
-    outcomes = CallOutcomes(state, context.node.machine.states[CallSummaries], grants)
+    outcomes = CallOutcomes(state, context.node.machine.states[CallSummaries], caller)
     for entry in entries:
         if entry["kind"] == "call":
             if run := _calling_run(state, viewer, entry["revision"]):
                 entry["run"] = run
             for handling in entry["handled"]:
-                outcomes.add_to(handling, handling["handler"], entry["revision"])
+                outcomes.add_to(handling, entry["revision"], is_done=handling["state"] == "done")
     timers = _timers(state, TimerStates(context.node, state), viewer, key)
     return {"key": key, "entries": entries, "before": older, "timers": timers}
 
