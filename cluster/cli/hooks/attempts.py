@@ -25,10 +25,12 @@ def call_column(rows: list[dict[str, Any]]) -> tuple[str, ...]:
 
 
 def call_text(row: dict[str, Any]) -> str | None:
-    """Return how a row's call has ended, such as "declined: sold out", if that is known."""
+    """Return how a row's call has ended, such as "declined: sold out", if it is a call."""
     call = row.get("call")
     if call is None:
         return None
+    if call["status"] == "unknown":
+        return "result unknown"
     return ": ".join(filter(None, (call["status"], call["text"])))
 
 

@@ -18,6 +18,7 @@ from cluster.cli.framework.event_output import cluster_id_of
 from cluster.cli.framework.session import Cli
 from cluster.cli.hooks.attempts import (
     attempt_table,
+    call_column,
     call_text,
     function_column,
     query_nodes,
@@ -94,9 +95,12 @@ def _show_explanation(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     cli.out.line("")
     several = len({row["handler"] for row in rows}) < len(rows)
     columns = ("handler", *(["group"] if several else []), "stage", "node", "attempt", "because")
-    columns += function_column(rows)
+    columns += function_column(rows) + call_column(rows)
     # The reason is never truncated, because it is the point of the command.
-    records = [{**row, "node": row.get("owner"), "because": _format_reason(row)} for row in rows]
+    records = [
+        {**row, "node": row.get("owner"), "because": _format_reason(row), "call": call_text(row)}
+        for row in rows
+    ]
     cli.out.table(columns, [cells_of(each, columns) for each in records])
     printed: list[tuple[str, list[Any]]] = []  # groups of one handler usually share their clauses
     for row in rows:
@@ -124,7 +128,7 @@ def _payload(topic: str, text: str | None) -> dict[str, Any]:
 
 
 def _format_reason(row: dict[str, Any]) -> str | None:
-    text: str | None = row["because"] or call_text(row)
+    text: str | None = row["because"]
     if row.get("due_in_ms") is not None:
         text = f"{text or 'it is due'}; due in {row['due_in_ms'] / 1000:g} s"
     if row.get("coalesced"):

@@ -12,10 +12,10 @@ from cluster.cli.console.times import show_time
 from cluster.cli.framework.names import HandlerName
 from cluster.cli.framework.paging import MaxResults
 from cluster.cli.framework.session import Cli
-from cluster.cli.hooks.attempts import query_nodes, warn_of_missing_nodes
+from cluster.cli.hooks.attempts import call_text, query_nodes, warn_of_missing_nodes
 from cluster.core.system.terminal import count_of, escape_line
 from hooks.attempts.activity import INTERVAL_MS, merge_activity
-from tremula.events.calls import RETURNED, STUCK_TIMER_STATES
+from tremula.events.calls import STUCK_TIMER_STATES
 
 Row = dict[str, Any]
 
@@ -106,14 +106,10 @@ def _show_story(cli: Cli, story: Row) -> None:
 
 def _handling_lines(handling: Row) -> Iterator[str]:
     name = ".".join(filter(None, (handling["handler"], handling["function"])))
-    outcome = handling.get("call", {"status": handling["state"], "text": None})
-    if outcome["status"] == RETURNED:
-        yield f"  {name}: done"
-        if outcome["text"] not in (None, "null"):
-            yield f"    result  {cell(outcome['text'])}"
-    else:
-        reason = Brief(handling["error"]) if handling["error"] else outcome["text"]
-        yield f"  {name}: {outcome['status']}" + (f": {cell(reason)}" if reason else "")
+    error = f": {cell(Brief(handling['error']))}" if handling["error"] else ""
+    yield f"  {name}: {handling['state']}{error}"
+    if not error and (outcome := call_text(handling)):
+        yield f"    {cell(outcome)}"
     for write in handling["writes"]:
         yield f"    {write['revision']}  {_summary(write)}"
 

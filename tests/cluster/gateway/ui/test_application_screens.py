@@ -168,11 +168,12 @@ def check_outcomes(shop: Dashboard) -> None:
     for key in ("C-3", "C-4"):
         options = ("--topic", "seats.release", "--key", key, "--timeout", f"{TIMEOUT_S:g}s")
         run("hook", "call", "seats", *options)
-    assert 'release: done\n    result  "released"' in run("hook", "story", "C-4").out
+    assert 'release: ended\n    returned: "released"' in run("hook", "story", "C-4").out
     story = run("hook", "story", "C-3").out
-    assert "release: declined: not reserved" in story
+    assert "release: ended\n    declined: not reserved" in story
     assert "declined: not reserved" in run("hook", "history", "seats").out
-    assert "declined: not reserved" in run("hook", "explain", story.split()[0]).out
+    explained = run("hook", "explain", story.split()[0]).out
+    assert "\t-\trelease\tdeclined: not reserved\n" in explained, "only a last column is added"
     shop.open_screen("story?key=C-3", "declined\nreason\nnot reserved")
     shop.open_screen("handlers?handler=seats", '"released"')
     shop.page.wait_for("declined")
