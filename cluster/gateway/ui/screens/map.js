@@ -19,7 +19,6 @@ import { command, count, formatTime } from "../text.js";
 import { screenUrl } from "../view.js";
 import { Zoom } from "../zoom.js";
 
-const BAD_REQUEST = 400;
 const POLL_MS = 5_000;
 const RESIZE_MS = 100;
 const PAGES = {
@@ -41,10 +40,7 @@ export function map(view) {
   const state = { graph: null, problem: null, draft: null };
 
   const load = async (_, update, options) => {
-    update.graph = await get("/map", { workflows: true }, options).catch((problem) => {
-      if (problem.status !== BAD_REQUEST) throw problem;
-      return get("/map", {}, options); // the node has an older release
-    });
+    update.graph = await get("/map", { workflows: true }, options);
   };
 
   const show = () =>

@@ -206,7 +206,7 @@ class Hooks:
 
         With `workflows`, each workflow and signal is a node. Otherwise runs count as jobs.
         """
-        args = [name, True] if workflows else [name]  # older nodes take only the name
+        args = [name, workflows]
         return dict(await self._requesting.request("hooks.map", args, **wait))
 
     async def story(
