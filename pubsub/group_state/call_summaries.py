@@ -9,7 +9,12 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from tremula.limits.events import CALL_TEXT_BYTES_MAX, PAST_CALL_HANDLERS_MAX, PAST_CALLS_MAX
+from tremula.limits.events import (
+    CALL_TEXT_BYTES_MAX,
+    PAST_CALL_HANDLERS_MAX,
+    PAST_CALLS_MAX,
+    PAST_CALLS_TOTAL_MAX,
+)
 
 _COLUMNS: Final = f"status, length(payload), substr(payload, 1, {CALL_TEXT_BYTES_MAX}), caller"
 
@@ -42,13 +47,17 @@ class CallSummaries:
             if handler not in self._by_handler:
                 self._by_handler[handler] = OrderedDict()
             self._by_handler.move_to_end(handler)
-            kept = self._by_handler[handler]
-            kept[call_id] = self._summary(call_id, *row)
-            if len(kept) > PAST_CALLS_MAX:
-                kept.popitem(last=False)
+            self._by_handler[handler][call_id] = self._summary(call_id, *row)
             self._has_texts |= call_id > self._erased_to
+        self._trim()
+
+    def _trim(self) -> None:
         while len(self._by_handler) > PAST_CALL_HANDLERS_MAX:
             self._by_handler.popitem(last=False)
+        for kept in self._by_handler.values():
+            share = min(PAST_CALLS_MAX, PAST_CALLS_TOTAL_MAX // len(self._by_handler))
+            while len(kept) > share:
+                kept.popitem(last=False)
 
     def find(self, connection: apsw.Connection, handler: str, call_id: int) -> CallSummary | None:
         """Return None if there is no such call, if it still waits, or if it was forgotten."""

@@ -194,6 +194,7 @@ STORY_TEXT_CHARS_MAX: Final = 200  # of a payload or a value in a story
 CALL_TEXT_BYTES_MAX: Final = 200  # of a call's result or reason in a view
 PAST_CALLS_MAX: Final = 1_000  # of each handler, whose outcomes a node remembers for its views
 PAST_CALL_HANDLERS_MAX: Final = 100  # the most recently called ones, for which it does that
+PAST_CALLS_TOTAL_MAX: Final = 10_000  # remembered outcomes, which those handlers share equally
 VIEW_BYTES_MAX: Final = 16 * 1024 * 1024  # of the map's window, and of a page of a story
 
 # Hazards.

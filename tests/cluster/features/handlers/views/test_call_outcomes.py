@@ -101,6 +101,9 @@ def test_summaries_are_bounded_for_each_handler(monkeypatch: pytest.MonkeyPatch)
     kept = CallSummary("returned", 0, b"", driver_caller)
     found = [summaries.find(driver.connection, *each) for each in made]
     assert found == [None, kept, None, kept, kept]
+    monkeypatch.setattr(call_summaries, "PAST_CALLS_TOTAL_MAX", 2)
+    summaries.keep_oldest(driver.connection, 0)
+    assert [summaries.find(driver.connection, *each) for each in made[3:]] == [None, kept]
     summaries.note_erasure(driver.machine.revision)
     assert summaries.find(driver.connection, *made[1]) == kept._replace(start=None)
 
