@@ -506,5 +506,7 @@ class QueueMember(Consumer):
         return error
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
+        if "lease_ms" not in settings["settings"]:
+            raise Rejected("unknown_queue", f'"{self.group}" is a consumer group, and not a queue')
         lease_s = int(settings["settings"]["lease_ms"]) * 0.001
         return _JobIntake(self._requesting, self, LeasedJobs(self.concurrency, lease_s))
