@@ -34,6 +34,7 @@ from pubsub.group_state import (
     inheritance,
     job_definitions,
     job_tables,
+    key_rates,
     leasing_groups,
     rates,
     released_reservations,
@@ -66,6 +67,7 @@ SCHEMA: Final = (
     + group_settings.SCHEMA
     + membership.SCHEMA
     + handovers.SCHEMA
+    + key_rates.SCHEMA
     + competing_tables.SCHEMA
     + dead_letter_copies.SCHEMA
     + purging.SCHEMA
@@ -96,6 +98,7 @@ _TABLES_BY_GROUP: Final = (
     *group_settings.TABLES_BY_GROUP,
     *membership.TABLES_BY_GROUP,
     *handovers.TABLES_BY_GROUP,
+    *key_rates.TABLES_BY_GROUP,
     *competing_tables.TABLES_BY_GROUP,
     *dead_letter_copies.TABLES_BY_GROUP,
     *replays.TABLES_BY_GROUP,
@@ -124,6 +127,7 @@ class Assignment(NamedTuple):
     first_token: int | None = None  # attempts since this earlier token remain valid
     is_former: bool = False  # it has moved, but the member still holds keys
     others: tuple[handovers.Handover, ...] = ()  # what former owners hold
+    has_rate: bool = True  # the member may use this partition's share of a rate
 
 
 def define(

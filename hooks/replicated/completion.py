@@ -23,7 +23,7 @@ from hooks.replicated.key_outcomes import KeyCheckpoint, validate_notes
 from pubsub.apply import Apply
 from pubsub.consumer_groups import capacity
 from pubsub.consumer_groups import checkpoint as checkpoints
-from pubsub.group_state import failed_changes, folded_rows, inheritance
+from pubsub.group_state import failed_changes, folded_rows, inheritance, key_rates
 from pubsub.group_state.group_tables import truncate_error
 from pubsub.group_state.heirs import is_addressed_to
 from tremula.events import sources
@@ -49,6 +49,7 @@ def checkpoint(
     chains: Any = None,
     notes: Any = None,
     orders: Any = None,
+    debts: Any = None,
 ) -> list[list[Any]] | Rejection:
     """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
@@ -60,6 +61,8 @@ def checkpoint(
         return problem
     if orders is not None and handler is None:
         return malformed("orders: only the group of a handler may have them")
+    if debts is not None and not key_rates.are_debts(debts):
+        return malformed(f"debts: expected at most {key_rates.DEBTS_MAX} of [checksum, ms]")
     if handler is not None:
         # A hook that follows a key prefix has a feed. Its failed keys are retried instead of
         # becoming dead letters, and `notes` describes its attempts.
@@ -79,6 +82,8 @@ def checkpoint(
     if handler is not None:
         if folds:
             inheritance.fold(apply, group, folds)
+        if debts and partitions:
+            key_rates.record(apply, group, member, debts)
         if records:
             attempt_log.record(apply, handler, records)
         if apply.version >= failed_changes.SINCE and (changes or outcome.dead_letters):

@@ -12,8 +12,9 @@ from hooks.replicated import policies
 from pubsub import groups
 from pubsub.group_state import group_settings, handovers
 from pubsub.group_state.group_tables import load_group, load_partitions
-from pubsub.group_state.handovers import Declaration, Failover, Handover, Status
+from pubsub.group_state.handovers import Declaration, Handover, Status
 from pubsub.groups import Assignment
+from tremula.groups.assignment import Partition
 
 
 class Holdings(NamedTuple):
@@ -28,14 +29,7 @@ class Holdings(NamedTuple):
 def declaration_of(definition: HandlerDefinition, status: int) -> Declaration:
     selection = [policies.shared_items(definition.policy()), definition.key_prefixes]
     digest = blake2b(msgpack.packb(selection), digest_size=6).digest()
-    return Declaration(int.from_bytes(digest), int(failover_of(definition)), int(status))
-
-
-def failover_of(definition: HandlerDefinition) -> Failover:
-    """Only a key's owner knows its recent starts, so a wrong suspicion would exceed its rate."""
-    if definition.overlap:
-        return Failover.NONE
-    return Failover.ALL if definition.rate_limit_per_key else Failover.STARTED
+    return Declaration(int.from_bytes(digest), int(definition.overlap), int(status))
 
 
 def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
@@ -46,7 +40,10 @@ def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
         return Holdings(tuple(owned))
     own: dict[int, Handover] = {}
     others: defaultdict[int, list[Handover]] = defaultdict(list)
-    for handover in handovers.load(connection, row.id):
+    stored = handovers.load(connection, row.id)
+    partitions = load_partitions(connection, row.id) if stored else []
+    lent = _lent_rates(stored, partitions)
+    for handover in stored:
         if handover.member == member:
             own[handover.partition] = handover
         else:
@@ -57,9 +54,11 @@ def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
         first_token = None if earlier is None else earlier.first_token
         sharers = tuple(others[each.partition])
         if all(handovers.agree(declared, member, other.member) for other in sharers):
-            assignments.append(each._replace(first_token=first_token, others=sharers))
+            has_rate = each.partition not in lent
+            assignments.append(
+                each._replace(first_token=first_token, others=sharers, has_rate=has_rate)
+            )
     if own:
-        partitions = load_partitions(connection, row.id)
         query = f"SELECT {group_settings.is_stopped_sql('?1')}"
         is_stopped = bool(connection.execute(query, (row.id,)).get)
         assignments += [
@@ -73,6 +72,7 @@ def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
                 or not handovers.agree(declared, member, partitions[number].owner),
                 first_token=handover.first_token,
                 is_former=True,
+                has_rate=False,
             )
             for number, handover in own.items()
         ]
@@ -81,3 +81,18 @@ def load(connection: apsw.Connection, group: str, member: str) -> Holdings:
     return Holdings(
         tuple(assignments), tuple(own.values()), status, Status.SERVING in statuses.values()
     )
+
+
+def _lent_rates(stored: list[Handover], partitions: list[Partition]) -> set[int]:
+    """Return the partitions whose share of a rate a former owner uses.
+
+    It uses all until it notices their move. If it then owns none, it needs one for its retries.
+    """
+    moved = [each for each in stored if each.member != partitions[each.partition].owner]
+    lent = {each.partition for each in moved if each.keys is None}
+    served = {each.owner for each in partitions} | {e.member for e in moved if e.keys is None}
+    for each in moved:
+        if each.member not in served and each.partition not in lent:
+            served.add(each.member)
+            lent.add(each.partition)
+    return lent

@@ -15,7 +15,7 @@ from pubsub.consumer_groups import membership
 from pubsub.group_state import group_tables as tables
 from pubsub.group_state import handovers
 from pubsub.group_state.group_tables import Group, unknown_group
-from pubsub.group_state.handovers import Declaration, Failover, Handover, Status
+from pubsub.group_state.handovers import Declaration, Handover, Status
 from tremula.values.arguments import are_counts, malformed
 from tremula.values.rejection import Rejection
 
@@ -106,7 +106,7 @@ def _take_partitions(
 def declare(apply: Apply, group: Any, member: Any, declaration: Any, held: Any) -> Rejection | None:
     """Apply `group.declare`."""
     if declaration is not None and not _is_declaration(declaration):
-        return malformed("declaration: expected [policy, on_failure, status]")
+        return malformed("declaration: expected [policy, overlap, status]")
     if not isinstance(held, list) or not all(_are_counts(each) and len(each) > 1 for each in held):
         return malformed("held: expected a list of [partition, token, checksum, ...]")
     if (row := tables.load_group(apply.connection, group)) is None:
@@ -156,7 +156,7 @@ def unsuspected(connection: apsw.Connection, prefix: str) -> list[list[str]]:
     rows = connection.execute(
         "SELECT name, member FROM group_members JOIN group_declarations USING(group_id, member)"
         " JOIN consumer_groups ON id = group_id WHERE member >= ?1 AND member < ?1 || char(1114111)"
-        f" AND status != {Status.FAILED} AND on_failure != {Failover.ALL} ORDER BY id, member",
+        f" AND status != {Status.FAILED} ORDER BY id, member",
         (prefix,),
     )
     return [[name, member] for name, member in rows]

@@ -22,7 +22,7 @@ CREATE TABLE IF NOT EXISTS group_declarations(
     group_id INTEGER NOT NULL,
     member TEXT NOT NULL,
     policy INTEGER NOT NULL,
-    on_failure INTEGER NOT NULL,
+    overlap INTEGER NOT NULL,
     status INTEGER NOT NULL,
     PRIMARY KEY(group_id, member)
 ) STRICT, WITHOUT ROWID;
@@ -53,19 +53,11 @@ class Status(IntEnum):
     FAILED = 2  # probably: its code may still run
 
 
-class Failover(IntEnum):
-    """The keys that wait for the lease of a member that has failed."""
-
-    ALL = 0
-    STARTED = 1
-    NONE = 2
-
-
 class Declaration(NamedTuple):
     """What a member has declared about itself."""
 
     policy: int  # a digest of all that selects and orders its events
-    on_failure: int  # a `Failover`
+    overlap: int  # 1 if no key waits for its lease after it has failed
     status: int  # a `Status`
 
 
@@ -90,7 +82,7 @@ def checksum_of(key: str) -> int:
 
 def declarations(connection: apsw.Connection, group_id: int) -> dict[str, Declaration]:
     rows: Iterable[Any] = connection.execute(
-        "SELECT member, policy, on_failure, status FROM group_declarations"
+        "SELECT member, policy, overlap, status FROM group_declarations"
         " WHERE group_id = ? ORDER BY member",
         (group_id,),
     )
@@ -152,7 +144,7 @@ def end_overlapping(
     declared: Mapping[str, Declaration],
 ) -> None:
     """Delete the handovers of failed members, if they and the new owners allow an overlap."""
-    statuses = {name: d.status for name, d in declared.items() if d.on_failure == Failover.NONE}
+    statuses = {name: d.status for name, d in declared.items() if d.overlap}
     for each in load(connection, group_id) if Status.FAILED in statuses.values() else ():
         is_served = statuses.get(partitions[each.partition].owner or "") == Status.SERVING
         if is_served and statuses.get(each.member) == Status.FAILED:

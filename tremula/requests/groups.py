@@ -256,7 +256,7 @@ def group_rebalance(elapsed_ms: Count) -> int:
     vetoed=ALL_EFFECTS,
     also="named events",
     halve="cluster.core.server.splitting:halve_checkpoint",
-    arguments_since=(13, 14, 15),
+    arguments_since=(13, 14, 15, 15),
     is_urgent=True,
 )
 def group_checkpoint(
@@ -267,6 +267,7 @@ def group_checkpoint(
     chains: list[list[int]] | None = None,
     notes: list[list[int]] | None = None,
     orders: list[list[int]] | None = None,
+    debts: list[list[int]] | None = None,
 ) -> list[list[Any]]:
     """Commit a member's progress together with its effects. Return the rejected effects. It is
     atomic and safe to retry. It must complete each revision whose attempt it reports. A chain is a
@@ -274,7 +275,7 @@ def group_checkpoint(
     fails, that one and the rest are returned and not completed. The progress of such a partition
     must list all completed events, also below its floor. Only the nodes send `notes`, for hooks on
     keys, and `orders`: chains of all events, which are cut where a dead letter or the quota does
-    not fit."""
+    not fit. They also send `debts`: what each key has used of `rate_per_key`."""
 
 
 @Request("group.consume", STREAM, "cluster.core.server.consumption:consume", "group.work()")

@@ -79,9 +79,7 @@ def halve_checkpoint(
     member: str,
     rows: Args,
     effects: Args,
-    chains: Args | None = None,
-    notes: Args | None = None,
-    orders: Args | None = None,
+    *of_hooks: Args | None,
 ) -> list[Args]:
     """Split a checkpoint. The effects keep their order, and the events of a batch stay together.
 
@@ -89,7 +87,7 @@ def halve_checkpoint(
     partition: all events up to `floor`, and those in `done`, are finished. It ends with lists of
     outcomes, such as dead letters, whose items begin with a revision.
     """
-    if chains or notes or orders:  # the second half would depend on the result of the first
+    if any(of_hooks):  # the second half would depend on the result of the first
         return []
     if any(len(row) > ROW_ITEMS for row in rows):  # a handler's further items are not validated
         return []

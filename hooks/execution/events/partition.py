@@ -75,6 +75,7 @@ class Item:
     traceparent: str | None = None
     # For a handover (see `work/handover.py`):
     is_kept = False  # this member has started it before its partition moved
+    has_debt = False  # what its key has used of `rate_per_key` elsewhere has been looked up
     surviving_outcome: Outcome | None = None  # it gets this instead of an attempt
     # For a hook on keys (see `work/key_hooks.py`):
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log

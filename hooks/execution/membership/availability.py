@@ -38,15 +38,15 @@ class Availability:
         elif self.stalled_since_ms is None:
             self.stalled_since_ms = now_ms
 
-    def status(self, stored: int | None, now_ms: int, stall_ms: int, *, is_needed: bool) -> Status:
-        """Return the status of a member that steps aside after a stall of `stall_ms`."""
+    def status(self, stored: int | None, now_ms: int, *, is_needed: bool) -> Status:
+        """Return the status to declare. It `is_needed` if no other member is serving."""
         stalled_ms = self.stalled_ms(now_ms)
-        if stalled_ms >= stall_ms or (stored == Status.FAILED and self._returns_ms is None):
+        if stalled_ms >= STALL_MS or (stored == Status.FAILED and self._returns_ms is None):
             self._returns_ms = now_ms + self._return_delay_ms
         if self._returns_ms is None:
             return Status.SERVING
         self._troubled_ms = now_ms
-        if stalled_ms >= stall_ms:
+        if stalled_ms >= STALL_MS:
             return Status.FAILED if stalled_ms >= self._failed_after_ms else Status.ASIDE
         if now_ms < self._returns_ms and not is_needed:
             return Status(stored or Status.ASIDE)

@@ -38,6 +38,8 @@ from pubsub.consumer_groups.checkpoint import free_dead_letters
 from pubsub.group_state import failed_changes, first_failures, inheritance
 from pubsub.group_state.effect_unit import EFFECTS_REFUSED_PREFIX
 from pubsub.group_state.group_tables import load_group
+from pubsub.group_state.handovers import checksum_of
+from pubsub.group_state.key_rates import DEBTS_MAX
 from tremula.events.key_changes import READ_OLD
 from tremula.groups.worker_session import DEAD, KEY_RETRIED, SKIPPED
 from tremula.values.read_sets import RETRIED
@@ -100,7 +102,9 @@ class Checkpoints:
             rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
         arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
         notes = [] if work.definition.keys is None else self._key_notes(lane, checkpoint)
-        if checkpoint.orders:
+        if debts := _debts(lane, checkpoint, self._port.monotonic_ms()):
+            arguments += [checkpoint.chains, notes, checkpoint.orders or None, debts]
+        elif checkpoint.orders:
             arguments += [checkpoint.chains, notes, checkpoint.orders]
         elif notes:
             arguments += [checkpoint.chains, notes]
@@ -243,6 +247,15 @@ class Checkpoints:
 def _unfit(returned: dict[int, Rejection]) -> dict[int, Rejection]:
     """Return the events that did not fit. Those that only follow one have no detail."""
     return {r: each for r, each in returned.items() if each.code in capacity.CODES and each.detail}
+
+
+def _debts(lane: Lane, checkpoint: Checkpoint, now_ms: int) -> list[list[int]]:
+    """Return what a checkpoint's keys have used of `rate_per_key`, if they can move at any time."""
+    shaping = lane.work.scheduler.shaping
+    if shaping is None or shaping.key_rate is None or lane.holdings.status is None:
+        return []
+    debts = {item.key: shaping.key_rate.debt_ms(item.key, now_ms) for item in checkpoint.items}
+    return [[checksum_of(key), ms] for key, ms in debts.items() if ms][:DEBTS_MAX]
 
 
 def _split_rejections(

@@ -20,9 +20,9 @@ from hooks.execution.membership.session import MemberSession
 from hooks.execution.work.handover import held_keys
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
-from hooks.replicated.holdings import declaration_of, failover_of
+from hooks.replicated.holdings import declaration_of
 from pubsub import groups
-from pubsub.group_state.handovers import SINCE, Failover, Status, checksum_of
+from pubsub.group_state.handovers import SINCE, Status, checksum_of
 from tremula.values.rejection import Rejection
 
 CHECK_EVERY_MS: Final = 250  # while a lane runs attempts or is in trouble
@@ -123,13 +123,8 @@ class Handovers:
     def _status(self, lane: Lane, now_ms: int, *, is_stopping: bool) -> Status:
         if self._runners[lane.definition.type].is_lost:
             return Status.FAILED
-        is_patient = failover_of(lane.definition) is Failover.ALL
-        status = lane.availability.status(
-            lane.holdings.status,
-            now_ms,
-            self._limits.member_ttl_ms if is_patient else STALL_MS,
-            is_needed=not lane.holdings.has_substitute,
-        )
+        is_needed = not lane.holdings.has_substitute
+        status = lane.availability.status(lane.holdings.status, now_ms, is_needed=is_needed)
         return max(status, Status.ASIDE) if is_stopping or not lane.is_wanted else status
 
     def give_up_unstarted(self, lane: Lane, now_ms: int, is_stopping: bool) -> None:

@@ -46,7 +46,7 @@ from hooks.replicated import holdings
 from hooks.routing import view_warning
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
-from pubsub.group_state import former_patterns, inheritance, worker_losses
+from pubsub.group_state import former_patterns, inheritance, key_rates, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
 from pubsub.history import is_paused
@@ -307,6 +307,11 @@ class Lanes:
         work.outcomes.retry_times.recorded_age_ms = partial(
             self._port.failing_for_ms, placement.group
         )
+        if placement.definition.hands_over_keys:
+            port, member = self._port, self._session.member
+            work.scheduler.stored_debt_ms = lambda key: key_rates.debt_ms(
+                port.connection, placement.group, member, key, port.elapsed_ms()
+            )
         work.metrics = self._history.metrics_of(placement.definition.name)
         lane = Lane(placement, work, HandlerProgress(work, self._limits, self._port.monotonic_ms()))
         self.by_name[lane.name] = lane

@@ -8,7 +8,7 @@ attempt. After partitions move, at most one attempt per node therefore starts to
 **Per key**: the limit is exact while the key's partition stays on one node. A key may burst up to
 the rate's count, and earns one more start every period / count. This is the generic cell rate
 algorithm, in which a key that is not in the table has no recent starts. The count restarts when the
-partition gets a new owner or the key is evicted from the full table.
+key is evicted from the full table, or gets a new owner that does not inherit it (`key_rates`).
 """
 
 from collections import OrderedDict
@@ -81,6 +81,16 @@ class KeyRate:
         now = now_ms * self.rate.starts
         clear = self._clear.get(key)
         self._clear.put(key, max(now, now if clear is None else clear) + self.rate.period_ms, now)
+
+    def debt_ms(self, key: str, now_ms: int) -> int:
+        """Return the time until the key has its whole burst again."""
+        clear = self._clear.get(key)
+        return 0 if clear is None else max(0, _ceil(clear, self.rate.starts) - now_ms)
+
+    def inherit(self, key: str, debt_ms: int, now_ms: int) -> None:
+        """Count the starts that the key has had on another member."""
+        if debt_ms > self.debt_ms(key, now_ms):
+            self._clear.put(key, (now_ms + debt_ms) * self.rate.starts, now_ms * self.rate.starts)
 
 
 class RecentKeys:

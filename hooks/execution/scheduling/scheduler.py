@@ -47,6 +47,7 @@ class Scheduler:
         self.overload = Overload()
         self.batches = batches.Batches()
         self.survivors: dict[str, list[Survivor]] = {}  # by key
+        self.stored_debt_ms: Callable[[str], int] = lambda key: 0  # see `key_rates`
         self.awaits_commit: Blocked | None = None  # see `Transactions.hold_keys`
         self._limits = limits
         self._partitions = definition.partitions
@@ -321,6 +322,8 @@ class Scheduler:
         if item.failure is None:  # otherwise the handler will not run, so no policy applies
             if shaped is not None and self._is_handler_held(shaped):
                 return None
+            if shaped is not None:
+                self.inherit_debt(item)
             if self._must_wait(key, blocked):
                 return ()
             if shaped is not None:
@@ -337,6 +340,12 @@ class Scheduler:
         self.metrics.attempts += 1
         self.metrics.retries += items[-1].attempt > 1
         return items
+
+    def inherit_debt(self, item: Item) -> None:
+        """Continue the `rate_per_key` of the member that has committed the key's last event."""
+        if self.shaping and self.shaping.key_rate and not item.has_debt:
+            item.has_debt = True
+            self.shaping.key_rate.inherit(item.key, self.stored_debt_ms(item.key), self.now_ms)
 
     def run(self, item: Item) -> None:
         """Add an event to the turn that is starting. Hot path."""

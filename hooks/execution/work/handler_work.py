@@ -170,7 +170,8 @@ class HandlerWork:
                 self._drop_after(held, 0)
             elif was_quiet and not held.is_quiet:  # resumed, or its next owner has left
                 self._resume_reading(held)
-        self.scheduler.set_owned(handover.rate_shares(self.partitions.values()))
+        shares = sum(each.has_rate for each in mine.values())
+        self.scheduler.set_owned(shares or min(1, len(mine)))
         return stopped
 
     def trim_former(self, *, keeps_waiting: bool) -> None:

@@ -5,7 +5,7 @@ A former owner keeps only the events that it has started (`keep_started`), and r
 released (`follow_others`). A worker's own earlier attempts hold their keys in the same way.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
@@ -80,13 +80,6 @@ def held_keys(partition: PartitionWork | None, number: int, scheduler: Scheduler
     return held
 
 
-def rate_shares(partitions: Collection[PartitionWork]) -> int:
-    """Count the partitions whose share of a rate no other member uses. Any work needs one."""
-    owned = (each for each in partitions if not each.is_former)
-    count = sum(all(other.keys is not None for other in each.others) for each in owned)
-    return count or min(1, len(partitions))
-
-
 def prune_survivors(
     name: str, partition: PartitionWork | None, position: int, scheduler: Scheduler
 ) -> None:
@@ -138,6 +131,9 @@ def start_survivor(
         del scheduler.survivors[key.name]
     elif first.follows_effects or (isinstance(first.outcome, Succeeded) and first.outcome.effects):
         survivors[0].follows_effects = True
+    if scheduler.shaping and scheduler.shaping.key_rate:
+        scheduler.inherit_debt(item)
+        scheduler.shaping.key_rate.start(name, scheduler.now_ms)
     scheduler.run(item)
     scheduler.metrics.attempts += 1
     return item

@@ -34,7 +34,7 @@ BUGS = {
         "fromkeys(())",
     ),
     "survivors_hold_no_keys": (handover.held_keys, "checksum_of, scheduler.survivors", "int, ()"),
-    "every_hook_may_overlap": (handovers.end_overlapping, "d.on_failure == Failover.NONE", "True"),
+    "every_hook_may_overlap": (handovers.end_overlapping, "d.overlap", "True"),
 }
 
 
