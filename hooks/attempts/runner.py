@@ -87,6 +87,10 @@ class Runner(Protocol):
         """End a handler's attempts whose code has not begun, without an outcome."""
         return None
 
+    def report_wait(self, attempt: Attempt, next_number: int, reason: str, delay_ms: int) -> None:
+        """Note that an attempt's event runs again later, perhaps through another node."""
+        return None
+
     def prepare(self) -> None:
         """Start what the runner would otherwise start for its first attempt."""
         return None

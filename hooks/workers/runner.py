@@ -20,10 +20,11 @@ from hooks.attempts.attempt import Attempt
 from hooks.attempts.requests import request_of
 from hooks.attempts.runner import OnEnd, Runner, Stop, Tasks
 from hooks.configuration.definition import HandlerDefinition
+from hooks.execution.events.states import KeyState
 from hooks.execution.events.survivors import Survivor
 from hooks.execution.scheduling.series import SERIES_EVENTS_MAX
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX, HookLimits
-from tremula.groups.worker_session import GAVE_UP, RECALL
+from tremula.groups.worker_session import GAVE_UP, RECALL, WAITS
 from tremula.runtime.api.context import DRY_RUN_TOKEN
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.limits import within_limits
@@ -83,7 +84,7 @@ class WorkerRunner(Runner):
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self.has_old_process = False  # attempts wait for its `@on_shutdown`
         self.is_silent = False  # a heartbeat is overdue
-        self.stalled: Sequence[object] = ()  # the handlers whose code the worker cannot run
+        self.stalled: Sequence[str] = ()  # the handlers whose code the worker cannot run
         self.survivors: dict[int, Survivor] = {}  # those whose end it has not reported, by id
         self._survivors_bytes = 0
         self._last_id = 0
@@ -130,11 +131,16 @@ class WorkerRunner(Runner):
         if not self.is_silent:
             self._send((RECALL, handler.name), 0)
 
-    def expect(self, handler: str, revision: int, token: int, is_running: bool) -> Survivor:
+    def report_wait(self, attempt: Attempt, next_number: int, reason: str, delay_ms: int) -> None:
+        event = attempt.handler.name, attempt.delivery.revision, attempt.token
+        self._send((WAITS, *event, next_number, reason, delay_ms), 0)
+
+    def expect(self, handler: str, revision: int, token: int, attempt: int, state: str) -> Survivor:
         """Add the next of the attempts that the worker has listed when it attached."""
         call_id = -1 - len(self.survivors)
-        stop = partial(self._send, (STOP, call_id), 0) if is_running else None
-        self.survivors[call_id] = Survivor(handler, revision, token, stop)
+        stop = partial(self._send, (STOP, call_id), 0) if state == "running" else None
+        wait = KeyState(state) if state in (KeyState.RETRY, KeyState.SNOOZE) else None
+        self.survivors[call_id] = Survivor(handler, revision, token, stop, attempt, wait)
         return self.survivors[call_id]
 
     def _end_survivor(self, survivor: Survivor, outcome: Outcome | None) -> None:

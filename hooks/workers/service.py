@@ -21,6 +21,7 @@ from hooks.execution.events.states import KeyState
 from hooks.execution.membership.registration import Registrar
 from hooks.execution.membership.resumption import Resumption
 from hooks.execution.service import HookService
+from hooks.execution.work.handler_work import HandlerWork
 from hooks.execution.work.held import Quota
 from hooks.limits import WORKER_BUFFERED_BYTES_MAX
 from hooks.ports import ClusterPort
@@ -34,6 +35,12 @@ _NAME_LENGTH: Final = 48  # of the part of a member's name that the worker choos
 _OVER_QUOTA: Final = (
     "its effects exceed the daily quota, so they wait for the next day or a larger one"
 )
+
+
+def _has_waits(work: HandlerWork) -> bool:
+    """Return whether its worker would continue a snooze or a retry through another node."""
+    keys = (key for each in work.partitions.values() for key in each.queues.values())
+    return work.definition.hands_over_keys and any(key.is_repeating for key in keys)
 
 
 class _Deployed(Registrar):
@@ -108,6 +115,8 @@ class WorkerService(HookService):
         return is_supported and all(w.definition.hands_over_keys for w in self.works if w.running)
 
     def _is_running(self) -> bool:
+        if self._lanes.handovers.resumption.may_return and any(map(_has_waits, self.works)):
+            return True
         return super()._is_running() or bool(self._runner.survivors)
 
     def _stop_attempts(self) -> None:

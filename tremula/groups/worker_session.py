@@ -14,6 +14,7 @@ LEASE: Final = "lease"  # stamp, lease_ms
 WARNING: Final = "warning"  # handler, text
 ADOPTED: Final = "adopted"  # handler
 RECALL: Final = "recall"  # handler
+WAITS: Final = "waits"  # handler, revision, token, next attempt, "retry" or "snooze", delay_ms
 GAVE_UP: Final = "gave_up"  # handler, revision, error, and one of:
 DEAD, SKIPPED, KEY_RETRIED = "dead", "skipped", "key_retried"
 

@@ -43,10 +43,12 @@ from tremula.errors import Malformed, NoLeader, Timeout, TremulaError
 from tremula.groups import worker_session as messages
 from tremula.protocol import ERROR, EVENTS, OK
 from tremula.runtime.runner import protocol
-from tremula.values.arguments import is_count
+from tremula.values.arguments import are_counts
 
 _FLUSH_BYTES: Final = 1024 * 1024  # of events; keeps each response far below the client's limit
 LEADERLESS_MS: Final = 2_000  # after which a worker is sent away: longer than an election
+RETURN_MS: Final = 1_000  # for which a vanished worker keeps its snoozes, and is not lost
+_ATTEMPT_MAX: Final = 2**31
 _CHECKS_PER_HEARTBEAT: Final = 5
 _SILENT_CHECKS: Final = 7  # counted and not timed, because this node may have been paused
 _SHARED_LIMITS: Final = (
@@ -102,11 +104,15 @@ class WorkerSession:
                 raise Malformed("resumption: expected [secret, session number, survivors]")
         for each in listed:
             match each:
-                case [str(hook), revision, int(token), bool(is_running), *_] if is_count(revision):
-                    self._survivors.append(self._runner.expect(hook, revision, token, is_running))
+                case [str(hook), _, _, _, str(state), *_] if are_counts(each[1:4]):
+                    revision, token, attempt = each[1:4]
+                    attempt = min(attempt, _ATTEMPT_MAX)
+                    self._survivors.append(
+                        self._runner.expect(hook, revision, token, attempt, state)
+                    )
                     self._survivors_until_ms = self._heard_ms + self._lease_ms
                 case _:
-                    raise Malformed("a survivor is [hook, revision, token, is_running]")
+                    raise Malformed("a survivor is [hook, revision, token, attempt, state]")
 
     def _report_adoption(self, handler: str) -> None:
         self._send((messages.ADOPTED, handler))
@@ -170,7 +176,9 @@ class WorkerSession:
                     self._has_output.set()
                     self._count_silence(0)
                 case [messages.STALLED, [*names], *_]:
-                    self._runner.stalled = names[:OWNER_HOOKS_MAX]
+                    self._runner.stalled = [
+                        each for each in names[:OWNER_HOOKS_MAX] if isinstance(each, str)
+                    ]
                     self._recheck_worker()
                 case [messages.BEGUN, *_]:
                     self._has_begun = True
@@ -240,6 +248,7 @@ class WorkerSession:
     def finish(self, error: TremulaError | None) -> None:
         """Handle `cancel`, with which the worker says that it has stopped all attempts."""
         self.close(error)
+        self._resumption.may_return = False
         self._runner.abandon_all()
 
     def end(self) -> None:
@@ -250,6 +259,9 @@ class WorkerSession:
     def _end_stream(self) -> None:
         self._caller.streams.pop(self._request_id, None)
         self._closed.set()
+        self._resumption.may_return |= (
+            bool(self._resumption.identity) and not self._draining.is_set()
+        )
         self.drain()
 
     def _note_loss(self) -> None:
@@ -262,7 +274,7 @@ class WorkerSession:
 
     async def _record_losses(self, service: WorkerService, names: Sequence[str]) -> None:
         """Blame the running events, unless the worker has come back and replaced its member."""
-        if not names or self._node.machine.entry_version < worker_losses.SINCE:
+        if self._lost.keys().isdisjoint(names) or self.port.entry_version < worker_losses.SINCE:
             return
         joined = groups.memberships(self.port.connection, service.member)
         was_alone = self._runner.is_isolating
@@ -275,11 +287,17 @@ class WorkerSession:
     async def _fence(self, service: WorkerService) -> None:
         """Give up the attempts of a worker that is gone, once it must have stopped them."""
         await self._closed.wait()
-        await self._record_losses(service, [each.name for each in service.handlers if each.overlap])
+        overlapping = [each.name for each in service.handlers if each.overlap]
+        if self._runner.is_isolating:  # the next worker must not get a suspect without its count
+            await self._record_losses(service, overlapping)
         self._runner.is_lost = True
         service.recheck_worker()
-        until_ms = max(self._granted_ms, self._survivors_until_ms)
-        await trio.sleep_until((until_ms + self._limits.lease_margin_ms) / 1000)
+        until_ms = max(self._granted_ms, self._survivors_until_ms) + self._limits.lease_margin_ms
+        await trio.sleep_until(min(until_ms, lease_clock_ms() + RETURN_MS) / 1000)
+        self._resumption.may_return = False
+        service.recheck_worker()
+        await self._record_losses(service, overlapping)
+        await trio.sleep_until(until_ms / 1000)
         await self._record_losses(service, [*self._lost])
         self._runner.abandon_all()
 

@@ -7,6 +7,7 @@ next of its key (`work/handover.py`).
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from hooks.execution.events.states import KeyState
 from tremula.runtime.calls.outcomes import Outcome, Succeeded
 
 
@@ -18,6 +19,8 @@ class Survivor:
     revision: int
     token: int
     stop: Callable[[], None] | None  # set while its code may run
+    attempt: int = 1
+    wait: KeyState | None = None  # it has yet to start, after the delay that is its outcome
     outcome: Outcome | None = None
     is_discarded: bool = False
     follows_effects: bool = False  # of its key, which the previous node has not committed
@@ -31,7 +34,7 @@ class Survivor:
     def may_count(self) -> bool:
         """What it has read with a client is not validated, and may lack the earlier effects."""
         outcome = self.outcome
-        if outcome is None or not self.follows_effects:
+        if outcome is None or self.wait or not self.follows_effects:
             return not self.is_discarded
         # Only an outcome with effects says whether a client was used.
         return isinstance(outcome, Succeeded) and bool(outcome.effects) and not outcome.used_client

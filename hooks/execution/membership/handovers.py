@@ -136,7 +136,8 @@ class Handovers:
             lane.recall_ms = now_ms + CHECK_EVERY_MS
             self._runners[lane.definition.type].recall(lane.definition)
         if is_stopping or stalled_ms >= STALL_MS:
-            keeps_waiting = not is_stopping and stalled_ms < self._limits.member_ttl_ms
+            stays = not is_stopping or self.resumption.may_return
+            keeps_waiting = stays and stalled_ms < self._limits.member_ttl_ms
             lane.work.trim_former(keeps_waiting=keeps_waiting)
 
     async def _declare(self, lane: Lane, status: Status | None, held: list[list[int]]) -> None:

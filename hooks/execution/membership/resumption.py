@@ -26,6 +26,7 @@ class Resumption:
     number: int = 0
     on_adopted: Callable[[str], None] = lambda handler: None
     survivors: dict[str, Survivors] = field(default_factory=dict)  # until their handler has joined
+    may_return: bool = False  # its connection has just closed, and it may be attaching again
 
     @property
     def suffix(self) -> str:

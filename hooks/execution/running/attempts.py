@@ -270,9 +270,13 @@ class Attempts:
             if isinstance(outcome, Failed) and port.has_jobs:
                 self._record_failure(items, attempt, outcome, started_ms, now_ms)
             work.end(items, outcome, now_ms, port.random(), took_ms)
+            key = items[0].queue
+            is_retried = key.is_repeating and key.state in (KeyState.RETRY, KeyState.SNOOZE)
+            if is_retried and attempt.handler.hands_over_keys:
+                runner = self._runners[attempt.handler.type]
+                runner.report_wait(attempt, items[0].attempt, key.state.value, key.due_ms - now_ms)
             if attempt.handler.type is HandlerType.WEBHOOK and port.has_deliveries:
-                is_retried = items[0].queue.state in (KeyState.RETRY, KeyState.SNOOZE)
-                retry_ms = wall_ms + items[0].queue.due_ms - started_ms if is_retried else None
+                retry_ms = wall_ms + key.due_ms - started_ms if is_retried else None
                 self._record_delivery(items[-1], attempt, outcome, wall_ms, took_ms, retry_ms)
         if isinstance(outcome, Failed) and attempt.delivery.logs_failure(attempt.number):
             port.log.warning(

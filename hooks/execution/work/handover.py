@@ -17,7 +17,7 @@ from pubsub.group_state.handovers import checksum_of
 from pubsub.group_state.inheritance import GroupPosition
 from pubsub.groups import Assignment
 from tremula.limits.events import COMPLETIONS_MAX
-from tremula.runtime.calls.outcomes import Succeeded
+from tremula.runtime.calls.outcomes import Postponed, Succeeded
 
 KEPT_WAITING_MAX: Final = COMPLETIONS_MAX // 2
 """The snoozed and retrying events that a former owner keeps. It cannot fold their completions."""
@@ -114,7 +114,7 @@ def _useless(
 def start_survivor(
     name: str, partitions: Mapping[int, PartitionWork], scheduler: Scheduler
 ) -> Item | None:
-    """Give a waiting key's first event the outcome of its survivor, if that has one."""
+    """Give a key's first event the outcome or the delay of its survivor, if that has one."""
     partition = partitions.get(scheduler.definition.partition_of(name))
     key = None if partition is None else partition.queues.get(name)
     if key is None or key.state is not KeyState.HANDOVER:
@@ -126,14 +126,19 @@ def start_survivor(
     first = survivors[0]
     if first.revision != item.revision or first.outcome is None or not first.may_count:
         return None
-    item.surviving_outcome = survivors.pop(0).outcome
+    del survivors[0]
     if not survivors:
         del scheduler.survivors[key.name]
     elif first.follows_effects or (isinstance(first.outcome, Succeeded) and first.outcome.effects):
         survivors[0].follows_effects = True
+    item.attempt = max(item.attempt, first.attempt)
+    scheduler.run(item)
+    if first.wait and isinstance(first.outcome, Postponed):
+        scheduler.repeat([item], first.wait, scheduler.now_ms + first.outcome.delay_ms)
+        return None
     if scheduler.shaping and scheduler.shaping.key_rate:
         scheduler.inherit_debt(item)
         scheduler.shaping.key_rate.start(name, scheduler.now_ms)
-    scheduler.run(item)
+    item.surviving_outcome = first.outcome
     scheduler.metrics.attempts += 1
     return item

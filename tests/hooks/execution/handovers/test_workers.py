@@ -122,9 +122,9 @@ async def test_a_function_that_stalls_its_worker_commits_despite_overlap(teams: 
     """The two workers do not fence each other for ever."""
 
     class Stalling(Workplace):
-        async def handle(self, host: str, delivery: Any) -> Any:
+        async def handle(self, host: str, delivery: Any, attempt: int) -> Any:
             self.workers[host].block(3)
-            return await super().handle(host, delivery)
+            return await super().handle(host, delivery, attempt)
 
     place = Stalling(teams, overlap=True)
     await place.start()

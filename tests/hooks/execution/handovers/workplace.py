@@ -15,7 +15,7 @@ from simulation.node.hosts import client_host
 from tests.hooks.workers.teams import Teams
 from tremula import effects
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Outcome, Postponed, Succeeded
+from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
 
 
@@ -26,12 +26,13 @@ class Run:
     worker: str
     key: str
     revision: int
+    attempt: int
     began: float
     ended: float = inf
 
 
 class Workplace:
-    """An event with a negative duration snoozes once for that long."""
+    """An event with a negative duration waits that long: in a snooze, or in its second retry."""
 
     def __init__(self, teams: Teams, **options: Any) -> None:
         self.teams = teams
@@ -50,7 +51,7 @@ class Workplace:
         host = client_host(number)
 
         async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
-            return await self.handle(host, delivery)
+            return await self.handle(host, delivery, request.attempt)
 
         async def serve() -> None:
             run = self.cluster._run
@@ -67,9 +68,9 @@ class Workplace:
         await self.teams.eventually(lambda: worker.is_ready)
         return host
 
-    async def handle(self, host: str, delivery: Delivery) -> Outcome:
+    async def handle(self, host: str, delivery: Delivery, attempt: int) -> Outcome:
         is_first = not self.runs_of(delivery.revision)
-        run = Run(host, delivery.order_key, delivery.revision, trio.current_time())
+        run = Run(host, delivery.order_key, delivery.revision, attempt, trio.current_time())
         others = [each for each in self.runs if each.key == run.key and each.ended == inf]
         assert self.hook.get("overlap") or not others, f"{run} overlaps {others}"
         self.runs.append(run)
@@ -78,6 +79,8 @@ class Workplace:
             await trio.sleep(max(0, seconds))
         finally:
             run.ended = trio.current_time()
+        if run.key.startswith("failing") and attempt < 3:
+            return Failed("not yet", retry_in_ms=0 if attempt == 1 else round(-1000 * seconds))
         if seconds < 0 and is_first:
             return Postponed(round(-1000 * seconds))
         return Succeeded((effects.publish("done", str(run.revision), key=run.key),))

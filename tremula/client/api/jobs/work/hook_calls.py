@@ -1,21 +1,23 @@
 """The attempts of a hook worker, which outlast the session that has started them.
 
 A worker that loses its node lists its *survivors* when it attaches again: the attempts that still
-run, and those that have ended too recently to be committed for sure (docs/adr/0109-handovers.md).
-It reports each event of those as a separate attempt, under a negative id.
+run, those that have ended too recently to be committed for sure, and those that follow a snooze or
+a backoff (docs/adr/0109-handovers.md). It reports each of their events under a negative id.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from math import ceil
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
-from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, outcome_to_wire
+from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, outcome_to_wire
 from tremula.runtime.runner import protocol
 from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.supervisor.call import CLEANUP_S, SupervisedCall
@@ -23,9 +25,17 @@ from tremula.values.hazards import Hazard
 
 OUTCOMES_KEPT_MAX: Final = 1_024  # twice what a node leaves uncommitted for one hook
 OUTCOME_KEPT_S: Final = 5.0  # twice the time in which a worker leaves a silent node
+WAITS_KEPT_MAX: Final = 8_192  # they must fit into one request
 
-Started = tuple[str, int, int]
-"""The hook, the revision and the fencing token of an attempt."""
+Started = tuple[str, int, int, int]
+"""The hook, the revision, the fencing token and the number of an attempt."""
+
+
+class _Wait(NamedTuple):
+    began: float
+    next_attempt: Started
+    reason: str
+    until: float
 
 
 class CallExecutor(Protocol):
@@ -66,7 +76,9 @@ class HookCall(SupervisedCall):
         self.leased_by = session  # an earlier one, until the node has adopted a survivor
         self.attempt_id = attempt_id  # as a survivor: that of its current event
         events: list[Sequence[Any]] = [(request.deliveries[-1], request.token), *request.following]
-        self.unfinished = [(request.handler, _revision_of(each[0]), each[1]) for each in events]
+        self.unfinished = [
+            (request.handler, _revision_of(each[0]), each[1], request.attempt) for each in events
+        ]
         self._calls = calls
         self._successes: list[object] = []  # of its series, and not yet sent
         self._first_output = ""
@@ -146,12 +158,21 @@ class HookCalls:
         self.executor = executor
         self.running: dict[HookCall, None] = {}
         self.ended: deque[tuple[float, Started, Any]] = deque(maxlen=OUTCOMES_KEPT_MAX)
+        self._waits: OrderedDict[tuple[str, int], _Wait] = OrderedDict()  # by hook and revision
         self._idle = trio.Event()
 
     def start(self, session: Session, attempt_id: int, request: AttemptRequest) -> None:
         call = HookCall(self, session, attempt_id, request)
         self.running[call] = None
+        if self._waits:
+            self._waits.pop(call.unfinished[0][:2], None)
         self.executor.start(call)
+
+    def record_wait(self, next_attempt: Started, reason: str, delay_ms: int) -> None:
+        now = trio.current_time()
+        self._waits[next_attempt[:2]] = _Wait(now, next_attempt, reason, now + delay_ms / 1000)
+        if len(self._waits) > WAITS_KEPT_MAX:
+            self._waits.popitem(last=False)
 
     def remove(self, call: HookCall) -> None:
         del self.running[call]
@@ -161,12 +182,16 @@ class HookCalls:
     def pass_to(self, session: Session) -> list[list[object]]:
         """Let all attempts report to a new session, and return them as its survivors."""
         survivors: list[list[object]] = []
-        for _, started, outcome in self.ended:
-            survivors.append([*started, False])
+        past = [(at, started, "ended", outcome) for at, started, outcome in self.ended]
+        for began, started, reason, until in self._waits.values():
+            rest = Postponed(max(0, ceil(1000 * (until - trio.current_time()))))
+            past.append((began, started, reason, outcome_to_wire(rest)))
+        for _, started, state, outcome in sorted(past, key=itemgetter(0)):
+            survivors.append([*started, state])
             session.send(protocol.DONE, -len(survivors), outcome, "")
         for call in self.running:
             call.survive(session, -1 - len(survivors))
-            survivors += [[*started, True] for started in call.unfinished]
+            survivors += [[*started, "running"] for started in call.unfinished]
         return survivors
 
     def adopt(self, session: Session, hook: str) -> None:
@@ -192,6 +217,7 @@ class HookCalls:
         if self.running:
             await self._idle.wait()
         self.ended.clear()
+        self._waits.clear()
 
     def forget_old_outcomes(self) -> None:
         oldest = trio.current_time() - OUTCOME_KEPT_S

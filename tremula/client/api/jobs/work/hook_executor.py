@@ -69,9 +69,7 @@ class _Attempt:
         self.stopping = trio.CancelScope()  # around the wait for an async function
         self.ended = running_future()  # its code no longer runs
         self.code: Future[Any] | None = None  # the end of its latest call in a thread or a task
-        self.unstarted: Future[None] | None = (
-            None  # cancelling it keeps an async function from running
-        )
+        self.unstarted: Future[None] | None = None  # cancel it to recall an async function
         # A link decodes arrays as lists, but an event's data consists of tuples.
         wire = msgpack.unpackb(pack(*request.deliveries), use_list=False, strict_map_key=False)
         deliveries = tuple(map(Delivery.from_wire, wire))

@@ -185,6 +185,8 @@ class HookSession:
                     self._changed.set()
                 case [worker_session.ADOPTED, name, *_] if self.lease_until > trio.current_time():
                     self._calls.adopt(self, name)
+                case [worker_session.WAITS, name, revision, token, attempt, reason, delay_ms, *_]:
+                    self._calls.record_wait((name, revision, token, attempt), reason, delay_ms)
                 case [worker_session.RECALL, name, *_]:
                     self._calls.executor.recall(name)
                 case [worker_session.READY, *_]:
