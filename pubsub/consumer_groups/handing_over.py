@@ -32,7 +32,7 @@ def enter(
     earlier: Any,
     keys: Any,
 ) -> list[int] | Rejection:
-    """Apply `group.enter`. Return those of `keys` that the `earlier` members still held."""
+    """Apply `group.enter`. Return those of `keys` that the `earlier` members have held alone."""
     if not (_is_declaration(declaration) and isinstance(earlier, list) and _are_counts(keys)):
         return malformed("expected a declaration, a list of members and a list of checksums")
     inherited: list[int] = []
@@ -41,13 +41,16 @@ def enter(
         members = membership.members_of(apply.connection, row.id)
         selves = [each for each in members if each == member or each in earlier]
         held = _held_by(apply, row, selves, keys)
-        inherited.extend(sorted(key for each in held.values() for key in each.keys or ()))
         for each in selves:
             if each != member:
                 membership.remove_unassigned(apply, each, row)
         handovers.forget_member(apply.connection, row.id, member)
         _store_declaration(apply, row, member, declaration)
-        return _take_partitions(apply, row, member, selves, held)
+        others = handovers.load(apply.connection, row.id)
+        for handover in held.values():
+            inherited.extend(_held_alone(handover, others))
+            handovers.store(apply.connection, row.id, handover._replace(member=member))
+        return _take_partitions(apply, row, member, selves)
 
     result = membership.join(apply, group, member, ttl_ms, predecessor, inherit=inherit)
     return result if isinstance(result, Rejection) else inherited
@@ -82,22 +85,26 @@ def _held_by(
     return found
 
 
-def _take_partitions(
-    apply: Apply, row: Group, member: str, selves: Sequence[str], held: dict[int, Handover]
-) -> Group:
-    """Give a member the partitions that it has owned, and those in which it holds keys."""
+def _held_alone(own: Handover, others: Sequence[Handover]) -> list[int]:
+    """Leave out the keys that a member may have released to one that still holds them."""
+    between = [
+        each
+        for each in others
+        if each.partition == own.partition
+        and each.first_token < own.token
+        and each.token > own.first_token
+    ]
+    return sorted(key for key in own.keys or () if not any(each.holds(key) for each in between))
+
+
+def _take_partitions(apply: Apply, row: Group, member: str, selves: Sequence[str]) -> Group:
+    """Give a member the partitions that it has owned, under new tokens."""
     connection, token = apply.connection, row.token
-    declared = handovers.declarations(connection, row.id)
     taken = []
     for partition in tables.load_partitions(connection, row.id):
         if partition.owner in selves:
             token += 1
             taken.append(partition._replace(owner=member, token=token, next_owner=None))
-        elif partition.number in held and handovers.agree(declared, partition.owner, member):
-            token += 1
-            taken.append(handovers.move(apply, row.id, partition, member, token))
-    for handover in held.values():
-        handovers.store(connection, row.id, handover._replace(member=member))
     tables.store_partitions(connection, row.id, taken)
     tables.store_token(connection, row.id, token)
     return row._replace(token=token)

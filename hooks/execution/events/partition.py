@@ -22,6 +22,7 @@ from hooks.execution.events.states import (
     ItemState,
     KeyState,
 )
+from hooks.execution.events.survivors import Survivor
 from hooks.replicated import attempt_log
 from pubsub.group_state.handovers import Handover, checksum_of
 from tremula.effects import Effect
@@ -29,7 +30,7 @@ from tremula.groups.cursor import OwnedPartition
 from tremula.groups.failures import Failure, size_of, to_wire
 from tremula.limits.events import INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
-from tremula.runtime.calls.outcomes import Failed, Outcome
+from tremula.runtime.calls.outcomes import Failed
 from tremula.values.encoding import keep_tail
 
 
@@ -76,7 +77,7 @@ class Item:
     # For a handover (see `work/handover.py`):
     is_kept = False  # this member has started it before its partition moved
     has_debt = False  # what its key has used of `rate_per_key` elsewhere has been looked up
-    surviving_outcome: Outcome | None = None  # it gets this instead of an attempt
+    survivor: Survivor | None = None  # it gets this instead of a new attempt
     # For a hook on keys (see `work/key_hooks.py`):
     retry = 0  # its attempt when the cluster offered it; 0 if it is from the log
     resumed_at = 0  # the events of its key before this were obsolete when it was read
@@ -242,6 +243,7 @@ class PartitionWork(OwnedPartition):
         "queues",
         "reading",
         "scanned",
+        "skipped_after",
         "unfinished",
         "unreached",
     )
@@ -252,6 +254,7 @@ class PartitionWork(OwnedPartition):
         self.reading = False
         self.first_token = token  # this member has held its keys ever since it got this one
         self.is_former = False  # it has moved, and this member only finishes what it has started
+        self.skipped_after = INTEGER_MAX  # from there, it has read only the events of survivors
         self.others: tuple[Handover, ...] = ()  # what its former owners hold
         self.paused = False  # an operator paused the whole group
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order

@@ -1,7 +1,7 @@
 """The attempts that a worker has started through its previous node. This module does no I/O.
 
-A key starts nothing while it has such *survivors*. The outcome of one counts if its event is the
-next of its key (`work/handover.py`).
+A key starts nothing while it has such *survivors*. One becomes an ordinary attempt if its event is
+the next of its key (`work/handover.py`).
 """
 
 from collections.abc import Callable, Iterator
@@ -23,6 +23,7 @@ class Survivor:
     wait: KeyState | None = None  # it has yet to start, after the delay that is its outcome
     outcome: Outcome | None = None
     is_discarded: bool = False
+    has_slot: bool = False  # it counts towards `concurrency`, and no event's attempt does that
     follows_effects: bool = False  # of its key, which the previous node has not committed
     on_end: list[Callable[[], None]] = field(default_factory=list)
 
@@ -42,6 +43,22 @@ class Survivor:
     @property
     def is_relevant(self) -> bool:
         return self.is_running or self.may_count
+
+    def report_to(self, on_end: Callable[[Outcome | None], None]) -> None:
+        """Pass on its outcome as soon as it has ended, or None if that does not count."""
+        if self.is_running:
+            self.on_end.append(lambda: self.report_to(on_end))
+        else:
+            on_end(self.outcome if self.may_count else None)
+
+    def follow(self, earlier: "Survivor") -> None:
+        """Note whether the attempt before it has effects, once that is known."""
+
+        def note(outcome: Outcome | None) -> None:
+            has_effects = isinstance(outcome, Succeeded) and bool(outcome.effects)
+            self.follows_effects = has_effects or earlier.follows_effects
+
+        earlier.report_to(note)
 
     def end(self, outcome: Outcome | None) -> None:
         self.stop = None

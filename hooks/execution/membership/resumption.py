@@ -46,12 +46,25 @@ class Resumption:
         name = work.definition.name
         survivors = self.survivors.pop(name, Survivors())
         for key, of_key in survivors.by_key.items():
-            if checksum_of(key) not in inherited:
-                for each in of_key:
+            for each in of_key:
+                if each.is_running:
+                    _occupy_slot(work, each)
+                if checksum_of(key) not in inherited:
                     each.discard()
         if survivors.by_key:
-            work.adopt(survivors, now_ms)
+            work.scheduler.survivors = survivors.by_key
+            work.started_ms = now_ms
             self.on_adopted(name)
+
+
+def _occupy_slot(work: HandlerWork, survivor: Survivor) -> None:
+    def free() -> None:
+        work.running -= survivor.has_slot
+        survivor.has_slot = False
+
+    work.running += 1
+    survivor.has_slot = True
+    survivor.on_end.append(free)
 
 
 async def stop_survivors(survivors: Iterable[Survivor]) -> None:

@@ -140,9 +140,11 @@ class Attempts:
         self._slots.add(slot, work, now_ms)
         on_end = partial(self._end, slot, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
-        if newest.surviving_outcome is not None:
-            outcome = outcome or newest.surviving_outcome
-            newest.surviving_outcome = None
+        if (survivor := newest.survivor) is not None:
+            newest.survivor = None
+            slot.stop = newest.stop = survivor.discard
+            survivor.report_to(on_end)
+            return
         if is_erased and attempt.delivery.is_change:
             outcome = key_hooks.HANDED_BACK
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):

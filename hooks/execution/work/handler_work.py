@@ -31,7 +31,6 @@ from hooks.execution.events import guards
 from hooks.execution.events.partition import Item, PartitionWork
 from hooks.execution.events.selection import DecideFilter, Selection
 from hooks.execution.events.states import IDLE, HandlerHold, KeyState
-from hooks.execution.events.survivors import Survivors
 from hooks.execution.scheduling import series, suspects
 from hooks.execution.scheduling.scheduler import Blocked, Scheduler
 from hooks.execution.transactions.conflicts import Transactions
@@ -43,7 +42,7 @@ from hooks.ports import Keys
 from pubsub.group_state import inheritance
 from pubsub.groups import Assignment
 from tremula.groups.assignment import partition_of
-from tremula.limits.events import COMPLETIONS_MAX
+from tremula.limits.events import COMPLETIONS_MAX, INTEGER_MAX
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome
 
@@ -150,8 +149,9 @@ class HandlerWork:
         for assignment in mine.values():
             held = self.partitions.get(assignment.partition)
             if held is None:
-                if not assignment.is_former:
-                    self._take_over(assignment, completed(assignment.partition))
+                number = assignment.partition
+                if not assignment.is_former or handover.has_survivors(number, self.scheduler):
+                    self._take_over(assignment, completed(number))
                 continue
             has_moved = (held.token, held.is_former) != (assignment.token, assignment.is_former)
             if has_moved:
@@ -168,8 +168,9 @@ class HandlerWork:
             held.releasing, held.paused = assignment.releasing, assignment.paused
             if held.is_quiet and not was_quiet:
                 self._drop_after(held, 0)
-            elif was_quiet and not held.is_quiet:  # resumed, or its next owner has left
-                self._resume_reading(held)
+            elif was_quiet and not (held.is_quiet or held.is_former):
+                self._resume_reading(held)  # it was resumed, or its next owner has left
+        handover.prune_survivors(self.partitions, self.position, self.scheduler)
         shares = sum(each.has_rate for each in mine.values())
         self.scheduler.set_owned(shares or min(1, len(mine)))
         return stopped
@@ -181,19 +182,6 @@ class HandlerWork:
                 handover.keep_started(partition, self.scheduler)
             elif partition.is_former:
                 self._drop_after(partition, 0)
-
-    def adopt(self, survivors: Survivors, now_ms: int) -> None:
-        """Count the attempts that a worker has started through its previous node as its own."""
-
-        def free_slot() -> None:
-            self.running -= 1
-
-        self.scheduler.survivors = survivors.by_key
-        self.started_ms = now_ms
-        for each in survivors:
-            if each.is_running:
-                self.running += 1
-                each.on_end.append(free_slot)
 
     def lose_all(self) -> list[Item]:
         """Drop all partitions when the session ends. Return the events that must be stopped."""
@@ -262,7 +250,9 @@ class HandlerWork:
             or (revision <= self.inherited.last_revision and self.inherited.covers(key, revision))
         ):
             return
-        if self.buffer.must_park(partition):
+        if partition.is_former and revision > handover.surviving_to(key, self.scheduler):
+            partition.skipped_after = min(partition.skipped_after, revision - 1)
+        elif self.buffer.must_park(partition) and not partition.is_former:
             partition.scanned = revision - 1
             partition.reading = False
             self.metrics.partitions_parked += 1
@@ -304,6 +294,8 @@ class HandlerWork:
         item = partition.add(delivery, key, guard)
         self.buffer.events_left -= 1
         self.buffer.bytes_left -= item.size_bytes
+        if self.scheduler.survivors:
+            item.is_kept = item.revision <= handover.surviving_to(key, self.scheduler)
         if losses is not None:
             suspects.isolate(item, losses)
         if failure is not None:
@@ -327,6 +319,8 @@ class HandlerWork:
 
     def position_of(self, partition: PartitionWork) -> int:
         """Return the revision up to which a partition's events have been read."""
+        if partition.is_former:
+            return min(partition.scanned, partition.skipped_after)
         if partition.reading:
             shared = 0 if self._followed is None else self._followed.revision
             return max(partition.scanned, self.position, shared)
@@ -339,10 +333,7 @@ class HandlerWork:
         self.scheduler.wake(now_ms)
         if self.scheduler.survivors:
             self._surviving = [*self.scheduler.survivors]
-            for name in self._surviving:
-                partition = self.partitions.get(partition_of(name, self.partition_count))
-                position = 0 if partition is None else self.position_of(partition)
-                handover.prune_survivors(name, partition, position, self.scheduler)
+            handover.prune_survivors(self.partitions, self.position, self.scheduler)
         self._must_check_after = True
         is_full = not self.scheduler.batches.can_grow
         self._is_full_of_ready_keys = is_full and bool(self.scheduler.turns.ready)
@@ -371,9 +362,11 @@ class HandlerWork:
             self._must_check_after = False
             scheduler.release_unblocked(blocked)
         while self._surviving and not self.awaits_checkpoint:
-            if survivor := handover.start_survivor(self._surviving[-1], self.partitions, scheduler):
-                self.running += 1
-                return [survivor]
+            item = handover.start_survivor(self._surviving[-1], self.partitions, scheduler)
+            if item is not None and item.survivor is not None:
+                self.running += not item.survivor.has_slot
+                item.survivor.has_slot = False
+                return [item]
             self._surviving.pop()
         while self.running < self.definition.concurrency:
             key = scheduler.turns.next_key(now_ms)
@@ -403,7 +396,7 @@ class HandlerWork:
         count_max = min(self._series_length() - 1, free)
         if count_max <= 0 or self.definition.submits_jobs or head.queue.is_repeating:
             return ()
-        if head.surviving_outcome is not None:
+        if head.survivor is not None:
             return ()
         following = series.gather(head, self.scheduler, count_max, with_traces=with_traces)
         turns.following += len(following)
@@ -457,7 +450,9 @@ class HandlerWork:
             if partition.is_reordering and not self.buffer.waits(partition):
                 partition.is_reordering = False  # no event has the old order
             stopped = not partition.reading and not partition.is_quiet
-            if stopped and self.buffer.can_resume(partition):
+            if partition.is_former and not handover.has_survivors(partition.number, self.scheduler):
+                self._stop_reading(partition)
+            elif stopped and (partition.is_former or self.buffer.can_resume(partition)):
                 self._resume_reading(partition)
 
     # Queries
@@ -527,13 +522,12 @@ class HandlerWork:
         partition.releasing, partition.paused = assignment.releasing, assignment.paused
         partition.first_token = _first_token(assignment)
         partition.others = assignment.others
+        partition.is_former = assignment.is_former
         self.partitions[number] = partition
         if not partition.is_quiet:
             self._resume_reading(partition)
 
     def _resume_reading(self, partition: PartitionWork) -> None:
-        if partition.is_former:
-            return
         readers = [other for other in self.partitions.values() if other.reading]
         if not readers:
             self.position = partition.scanned
@@ -561,6 +555,7 @@ class HandlerWork:
 
     def _stop_reading(self, partition: PartitionWork) -> None:
         partition.scanned = self.position_of(partition)
+        partition.skipped_after = INTEGER_MAX
         partition.reading = False
 
     def _drop_after(self, partition: PartitionWork, revision: int) -> None:

@@ -17,7 +17,7 @@ from pubsub.group_state.handovers import checksum_of
 from pubsub.group_state.inheritance import GroupPosition
 from pubsub.groups import Assignment
 from tremula.limits.events import COMPLETIONS_MAX
-from tremula.runtime.calls.outcomes import Postponed, Succeeded
+from tremula.runtime.calls.outcomes import Postponed
 
 KEPT_WAITING_MAX: Final = COMPLETIONS_MAX // 2
 """The snoozed and retrying events that a former owner keeps. It cannot fold their completions."""
@@ -30,9 +30,8 @@ def keep_started(partition: PartitionWork, scheduler: Scheduler) -> None:
         kept_to = 0
         if key.events and not partition.is_held(key.events[0]):
             first = key.events[0]
-            if survivors := scheduler.survivors.get(key.name):
-                kept_to = survivors[-1].revision
-            elif free and (key.is_repeating or first.attempt > 1):
+            kept_to = surviving_to(key.name, scheduler)
+            if not kept_to and free and (key.is_repeating or first.attempt > 1):
                 kept_to = first.revision
                 free -= 1
         partition.drop_after(key, kept_to)
@@ -71,6 +70,16 @@ def follow_others(
         scheduler.update(key)
 
 
+def surviving_to(key: str, scheduler: Scheduler) -> int:
+    """Return the revision up to which a key's events belong to this member for its survivors."""
+    survivors = scheduler.survivors.get(key, ())
+    return max((each.revision for each in survivors if not each.is_discarded), default=0)
+
+
+def has_survivors(number: int, scheduler: Scheduler) -> bool:
+    return number in map(scheduler.definition.partition_of, scheduler.survivors)
+
+
 def held_keys(partition: PartitionWork | None, number: int, scheduler: Scheduler) -> set[int]:
     """Return the checksums of the keys that no other member may start in a partition."""
     surviving = map(checksum_of, scheduler.survivors)
@@ -81,18 +90,19 @@ def held_keys(partition: PartitionWork | None, number: int, scheduler: Scheduler
 
 
 def prune_survivors(
-    name: str, partition: PartitionWork | None, position: int, scheduler: Scheduler
+    partitions: Mapping[int, PartitionWork], position: int, scheduler: Scheduler
 ) -> None:
-    """Discard a key's survivors that cannot count, and continue the key once it has none."""
-    survivors = scheduler.survivors[name]
-    key = None if partition is None else partition.queues.get(name)
-    for each in _useless(survivors, partition, key, position):
-        each.discard()
-    survivors[:] = [each for each in survivors if each.is_relevant]
-    if not survivors:
-        del scheduler.survivors[name]
-        if key is not None and key.state is KeyState.HANDOVER:
-            scheduler.update(key)
+    """Discard the survivors that cannot count, and continue the keys that have none left."""
+    for name, survivors in list(scheduler.survivors.items()):
+        partition = partitions.get(scheduler.definition.partition_of(name))
+        key = None if partition is None else partition.queues.get(name)
+        for each in _useless(survivors, partition, key, position):
+            each.discard()
+        survivors[:] = [each for each in survivors if each.is_relevant]
+        if not survivors:
+            del scheduler.survivors[name]
+            if key is not None and key.state is KeyState.HANDOVER:
+                scheduler.update(key)
 
 
 def _useless(
@@ -101,10 +111,10 @@ def _useless(
     if partition is None or any(each.token < partition.first_token for each in survivors):
         return survivors
     if key is None or not key.events:
-        is_read = partition.is_former or partition.is_quiet
-        return [each for each in survivors if is_read or each.revision <= position]
+        read_to = max(partition.scanned, position if partition.reading else 0)
+        return [each for each in survivors if partition.is_quiet or each.revision <= read_to]
     first = key.events[0]
-    if first.is_running or partition.is_held(first):
+    if first.is_running:
         return []
     if any(each.revision == first.revision and each.may_count for each in survivors):
         return [each for each in survivors if each.revision < first.revision]
@@ -114,23 +124,24 @@ def _useless(
 def start_survivor(
     name: str, partitions: Mapping[int, PartitionWork], scheduler: Scheduler
 ) -> Item | None:
-    """Give a key's first event the outcome or the delay of its survivor, if that has one."""
+    """Give a key's first event the attempt or the delay of its survivor."""
     partition = partitions.get(scheduler.definition.partition_of(name))
     key = None if partition is None else partition.queues.get(name)
     if key is None or key.state is not KeyState.HANDOVER:
         return None
     item = key.events[0]
     survivors = scheduler.survivors.get(name)
-    if not survivors or key.partition.is_held(item):
+    if not survivors:
         return None
     first = survivors[0]
-    if first.revision != item.revision or first.outcome is None or not first.may_count:
+    is_reported = first.is_running or first.outcome is not None
+    if first.revision != item.revision or not is_reported or not first.may_count:
         return None
     del survivors[0]
     if not survivors:
         del scheduler.survivors[key.name]
-    elif first.follows_effects or (isinstance(first.outcome, Succeeded) and first.outcome.effects):
-        survivors[0].follows_effects = True
+    else:
+        survivors[0].follow(first)
     item.attempt = max(item.attempt, first.attempt)
     scheduler.run(item)
     if first.wait and isinstance(first.outcome, Postponed):
@@ -139,6 +150,6 @@ def start_survivor(
     if scheduler.shaping and scheduler.shaping.key_rate:
         scheduler.inherit_debt(item)
         scheduler.shaping.key_rate.start(name, scheduler.now_ms)
-    item.surviving_outcome = first.outcome
+    item.survivor = first
     scheduler.metrics.attempts += 1
     return item

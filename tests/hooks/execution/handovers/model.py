@@ -91,6 +91,9 @@ class Worker(Member):
         self.work.inherited = inherited(connection, GROUP)
         completed = partial(groups.completions, connection, GROUP)
         stopped = self.work.assign(self.holdings.assignments, completed)
+        for item in stopped:
+            if item.stop is not None:
+                item.stop()
         for call in list(self.calls):
             if any(item in stopped for item in call.items):
                 self.end(call, is_stopped=True)
@@ -106,10 +109,11 @@ class Worker(Member):
         self._tokens |= {i.revision: i.partition.token for call in started for i in call.items}
         for call in started:
             item = call.items[0]
-            if (outcome := item.surviving_outcome) is not None:
-                item.surviving_outcome = None
+            if (survivor := item.survivor) is not None:
+                item.survivor = None
+                item.stop = survivor.discard
                 self.calls.remove(call)
-                super()._record([item], outcome)
+                survivor.report_to(partial(super()._record, [item]))
             else:
                 self.model.on_start(call, item.partition.token)
 

@@ -78,7 +78,7 @@ async def start_pair(place: Workplace, fault: str) -> tuple[str, str]:
     return worker, node
 
 
-FAULTS = ("worker", "leader", "connection", "starvation")
+FAULTS = ("worker", "leader", "peers", "connection", "starvation")
 
 
 @pytest.mark.parametrize("fault", ["follower", *(pytest.param(f, marks=FULL) for f in FAULTS)])

@@ -218,3 +218,27 @@ def test_only_the_same_worker_replaces_a_member() -> None:
     assert Resumption(identity_of("shop", b"1"), 3).earlier([member]) == [member]
     for principal, secret, number in [("shop", b"2", 3), ("bank", b"1", 3), ("shop", b"1", 1)]:
         assert not Resumption(identity_of(principal, secret), number).earlier([member])
+
+
+@pytest.mark.parametrize("drains", [True, pytest.param(False, marks=FULL)])
+def test_survivors_finish_in_partitions_that_have_moved(drains: bool) -> None:
+    """Neither a drain nor a pause of the hook interrupts them."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams)
+        first = place.workers[await place.start()]
+        long = await place.begin(3, keys=8)
+        later = [await teams.admin.publish("work", 0, key=f"long{n}") for n in range(8)]
+        await place.start()
+        first.disconnect()
+        assert await place.time_calls() < 0.5
+        await trio.sleep(0.5)
+        if drains:
+            first.drain()
+        else:
+            await teams.admin.request("group.pause", ["hook.h"])
+            await place.finish(long)
+            await teams.admin.request("group.resume", ["hook.h"])
+        assert await place.finish(long + later) == [1] * 16
+
+    simulated()(scenario)()
