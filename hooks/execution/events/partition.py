@@ -237,6 +237,7 @@ class PartitionWork(OwnedPartition):
         "is_folded",
         "is_former",
         "is_reordering",
+        "missing_from",
         "open",
         "others",
         "paused",
@@ -255,6 +256,7 @@ class PartitionWork(OwnedPartition):
         self.first_token = token  # this member has held its keys ever since it got this one
         self.is_former = False  # it has moved, and this member only finishes what it has started
         self.skipped_after = INTEGER_MAX  # from there, it has read only the events of survivors
+        self.missing_from = INTEGER_MAX  # from there, retention may have removed its events
         self.others: tuple[Handover, ...] = ()  # what its former owners hold
         self.paused = False  # an operator paused the whole group
         self.is_reordering = False  # `order_by` changed, and running attempts use the old order
@@ -283,10 +285,12 @@ class PartitionWork(OwnedPartition):
 
     def is_held(self, item: Item) -> bool:
         """Return whether a former owner may be running an event."""
-        return not item.is_kept and any(
-            item.revision <= each.revision and each.holds(checksum_of(item.key))
-            for each in self.others
-        )
+        return not item.is_kept and self.may_run_elsewhere(item.key, item.revision)
+
+    def may_run_elsewhere(self, key: str, revision: int) -> bool:
+        """An event that has left the log cannot hold its key, so the later ones wait instead."""
+        oldest = min(revision, self.missing_from)
+        return any(oldest <= each.revision and each.holds(checksum_of(key)) for each in self.others)
 
     def add(self, delivery: Delivery, name: str, guard: Guard | None = None) -> Item:
         """Add an event to the queue of the key `name`. Hot path."""

@@ -22,6 +22,7 @@ from hooks.configuration.definition import former_names, handler_of
 from hooks.execution.events.guards import Guard
 from hooks.execution.reading.filters import Filters
 from hooks.execution.work.handler_work import HandlerWork, SharedPosition
+from hooks.execution.work.handover import note_missing
 from hooks.execution.work.key_hooks import KeyFeed
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
@@ -174,6 +175,8 @@ class EventReader:
         woken_before = len(self._woken)
         if has_gap(found, position + 1) and found[-1].revision > shared.revision:
             self._wake(list(shared.followers), found[-1])  # each may have lost events
+        for work in readers if has_gap(found, position + 1) else ():
+            note_missing(work.partitions.values(), work.position + 1)
         self._addressed.clear()
         self._fed.clear()
         if (last := self._route(self._wanted(found))) is not None:
@@ -269,6 +272,7 @@ class EventReader:
             delivery = to_redelivery(notice, partial(read_one, self._port.read_events))
             if delivery is None:
                 self._port.log.warning("an event to replay is gone", revision=notice.data[1])
+                note_missing(addressee.partitions.values(), revision)
             elif self._takes(addressee, group, delivery.topic):
                 addressee.offer(delivery, Guard.of(self._port, notice))
         return offers

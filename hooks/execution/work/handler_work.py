@@ -281,6 +281,8 @@ class HandlerWork:
             if not is_wanted:
                 if delivery.is_change:
                     self.finished.append(partition.add_filtered(delivery))
+                elif partition.others and delivery.event.is_erased:
+                    handover.hold_erased(delivery, partition, self.scheduler)
                 return True
         shaped, key = self.scheduler.shaping, "" if self._by_handler else delivery.order_key
         if delivery.redrives and failure is None:

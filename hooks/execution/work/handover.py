@@ -5,7 +5,7 @@ A former owner keeps only the events that it has started (`keep_started`), and r
 released (`follow_others`). A worker's own earlier attempts hold their keys in the same way.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from hooks.execution.events.partition import Item, KeyQueue, PartitionWork
@@ -16,7 +16,8 @@ from hooks.execution.scheduling.scheduler import Scheduler
 from pubsub.group_state.handovers import checksum_of
 from pubsub.group_state.inheritance import GroupPosition
 from pubsub.groups import Assignment
-from tremula.limits.events import COMPLETIONS_MAX
+from tremula.limits.events import COMPLETIONS_MAX, INTEGER_MAX
+from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Postponed
 
 KEPT_WAITING_MAX: Final = COMPLETIONS_MAX // 2
@@ -51,6 +52,8 @@ def follow_others(
 ) -> None:
     """Skip what other members have completed, and continue the keys that they have released."""
     partition.others = assignment.others
+    if not partition.others:
+        partition.missing_from = INTEGER_MAX
     partition.scanned = max(partition.scanned, assignment.floor)
     partition.completed_above.update(dict.fromkeys(completed))
     partition.is_folded = False
@@ -59,6 +62,7 @@ def follow_others(
             revision = item.revision
             if (
                 revision <= assignment.floor
+                or (item.is_filtered and not partition.is_held(item))
                 or revision in partition.completed_above
                 or inherited.covers(key.name, revision)
             ):
@@ -68,6 +72,24 @@ def follow_others(
                 item.attempt = 1 + item.delivery.failures  # it may have been a suspect before
                 suspects.isolate(item, losses[revision])
         scheduler.update(key)
+
+
+def hold_erased(delivery: Delivery, partition: PartitionWork, scheduler: Scheduler) -> None:
+    """Queue an erased event that the filter excludes, while a former owner may be running it."""
+    name = delivery.order_key
+    key = partition.queues.get(name)
+    is_own = name in scheduler.survivors or (key and key.state is not KeyState.HANDOVER)
+    if not is_own and partition.may_run_elsewhere(name, delivery.revision):
+        item = partition.add(delivery, name)
+        item.is_filtered = True
+        scheduler.update(item.queue)
+
+
+def note_missing(partitions: Iterable[PartitionWork], revision: int) -> None:
+    """Note that former owners may be running events from this one on that cannot be read."""
+    for each in partitions:
+        if each.others:
+            each.missing_from = min(each.missing_from, max(revision, each.scanned + 1))
 
 
 def surviving_to(key: str, scheduler: Scheduler) -> int:

@@ -14,7 +14,11 @@ from tests.simulation.mutants.mutant import edit
 from tests.tiers import seeds
 
 BUGS = {
-    "the_last_event_is_not_held": (PartitionWork.is_held, "<= each.revision", "< each.revision"),
+    "the_last_event_is_not_held": (
+        PartitionWork.may_run_elsewhere,
+        "<= each.revision",
+        "< each.revision",
+    ),
     "a_second_move_keeps_the_old_revision": (handovers.move, " revision = ?5,", ""),
     "a_second_move_keeps_the_old_keys": (handovers.move, ", keys = NULL", ""),
     "a_late_release_counts": (

@@ -242,3 +242,28 @@ def test_survivors_finish_in_partitions_that_have_moved(drains: bool) -> None:
         assert await place.finish(long + later) == [1] * 16
 
     simulated()(scenario)()
+
+
+@pytest.mark.parametrize("is_erased", [True, pytest.param(False, marks=FULL)])
+def test_a_key_is_held_although_its_owner_does_not_get_the_running_event(is_erased: bool) -> None:
+    """The filter excludes it since its erasure, or the log's cap has removed it."""
+
+    async def scenario(teams: Teams) -> None:
+        place = Workplace(teams, filter='data.payload == "12" || data.payload == "0"')
+        old = place.workers[await place.start()]
+        running = await place.begin(12, keys=1)
+        if is_erased:
+            await teams.admin.request("erasure.start", [None, *running])
+        else:
+            await teams.admin.request("retention.cap", [5])
+            for _ in range(20):
+                await teams.admin.publish("noise", 0)
+        await trio.sleep(8)
+        await place.start()
+        old.drain()
+        await trio.sleep(0.5)
+        await place.begin(0, keys=1, prefix="other")
+        later = await place.begin(0, keys=1)
+        await place.finish(running + later if is_erased else later)
+
+    simulated()(scenario)()
