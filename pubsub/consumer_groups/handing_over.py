@@ -20,6 +20,7 @@ from tremula.values.arguments import are_counts, malformed
 from tremula.values.rejection import Rejection
 
 SUSPECTED_MAX: Final = 16  # memberships in one operation, with up to 256 partitions each
+REPLACED: Final = Rejection("fenced", "the worker has continued in a later session")
 
 
 def enter(
@@ -29,17 +30,20 @@ def enter(
     ttl_ms: Any,
     predecessor: Any,
     declaration: Any,
-    earlier: Any,
     keys: Any,
 ) -> list[int] | Rejection:
-    """Apply `group.enter`. Return those of `keys` that the `earlier` members have held alone."""
-    if not (_is_declaration(declaration) and isinstance(earlier, list) and _are_counts(keys)):
-        return malformed("expected a declaration, a list of members and a list of checksums")
+    """Apply `group.enter`. Return those of `keys` that its earlier members have held alone."""
+    if not (_is_declaration(declaration) and isinstance(member, str) and _are_counts(keys)):
+        return malformed("expected a member, a declaration and a list of checksums")
+    if (found := tables.load_group(apply.connection, group)) is not None:
+        declared = handovers.declarations(apply.connection, found.id)
+        if any(handovers.replaces(each, member) for each in declared):
+            return REPLACED
     inherited: list[int] = []
 
     def inherit(row: Group) -> Group:
         members = membership.members_of(apply.connection, row.id)
-        selves = [each for each in members if each == member or each in earlier]
+        selves = [each for each in members if each == member or handovers.replaces(member, each)]
         held = _held_by(apply, row, selves, keys)
         for each in selves:
             if each != member:

@@ -5,6 +5,7 @@ a *handover*, with which it may finish the events that it can have started. Only
 declares policies. `pubsub/consumer_groups/handing_over.py` has the operations.
 """
 
+import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
@@ -43,6 +44,9 @@ IS_SHARED_SQL: Final = (
     " AND h.partition = p.partition AND h.member != p.owner)"
 )
 """Whether a former owner holds keys of the row `p` of group_partitions."""
+_SESSION: Final = re.compile(
+    r"\.([0-9a-f]{20})-([0-9]{1,10})$"
+)  # an identity, and a session number
 
 
 class Status(IntEnum):
@@ -78,6 +82,12 @@ class Handover(NamedTuple):
 def checksum_of(key: str) -> int:
     """Return the number that stands for a key. Modulo the partitions, it is `partition_of`."""
     return zlib.crc32(key.encode())
+
+
+def replaces(member: str, other: str) -> bool:
+    """Return whether `other` is an earlier member of the same worker."""
+    own, found = _SESSION.search(member), _SESSION.search(other)
+    return bool(own and found and own[1] == found[1] and int(found[2]) < int(own[2]))
 
 
 def declarations(connection: apsw.Connection, group_id: int) -> dict[str, Declaration]:

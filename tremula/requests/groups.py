@@ -163,7 +163,6 @@ def group_enter(
     ttl_ms: Count,
     predecessor: str | None,
     declaration: list[Count],
-    earlier: list[str],
     keys: list[Count],
 ) -> list[int]:
     """Join with a declaration, and replace the earlier members of the same worker."""

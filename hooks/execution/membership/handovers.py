@@ -22,7 +22,8 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated.holdings import declaration_of
 from pubsub import groups
-from pubsub.group_state.handovers import SINCE, Status, checksum_of
+from pubsub.consumer_groups.handing_over import REPLACED
+from pubsub.group_state.handovers import SINCE, Status, checksum_of, replaces
 from tremula.values.rejection import Rejection
 
 CHECK_EVERY_MS: Final = 250  # while a lane runs attempts or is in trouble
@@ -45,6 +46,8 @@ class Handovers:
         if lane.definition.hands_over_keys and self._port.entry_version >= SINCE:
             await stop_survivors(survivors.without_key)
             return await self._enter(lane, survivors)
+        if any(replaces(each, self._session.member) for each in self._members(lane)):
+            return REPLACED
         has_outcomes = any(not each.is_running for each in survivors)
         await stop_survivors(survivors)
         refusal = await self._session.join(lane.definition, defines=not lane.is_on_demand)
@@ -63,10 +66,13 @@ class Handovers:
                     await trio.sleep(CHECK_EVERY_MS / 1000)
 
     def _earlier(self, lane: Lane) -> list[str]:
+        return [each for each in self._members(lane) if replaces(self._session.member, each)]
+
+    def _members(self, lane: Lane) -> list[str]:
+        """Return the members among which a worker may have other sessions."""
         if not self.resumption.identity:
             return []
-        members = groups.members_of(self._port.connection, lane.placement.group)
-        return self.resumption.earlier(members)
+        return groups.members_of(self._port.connection, lane.placement.group)
 
     async def _enter(self, lane: Lane, survivors: Survivors) -> Rejection | None:
         inherited: Any = ()
@@ -78,9 +84,7 @@ class Handovers:
             declaration = [*declaration_of(lane.definition, status)]
             keys = [*map(checksum_of, survivors.by_key)]
             joining = [group, member, ttl_ms, self._session.predecessor]
-            inherited = await self._port.submit(
-                "group.enter", [*joining, declaration, self._earlier(lane), keys]
-            )
+            inherited = await self._port.submit("group.enter", [*joining, declaration, keys])
             if keys and self._session.group_in_transition(lane.definition):  # it leaves again
                 await stop_survivors(survivors)
             return inherited

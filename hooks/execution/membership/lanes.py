@@ -46,6 +46,7 @@ from hooks.replicated import holdings
 from hooks.routing import view_warning
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import LEAVES_AFTER_SINCE
+from pubsub.consumer_groups.handing_over import REPLACED
 from pubsub.group_state import former_patterns, inheritance, key_rates, worker_losses
 from pubsub.group_state.failed_changes import of_redrive
 from pubsub.group_state.group_tables import load_group
@@ -381,9 +382,10 @@ class Lanes:
         else:
             lane.membership = Membership.OUT
             lane.refusal = f"{refusal.code}: {refusal.detail}"
-            self._port.log.error(
-                "handler does not run on this node", handler=lane.name, reason=refusal.detail
-            )
+            if refusal != REPLACED:
+                self._port.log.error(
+                    "handler does not run on this node", handler=lane.name, reason=refusal.detail
+                )
         self._changed(lane)
 
     def may_leave(self, lane: Lane) -> bool:

@@ -14,7 +14,7 @@ from hooks.execution.events.survivors import Survivor, Survivors
 from hooks.execution.work.handler_work import HandlerWork
 from pubsub.group_state.handovers import checksum_of
 
-IDENTITY_BYTES: Final = 10
+IDENTITY_BYTES: Final = 10  # as `handovers.replaces` expects
 SESSIONS_MAX: Final = 2**32
 
 
@@ -31,15 +31,6 @@ class Resumption:
     @property
     def suffix(self) -> str:
         return self.identity and f"{self.identity}-{self.number}"
-
-    def earlier(self, members: Iterable[str]) -> list[str]:
-        """Return the members that this one replaces."""
-        found = []
-        for member in members if self.identity else ():
-            _, is_own, number = member.rpartition(f".{self.identity}-")
-            if is_own and number.isdecimal() and int(number) < self.number:
-                found.append(member)
-        return found
 
     def adopt(self, work: HandlerWork, inherited: Collection[int], now_ms: int) -> None:
         """Pass a handler's survivors to its work. Only those of the `inherited` keys may go on."""

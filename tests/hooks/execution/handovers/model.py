@@ -42,7 +42,10 @@ class Worker(Member):
         self.ended: list[Ran] = old.ended if old else []
         self.surviving: dict[Survivor, Ran] = {}
         self._tokens: dict[int, int] = {}  # by revision
-        super().__init__(model.cluster, f"m{next(model.numbers)}", model.limits, **policy)
+        number = next(model.numbers)
+        self.identity: int = old.identity if old else number
+        name = f"m.{self.identity:020x}-{number}"
+        super().__init__(model.cluster, name, model.limits, **policy)
         self.work.buffer.has_folds = True
         if model.random.random() < 0.5:
             self.become_quick()
@@ -63,7 +66,7 @@ class Worker(Member):
             survivors.add(key, survivor)
         joining = GROUP, self.name, 600_000, None, self.declaration(Status.SERVING)
         keys = [*map(checksum_of, survivors.by_key)]
-        held = self.cluster.do("group.enter", *joining, [old.name] if old else [], keys)
+        held = self.cluster.do("group.enter", *joining, keys)
         Resumption(survivors={self.work.definition.name: survivors}).adopt(self.work, held, 0)
         self.assign()
 

@@ -9,9 +9,11 @@ import trio
 
 from hooks.execution.membership.resumption import Resumption
 from hooks.workers.survivors import identity_of
-from simulation.node.hook_worker import OldHookWorker
+from pubsub.group_state.handovers import replaces
+from simulation.node.hook_worker import HookWorker, OldHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace
 from tests.hooks.workers.teams import Teams, simulated
+from tremula.runtime.calls.outcomes import DONE, outcome_to_wire
 
 pytestmark = pytest.mark.slow
 FULL = pytest.mark.full
@@ -214,10 +216,51 @@ def test_an_operator_fences_a_former_owner(request_name: str) -> None:
 
 def test_only_the_same_worker_replaces_a_member() -> None:
     """Another secret, another principal or an earlier session does not."""
-    member = f"a/w.{Resumption(identity_of('shop', b'1'), 2).suffix}"
-    assert Resumption(identity_of("shop", b"1"), 3).earlier([member]) == [member]
-    for principal, secret, number in [("shop", b"2", 3), ("bank", b"1", 3), ("shop", b"1", 1)]:
-        assert not Resumption(identity_of(principal, secret), number).earlier([member])
+
+    def name(principal: str, secret: bytes, number: int) -> str:
+        return f"a/w.{Resumption(identity_of(principal, secret), number).suffix}"
+
+    member = name("shop", b"1", 2)
+    assert replaces(name("shop", b"1", 3), member)
+    for other in [("shop", b"2", 3), ("bank", b"1", 3), ("shop", b"1", 1)]:
+        assert not replaces(name(*other), member)
+
+
+@simulated()
+async def test_another_worker_cannot_claim_a_session(teams: Teams) -> None:
+    """It has the same token and the member's name, and lists the attempt as its own success."""
+    place = Workplace(teams)
+    await place.start()
+    (revision,) = await place.begin(2, keys=1)
+    member, token = state(teams, "SELECT owner, max(token) FROM group_partitions")
+
+    class Claimant(HookWorker):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments, name=member.partition("/")[2] + "0")
+            self._sessions = 9
+            started = "h", revision, token + 100, 1
+            self._calls.ended.append((trio.current_time(), started, outcome_to_wire(DONE)))
+
+    await place.start(kind=Claimant)
+    assert await place.finish([revision]) == [1]
+    assert state(teams, "SELECT count(*) FROM group_members") == 2
+
+
+@FULL
+@simulated()
+async def test_a_worker_survives_a_second_loss_before_it_has_joined(teams: Teams) -> None:
+    """Its third session replaces the second, of which its node does not know yet."""
+    place = Workplace(teams)
+    worker = place.workers[await place.start()]
+    long = await place.begin(5)
+    teams.cluster.slow_disk("a", 0.3)
+    worker.decided = trio.Event()
+    worker.disconnect()
+    await worker.decided.wait()
+    await trio.sleep(0.02)
+    worker.disconnect()
+    assert await place.finish(long) == [1] * 4
+    teams.cluster.heal()
 
 
 @pytest.mark.parametrize("drains", [True, pytest.param(False, marks=FULL)])
