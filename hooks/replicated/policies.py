@@ -12,7 +12,7 @@ import msgpack
 _LOCAL_KEYS: Final = frozenset((
     "version", "start", "priority", "concurrency", "timeout_ms", "retry_count", "breaker_failures",
     "breaker_open_ms", "retry_for_ms", "max_hops", "defined_in", "has_namesake", "runs_on",
-    "functions",
+    "functions", "overlap",
 ))  # fmt: skip
 """The keys in which the members of a group may differ, because they decide neither which events
 are handled nor in which order. All others are *shared*."""

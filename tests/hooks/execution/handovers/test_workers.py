@@ -32,6 +32,7 @@ async def test_a_deploy_holds_no_other_key(teams: Teams) -> None:
     old = await place.start()
     long = await place.begin(5)
     later = [await teams.admin.publish("work", 0, key=f"long{n}") for n in range(4)]
+    place.hook = place.hook | {"overlap": True}
     await place.start()
     assert await place.time_calls() < 0.5
     place.workers[old].drain()
