@@ -17,6 +17,7 @@ socket and the `Board`. To a runner:
     [RUN, id, request, whether it is alone, monotonic time to start by]
     [CANCEL, id, whether to cancel an async function]       set `job.cancelled`
     [STOP, id, whether it is overdue]       interrupt it; if it is alone, STOP_SIGNAL does that
+    [RECALL, hook]          end its attempts that wait for an event loop, without an outcome
     [START_RUNS]            run the `on=` starters of the workflows
     [EXIT, seconds, last]   run the shut-down callbacks, wait this long for threads, and exit;
                             `last` says that the supervisor is stopping
@@ -58,7 +59,7 @@ QUICK_S: Final = 0.001
 READ_BYTES: Final = 64 * 1024
 
 RUN, CANCEL, STOP, START_RUNS, EXIT, READY, REPORT, DONE, SET_POLICY = range(9)
-SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD = range(9, 19)
+SETTINGS, LOADING, LOADED, REFUSED, LOG, NEXT, CUT, STUCK, ONCE, HAZARD, RECALL = range(9, 20)
 
 
 RouteKey = tuple[str | None, str | None]
@@ -98,6 +99,7 @@ class Board(ctypes.Structure):
         ("stopped", ctypes.c_int64),  # that of the last STOP_SIGNAL
         ("overdue", ctypes.c_int64),  # the same, if it was for a timeout
         ("on_loop", ctypes.c_int64),  # the attempt that occupies its event loop now, or 0
+        ("steps", ctypes.c_int64),  # how often an attempt has got an event loop
         ("begun", ctypes.c_int64),  # the last attempt that was about to begin
         ("was_quick", ctypes.c_int64),  # whether the last job was sync, and ended within QUICK_S
         ("stops_read", ctypes.c_int64),  # how many STOP messages the runner has read

@@ -26,7 +26,7 @@ import resource
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -83,6 +83,7 @@ class _Runner:
         hooks = {each.hook for each in handlers if each.declaration and not each.isolation}
         self._order = OrderWatch() if len(hooks) > 1 else None
         self._running: dict[int, Running] = {}
+        self._unstarted: dict[Running, bool] = {}  # the thread that pops one runs or recalls it
         self._variables = Context()  # as the start-up callbacks have left them
         self._exit: Sequence[Any] = ()  # the fields of EXIT
 
@@ -140,6 +141,8 @@ class _Runner:
             elif kind == protocol.STOP:
                 self._board.stops_read += 1
                 self._stop(*fields)
+            elif kind == protocol.RECALL:
+                self._recall(*fields)
             elif kind == protocol.CANCEL and (running := self._running.get(fields[0])):
                 running.cancel(fields[1])
 
@@ -150,6 +153,12 @@ class _Runner:
             running = self._running.get(call_id)  # it may have advanced until now
         if running is not None:
             running.stop(is_overdue)
+
+    def _recall(self, hook: str) -> None:
+        for running in self._unstarted.copy():
+            is_chosen = running.request.handler == hook and running.request.queue is None
+            if is_chosen and running.began is None and self._unstarted.pop(running, False):
+                self._end(running, None)
 
     def _accept(self, call_id: int, fields: Sequence[Any], is_alone: bool, start_by: float) -> None:
         """Handle RUN. `is_alone` says that no other attempt runs in this process meanwhile."""
@@ -231,6 +240,7 @@ class _Runner:
             task = partial(self._await, running, function, loop, returned, copy_context())
         if loop == "asyncio" and running.request.queue:
             track_asyncio_tasks()
+        self._unstarted[running] = True
         (loops.TRIO if loop == "trio" else loops.ASYNCIO).start(task)
         return None
 
@@ -243,6 +253,9 @@ class _Runner:
         variables: Context,
     ) -> None:
         """Await an attempt. On trio, the rest of its series needs no further tasks. Hot path."""
+        if not self._unstarted.pop(running, False):
+            assert isinstance(attempt, Coroutine), "it comes from `call_async`"
+            return attempt.close()
         shares_task = loop == "trio" and running.route in self._functions.async_routes
         while True:
             outcome = await running.await_on(loop, attempt, variables)

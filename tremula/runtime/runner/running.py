@@ -130,6 +130,7 @@ class Running:
         step: Callable[[Any], Any] = steps.send
         value: Any = None
         while True:
+            self._board.steps += 1
             self._board.on_loop = self.id
             try:
                 trap = variables.run(step, value)

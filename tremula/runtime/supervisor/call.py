@@ -19,6 +19,7 @@ from tremula.runtime.runner.protocol import AttemptRequest
 from tremula.runtime.tasks.cancel_signal import CancelSignal
 from tremula.values.hazards import Hazard, log_once
 
+BLOCKED_LOOP_S: Final = 0.5  # after which the hooks on an event loop count as stalled
 CLEANUP_S: Final = 0.5
 """Time between interrupting and killing a job that has already had its grace period."""
 

@@ -332,6 +332,11 @@ class Child:
 
     # --- calls ---
 
+    @property
+    def loop_step(self) -> int | None:
+        """The number of the step that occupies an event loop now."""
+        return int(self._board.steps) if self._board.on_loop else None
+
     def is_async(self, call: SupervisedCall) -> bool:
         route = call.request.route
         if route in self.template.dispatch.groups:

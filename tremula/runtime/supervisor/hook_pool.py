@@ -14,10 +14,13 @@ in smaller groups after each crash, until the culprit is alone and can be failed
 
 from typing import Final
 
+import trio
+
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, Outcome
 from tremula.runtime.processes.resources import resident_bytes
-from tremula.runtime.supervisor.call import SupervisedCall
+from tremula.runtime.runner.protocol import RECALL
+from tremula.runtime.supervisor.call import BLOCKED_LOOP_S, SupervisedCall
 from tremula.runtime.supervisor.child import Child, Fate
 from tremula.runtime.supervisor.pool import Pool
 from tremula.runtime.supervisor.tainted import HOOK_WAIT_S_MAX
@@ -38,6 +41,9 @@ class HookPool(Pool):
     _blocker: Child | None = None  # a tainted process beside which no successor has started
     _evicted: Child | None = None  # the last one that was killed to make way for its successor
     _reported: Child | None = None  # the last one whose shut-down callbacks the log has named
+    _step: int | None = None  # see `Child.loop_step`
+    _step_seen_at = 0.0
+    _blocked: frozenset[str] = frozenset()  # the hooks that have waited for that step
 
     @property
     def main(self) -> Child | None:
@@ -56,20 +62,33 @@ class HookPool(Pool):
         return self._reported is not None and self._reported is self._obstacle()
 
     def is_stalled(self, hook: str) -> bool:
-        """Return whether a new call would wait for a process."""
+        """Return whether a new call would wait for a process, or for a blocked event loop."""
         main = self.main
         if main is None:
             return self._has_had_process or not self.can_start
-        return main.is_ending or not main.is_ready
+        return main.is_ending or not main.is_ready or hook in self._blocked
 
     def recall(self, hook: str) -> None:
-        """End a hook's calls that wait for a process, without an outcome."""
+        """End a hook's calls that wait for a process or an event loop, without an outcome."""
         unsent = [
             call for each in self.children if not each.is_ready for call in each.calls.values()
         ]
         for call in (*self._waiting, *unsent):
             if call.request.handler == hook and call.job_id is None:
                 self.stop(call, 0.0)
+        if self.main is not None and hook in self._blocked:
+            self.main.send(RECALL, hook)
+
+    def _watch_loop(self) -> None:
+        main, now = self.main, trio.current_time()
+        step = main.loop_step if main and main.calls else None
+        if main is None or step is None or step != self._step:
+            self._step = step
+            self._step_seen_at = now
+            self._blocked = frozenset()
+        elif now >= self._step_seen_at + BLOCKED_LOOP_S:
+            waiting = filter(main.is_async, main.calls.values())
+            self._blocked |= {call.request.handler for call in waiting}
 
     def _retire_if_tainted(self, child: Child) -> None:
         self._awaits_successor = self.is_replacing
@@ -165,7 +184,8 @@ class HookPool(Pool):
             self._report_long_wait()
             self._evict_obstacle()
         self._check_memory()
-        return super()._tend() or is_missing
+        self._watch_loop()
+        return super()._tend() or is_missing or bool(self._blocked)
 
     def _report_long_wait(self) -> None:
         child = self._obstacle()

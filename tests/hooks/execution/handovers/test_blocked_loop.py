@@ -3,10 +3,13 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
-from tests.harness.waiting import TIMEOUT_S
+from tests.harness.waiting import TIMEOUT_S, until_sync
+from tests.harness.worker_processes import HOOKS_READY, SUPERVISED, WorkerProcess
 from tremula import HookContext, hook, open_asyncio_client
 from tremula.testing import LocalCluster
 
@@ -48,3 +51,35 @@ def test_a_blocked_copy_keeps_only_the_key_that_blocks_it(local_cluster: LocalCl
             continues.set()
             ends.set()
     assert len(keys) == len(set(keys)) == 25
+
+
+APP = """
+import os, time
+from tremula import hook
+
+@hook("supervised", name="supervised", timeout="30s", loop="asyncio")
+async def serve(context):
+    with open("keys", "a") as keys:
+        keys.write(context.key + " ")
+    while context.key == "blocks" and not os.path.exists("continue"):
+        time.sleep(0.01)  # sleep: polls for the test's file
+"""
+
+
+@pytest.mark.full
+def test_so_does_a_supervised_worker(local_cluster: LocalCluster, tmp_path: Path) -> None:
+    """Its process gives back the attempts that wait for the loop, and never runs them."""
+    (tmp_path / "app.py").write_text(APP)
+    client, keys = local_cluster.client, tmp_path / "keys"
+    with ExitStack() as stack:
+        for _ in range(2):
+            worker = WorkerProcess(local_cluster.endpoint, tmp_path, *SUPERVISED, "app")
+            stack.enter_context(worker).wait_for(HOOKS_READY)
+        blocking = client.publish("supervised", b"", key="blocks")
+        until_sync(keys.exists)
+        for revision in [client.publish("supervised", b"", key=str(n)) for n in range(24)]:
+            assert client.hooks.wait("supervised", revision, timeout=f"{TIMEOUT_S}s").is_done
+        assert keys.read_text().count("blocks") == 1
+        (tmp_path / "continue").touch()
+        assert client.hooks.wait("supervised", blocking, timeout=f"{TIMEOUT_S}s").is_done
+    assert len(keys.read_text().split()) == 25

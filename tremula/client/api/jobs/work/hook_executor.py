@@ -43,13 +43,12 @@ from tremula.runtime.processes.frames import pack
 from tremula.runtime.project import Loop
 from tremula.runtime.runner.dispatch import Dispatch
 from tremula.runtime.runner.order_watch import OrderWatch
-from tremula.runtime.supervisor.call import SupervisedCall
+from tremula.runtime.supervisor.call import BLOCKED_LOOP_S, SupervisedCall
 from tremula.runtime.tasks.callables import await_future, is_async, running_future
 from tremula.values.encoding import keep_tail
 from tremula.values.traceparent import normalized
 
 TICK_MS_MAX: Final = 50  # how much of a timeout one pause of an event loop can use up
-BLOCKED_LOOP_S: Final = 0.5  # after which the node learns that its hooks cannot run
 QUIT_DELAY_MS: Final = 5_000  # time to stop the program after its debugger
 
 _abandoned: set[_Attempt] = set()  # of all executors, each of which has its own thread
