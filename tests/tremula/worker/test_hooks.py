@@ -205,7 +205,7 @@ def test_a_paused_supervisor_loses_its_call(tmp_path: Path, team: Team) -> None:
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.full)])
 async def test_a_worker_moves_to_another_node(tmp_path: Path, team: Team, fault: str) -> None:
-    """Its call ends before the event runs again, or the second call would find the lock taken."""
+    """Its call goes on, or ends before a second one, which would find the lock taken."""
     async with RealCluster(tmp_path, settings=SHORT_LEASE) as cluster:
         worker = team.start(cluster.cli_environment()["TREMULA_ENDPOINTS"])
         await until(lambda: HOOKS_READY in worker.log)
@@ -218,7 +218,7 @@ async def test_a_worker_moves_to_another_node(tmp_path: Path, team: Team, fault:
                 await cluster.kill(node)
             else:
                 cluster.pause(node)
-            await until(lambda: len(team.calls) > 1)
+            await until(lambda: worker.log.rpartition("through the node ")[2][0] != node)
             await trio.Path(tmp_path / "wait").touch()
             assert (await client.hooks.wait(team.name, revision, timeout=LONG)).is_done
 
