@@ -216,11 +216,31 @@ class Model:
         self._publish()
         for _, step in random.choices(steps, [weight for weight, _ in steps], k=STEPS):
             step(random.choice(self.members))
-            running = [key for member in self.members for key, *_ in member.running()]
-            assert self.overlaps or len(set(running)) == len(running), "attempts overlap"
+            self._check_overlap()
         cluster.do("group.resume", GROUP)
         finish(cluster, self.members)
         self._check()
+
+    def release_beside_survivors(self) -> None:
+        """Move all partitions in two phases, from a worker that has just changed its node."""
+        self._join()
+        self._publish()
+        self.members[0].read()
+        self.members[0].start()
+        self._change_node(self.members[0])
+        self._join(report_executions=True)
+        self.members[0].declare(Status.ASIDE)
+        for member in self.members:
+            member.read()
+            member.start()
+            member.commit()
+        self._check_overlap()
+        finish(self.cluster, self.members)
+        self._check()
+
+    def _check_overlap(self) -> None:
+        running = [key for member in self.members for key, *_ in member.running()]
+        assert self.overlaps or len(set(running)) == len(running), "attempts overlap"
 
     def on_start(self, call: Call, token: int) -> None:
         item, now_ms = call.items[0], self.cluster.elapsed_ms

@@ -6,6 +6,7 @@ import pytest
 
 from hooks.execution.events.partition import PartitionWork
 from hooks.execution.work import handover
+from hooks.execution.work.progress import HandlerProgress
 from pubsub.consumer_groups import handing_over
 from pubsub.group_state import handovers
 from simulation.violation import Violation
@@ -47,6 +48,17 @@ BUGS = {
 def test_each_event_commits_once_and_in_order(seed: int) -> None:
     """Attempts of a key overlap only if the hook allows it, and a suspicion resets nothing."""
     Model(seed).run()
+
+
+def test_a_partition_is_not_released_beside_a_survivor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Random schedules rarely change a worker's node just before a deploy of another policy."""
+    Model(2).release_beside_survivors()
+    plant = edit(
+        "early_release", HandlerProgress.build, "not self.work.scheduler.survivors", "True"
+    )
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match="attempts overlap"):
+        Model(2).release_beside_survivors()
 
 
 @pytest.mark.full

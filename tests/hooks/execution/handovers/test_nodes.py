@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from random import Random
 from typing import Any
 
 import pytest
@@ -109,3 +110,34 @@ def test_overlap_is_refused_where_it_would_have_no_effect(option: dict[str, obje
     table = {"name": "h", "pattern": "t", "type": "in_process", "handler_id": "h", "overlap": True}
     assert not parse_handler(table)[1]
     assert "overlap" in str(parse_handler(table | option)[1])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("leads", [False, True])
+@pytest.mark.parametrize(("overlap", "bound_s"), [(False, 12), (True, 4)])
+def test_the_waits_after_a_node_is_unplugged(leads: bool, overlap: bool, bound_s: float) -> None:
+    """These are the times in the manual."""
+    starts: dict[str | None, float] = {}
+
+    @hook("work", name="h", overlap=overlap, concurrency=32)
+    async def work(context: HookContext, seconds: float) -> None:
+        starts[context.key] = trio.current_time()
+        await trio.sleep(seconds)
+
+    async def scenario(teams: Teams) -> None:
+        cluster, token = teams.cluster, await teams.token("caller", "admin")
+        lost, other, _ = sorted(cluster.names, key=lambda name: (name == cluster.leader) != leads)
+        async with cluster._run.open_client(
+            200, Random(1), first=other, token=token
+        ) as teams.admin:
+            sent = [await teams.admin.publish("work", 2, key=key) for key in KEYS]
+            await teams.eventually(lambda: len(starts) == len(KEYS))
+            cluster.power_loss(lost)
+            failed = trio.current_time()
+            await trio.sleep(2.5)
+            await call_new_keys(teams)
+            for revision in sent:
+                assert await teams.outcome(revision, "h") == "done"
+        assert failed < max(starts[key] for key in KEYS) < failed + bound_s
+
+    simulated(nodes=3, hooks=[work])(scenario)()

@@ -10,10 +10,12 @@ import trio
 from hooks.execution.membership.resumption import Resumption
 from hooks.workers.survivors import identity_of
 from pubsub.group_state.handovers import replaces
+from pubsub.groups import assignments_version
 from simulation.node.hook_worker import HookWorker, OldHookWorker
 from tests.hooks.execution.handovers.workplace import Workplace
 from tests.hooks.workers.teams import Teams, simulated
 from tremula.runtime.calls.outcomes import DONE, outcome_to_wire
+from tremula.runtime.supervisor.call import BLOCKED_LOOP_S
 
 pytestmark = pytest.mark.slow
 FULL = pytest.mark.full
@@ -48,11 +50,13 @@ async def test_a_killed_worker_holds_only_its_running_keys(teams: Teams) -> None
     long = await place.begin(2)
     await place.start()
     place.kill(first)
+    killed = trio.current_time()
     assert await place.time_calls() < 0.5
     await trio.sleep(5)
     assert [len(place.runs_of(each)) for each in long] == [1] * 4
     assert "former owner" in str(await teams.admin.hooks.explain(long[0]))
     assert await place.finish(long) == [2] * 4
+    assert min(place.runs_of(each)[1].began for each in long) < killed + 10
     assert state(teams, "SELECT sum(losses) FROM worker_losses") == 4
 
 
@@ -105,7 +109,7 @@ async def test_a_blocked_worker_loses_the_keys_that_it_has_not_begun(teams: Team
     assert state(teams, "SELECT max(token) FROM group_partitions") == token
     await place.start()
     blocked.block(600)
-    assert await place.time_calls() < 1.5
+    assert await place.time_calls() < 2 - BLOCKED_LOOP_S
     assert await place.time_calls() < 0.5
 
 
@@ -125,14 +129,15 @@ async def test_a_function_that_stalls_its_worker_commits_despite_overlap(teams: 
     """The two workers do not fence each other for ever."""
 
     class Stalling(Workplace):
-        async def handle(self, host: str, delivery: Any, attempt: int) -> Any:
+        async def handle(self, host: str, request: Any, delivery: Any) -> Any:
             self.workers[host].block(3)
-            return await super().handle(host, delivery, attempt)
+            return await super().handle(host, request, delivery)
 
     place = Stalling(teams, overlap=True)
     await place.start()
     await place.start()
     assert await place.finish(await place.begin(3, keys=1)) <= [3]
+    assert place.runs[1].began < place.runs[0].began + 2 - BLOCKED_LOOP_S
 
 
 @pytest.mark.parametrize(
@@ -308,6 +313,41 @@ def test_a_key_is_held_although_its_owner_does_not_get_the_running_event(is_eras
         await trio.sleep(0.5)
         await place.begin(0, keys=1, prefix="other")
         later = await place.begin(0, keys=1)
-        await place.finish(running + later if is_erased else later)
+        assert await place.finish(later) == [1]
+        assert not is_erased or len(teams.cluster.events("done")) == 3
 
     simulated()(scenario)()
+
+
+@FULL
+@simulated()
+async def test_a_worker_whose_slots_are_overdue_loses_its_other_keys(teams: Teams) -> None:
+    """Nothing can interrupt a sync hook in `hook_worker`."""
+    place = Workplace(teams, concurrency=1, timeout="1s")
+    await place.start()
+    await place.start()
+    stuck = await place.begin(6, keys=1)
+    await trio.sleep(1)
+    assert await place.time_calls() < 2
+    assert await place.finish(stuck) == [1]
+
+
+@FULL
+@simulated(nodes=3)
+async def test_idle_members_declare_nothing(teams: Teams) -> None:
+    """A lost node adds no periodic write either."""
+    place, cluster = Workplace(teams), teams.cluster
+    lost, other = (name for name in cluster.names if name != cluster.leader)
+    await place.start(lost)
+    await place.start(other)
+    machine = cluster._run.machines[cluster.leader].node.machine
+    counts = []
+    for is_down in (False, True):
+        if is_down:
+            cluster.crash(lost)
+        await trio.sleep(12)
+        version, index = assignments_version(machine.connection), machine.applied_index
+        await trio.sleep(10)
+        assert assignments_version(machine.connection) == version
+        counts.append(machine.applied_index - index)
+    assert counts[1] <= counts[0] + 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from math import inf
 from random import Random
@@ -26,7 +27,6 @@ class Run:
     worker: str
     key: str
     revision: int
-    attempt: int
     began: float
     ended: float = inf
 
@@ -38,6 +38,7 @@ class Workplace:
         self.teams = teams
         self.cluster = teams.cluster
         self.hook = {"name": "h", "pattern": "work", "timeout": "30s", **options}
+        self.other_hooks: list[dict[str, Any]] = []
         self.runs: list[Run] = []
         self.workers: dict[str, HookWorker] = {}  # by host
         self._processes: dict[str, trio.CancelScope] = {}
@@ -50,9 +51,6 @@ class Workplace:
         number = next(self._numbers)
         host = client_host(number)
 
-        async def handle(request: AttemptRequest, delivery: Delivery) -> Outcome:
-            return await self.handle(host, delivery, request.attempt)
-
         async def serve() -> None:
             run = self.cluster._run
             with self._processes[host]:
@@ -61,16 +59,19 @@ class Workplace:
                 ) as client:
                     await worker.serve(client)
 
-        self.workers[host] = worker = kind([self.hook], handle)
+        self.workers[host] = worker = kind(
+            [self.hook, *self.other_hooks], partial(self.handle, host)
+        )
         self._processes[host] = trio.CancelScope()
         with self.cluster._run.site.scheduler.on_host(host):
             self.teams.start_soon(serve)
         await self.teams.eventually(lambda: worker.is_ready)
         return host
 
-    async def handle(self, host: str, delivery: Delivery, attempt: int) -> Outcome:
+    async def handle(self, host: str, request: AttemptRequest, delivery: Delivery) -> Outcome:
+        attempt = request.attempt
         is_first = not self.runs_of(delivery.revision)
-        run = Run(host, delivery.order_key, delivery.revision, attempt, trio.current_time())
+        run = Run(host, delivery.order_key, delivery.revision, trio.current_time())
         others = [each for each in self.runs if each.key == run.key and each.ended == inf]
         assert self.hook.get("overlap") or not others, f"{run} overlaps {others}"
         self.runs.append(run)
