@@ -56,6 +56,8 @@ class Runner(Protocol):
     reads_traceparents: bool = True
     """Whether the runner takes the trace context from the event if the attempt has none. The later
     events of a series (see `attempt`) depend on this."""
+    is_silent: bool = False
+    """Whether its heartbeat is overdue."""
     is_lost: bool = False
     """Whether its connection has closed. Its attempts may still run."""
 

@@ -83,7 +83,6 @@ class WorkerRunner(Runner):
         self._unsent: dict[int, _SentAttempt] = {}
         self.is_isolating = False  # the last attempt that was sent is that of a suspect
         self.has_old_process = False  # attempts wait for its `@on_shutdown`
-        self.is_silent = False  # a heartbeat is overdue
         self.stalled: Sequence[str] = ()  # the handlers whose code the worker cannot run
         self.survivors: dict[int, Survivor] = {}  # those whose end it has not reported, by id
         self._survivors_bytes = 0
@@ -125,7 +124,7 @@ class WorkerRunner(Runner):
         return self.has_old_process
 
     def is_stalled(self, handler: HandlerDefinition) -> bool:
-        return self.is_silent or handler.name in self.stalled
+        return handler.name in self.stalled
 
     def recall(self, handler: HandlerDefinition) -> None:
         if not self.is_silent:

@@ -6,6 +6,8 @@ from pubsub.group_state.handovers import Status
 
 STALL_MS: Final = 500
 """A member that cannot run code for this long hands over its partitions."""
+BUSY_MS_MAX: Final = 4_000
+"""A member that keeps recovering from stalls of up to half this time is merely busy."""
 RETURN_MS_FIRST: Final = 500
 """How long a member stays aside after its first relapse. That doubles with each further one."""
 RETURN_MS_MAX: Final = 60_000
@@ -19,6 +21,7 @@ class Availability:
     def __init__(self) -> None:
         self.stalled_since_ms: int | None = None
         self._failed_after_ms = STALL_MS
+        self._is_silent = False
         self._return_delay_ms = 0
         self._returns_ms: int | None = None  # set while it is not serving
         self._troubled_ms = 0
@@ -26,12 +29,14 @@ class Availability:
     def stalled_ms(self, now_ms: int) -> int:
         return 0 if self.stalled_since_ms is None else now_ms - self.stalled_since_ms
 
-    def record(self, now_ms: int, *, is_stalled: bool) -> None:
+    def record(self, now_ms: int, *, is_stalled: bool, is_silent: bool) -> None:
+        self._is_silent = is_silent
         if now_ms - self._troubled_ms >= CALM_MS and self._returns_ms is None:
             self._failed_after_ms = STALL_MS
             self._return_delay_ms = 0
         if not is_stalled:
             if self.stalled_ms(now_ms) >= STALL_MS:
+                self._troubled_ms = now_ms
                 # The function itself may stall its member. With `overlap`, it could never commit.
                 self._failed_after_ms = max(self._failed_after_ms, 2 * self.stalled_ms(now_ms))
             self.stalled_since_ms = None
@@ -41,13 +46,15 @@ class Availability:
     def status(self, stored: int | None, now_ms: int, *, is_needed: bool) -> Status:
         """Return the status to declare. It `is_needed` if no other member is serving."""
         stalled_ms = self.stalled_ms(now_ms)
-        if stalled_ms >= STALL_MS or (stored == Status.FAILED and self._returns_ms is None):
-            self._returns_ms = now_ms + self._return_delay_ms
-        if self._returns_ms is None:
-            return Status.SERVING
-        self._troubled_ms = now_ms
-        if stalled_ms >= STALL_MS:
+        if stalled_ms >= (STALL_MS if self._is_silent else min(self._failed_after_ms, BUSY_MS_MAX)):
+            self._returns_ms = now_ms + (self._return_delay_ms if self._is_silent else 0)
+            self._troubled_ms = now_ms
             return Status.FAILED if stalled_ms >= self._failed_after_ms else Status.ASIDE
+        if self._returns_ms is None:
+            if stored != Status.FAILED:
+                return Status.SERVING
+            self._returns_ms = now_ms + self._return_delay_ms
+        self._troubled_ms = now_ms
         if now_ms < self._returns_ms and not is_needed:
             return Status(stored or Status.ASIDE)
         self._returns_ms = None

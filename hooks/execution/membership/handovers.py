@@ -106,7 +106,7 @@ class Handovers:
         if self._port.entry_version < SINCE:
             return None
         lane.status_due_ms = now_ms + CHECK_EVERY_MS
-        lane.availability.record(now_ms, is_stalled=self._is_stalled(lane, now_ms))
+        self._observe(lane, now_ms)
         if not lane.is_declaring:
             status = self._status(lane, now_ms, is_stopping=is_stopping)
             leaves_now = (is_stopping or not lane.is_wanted) and not lane.work.has_events
@@ -116,13 +116,14 @@ class Handovers:
                 nursery.start_soon(self._declare, lane, status if is_new else None, held)
         return lane.status_due_ms if lane.work.running or lane.is_troubled else None
 
-    def _is_stalled(self, lane: Lane, now_ms: int) -> bool:
-        """Return whether its runner is stalled, or overdue attempts fill its slots."""
+    def _observe(self, lane: Lane, now_ms: int) -> None:
+        """Record whether its runner is stalled, or overdue attempts fill its slots."""
         work, definition = lane.work, lane.definition
         is_overdue = now_ms > work.started_ms + definition.timeout_ms + self._limits.host_grace_ms
-        if is_overdue and work.running >= definition.concurrency:
-            return True
-        return self._runners[definition.type].is_stalled(definition)
+        runner = self._runners[definition.type]
+        is_stuck = is_overdue and work.running >= definition.concurrency
+        is_stalled = is_stuck or runner.is_silent or runner.is_stalled(definition)
+        lane.availability.record(now_ms, is_stalled=is_stalled, is_silent=runner.is_silent)
 
     def _status(self, lane: Lane, now_ms: int, *, is_stopping: bool) -> Status:
         if self._runners[lane.definition.type].is_lost:
@@ -133,7 +134,7 @@ class Handovers:
 
     def give_up_unstarted(self, lane: Lane, now_ms: int, is_stopping: bool) -> None:
         """Leave those events of former partitions to their owners that cannot run here."""
-        lane.availability.record(now_ms, is_stalled=self._is_stalled(lane, now_ms))
+        self._observe(lane, now_ms)
         stalled_ms = lane.availability.stalled_ms(now_ms)
         owns_none = all(each.is_former for each in lane.holdings.assignments)
         if stalled_ms >= STALL_MS and owns_none and lane.work.running and now_ms >= lane.recall_ms:
