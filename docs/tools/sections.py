@@ -53,7 +53,10 @@ def render_longest_waits() -> str:
     ]
     waits = table(("Work", "Within", "Each failing node adds up to", "For"), rows)
     return (
-        f"{waits}\n\nIf hooks run on the nodes, the keys that get events within {SUSPECTED_S:g} s"
+        f"{waits}\n\nEvents and timers have these bounds for [hooks that can be called]"
+        "(../reference/hook-operation.md#what-waits-after-a-failure)."
+        f" Other handlers wait for {SESSION.name}."
+        f" If hooks run on the nodes, the keys that get events within {SUSPECTED_S:g} s"
         f" of a failure may wait for {SESSION.name} ({SESSION.seconds:g} s)"
         " instead of the client's attempt."
         f" A node that has been out of service for {FAILOVER_S:g} s adds nothing."

@@ -109,7 +109,7 @@ class HookContext:
     deliveries: tuple[Delivery, ...]  # more than one only for a batch handler
     handler: str  # the handler's name
     attempt: int  # the number of this attempt, from 1
-    fencing_token: int  # higher than any earlier owner's, for external systems to compare
+    fencing_token: int  # never decreases for a key, for external systems to compare
     cluster_id: str  # the ID of the cluster
     log: Log  # a logger with fields, as in `log.info("reserving", order=7)`
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
