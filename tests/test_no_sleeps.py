@@ -16,7 +16,9 @@ import pytest
 
 TESTS = Path(__file__).parent
 MOCK_CLOCK = re.compile(r"autojump_clock|MockClock")
-VIRTUAL_MODULE = re.compile(r"^from (tests\.)?simulation\b|^pytestmark = .*idle_clock", re.M)
+VIRTUAL_MODULE = re.compile(
+    r"^from (tests\.)?simulation\b|^pytestmark = .*idle_clock|^from .* import .*\bsimulated\b", re.M
+)
 REAL_SLEEP = re.compile(r"(time\.)?sleep")
 LOOP_SLEEP = re.compile(r"(trio|asyncio)\.sleep(_until)?")
 REAL_ELAPSED = re.compile(r"\b(monotonic|perf_counter|time\.time)\(\) - ")

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.hooks.execution.handovers.test_workers import state
-from tests.hooks.execution.handovers.workplace import Workplace
+from tests.hooks.execution.handovers.workplace import Workplace, state
 from tests.hooks.workers.teams import Teams, simulated
 
 pytestmark = pytest.mark.slow

@@ -12,19 +12,13 @@ from hooks.workers.survivors import identity_of
 from pubsub.group_state.handovers import replaces
 from pubsub.groups import assignments_version
 from simulation.node.hook_worker import HookWorker, OldHookWorker
-from tests.hooks.execution.handovers.workplace import Workplace
+from tests.hooks.execution.handovers.workplace import Workplace, state
 from tests.hooks.workers.teams import Teams, simulated
 from tremula.runtime.calls.outcomes import DONE, outcome_to_wire
 from tremula.runtime.supervisor.call import BLOCKED_LOOP_S
 
 pytestmark = pytest.mark.slow
 FULL = pytest.mark.full
-
-
-def state(teams: Teams, query: str) -> Any:
-    return (
-        teams.cluster._run.machines[teams.cluster.leader].node.machine.connection.execute(query).get
-    )
 
 
 @simulated()

@@ -20,6 +20,11 @@ from tremula.runtime.calls.outcomes import Failed, Outcome, Postponed, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
 
 
+def state(teams: Teams, query: str) -> Any:
+    leader = teams.cluster._run.machines[teams.cluster.leader].node
+    return leader.machine.connection.execute(query).get
+
+
 @dataclass
 class Run:
     """One attempt."""
