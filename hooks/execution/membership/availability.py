@@ -26,6 +26,11 @@ class Availability:
         self._returns_ms: int | None = None  # set while it is not serving
         self._troubled_ms = 0
 
+    @property
+    def has_stalled(self) -> bool:
+        """Whether it is stalled, or has lately been."""
+        return self.stalled_since_ms is not None or self._failed_after_ms > STALL_MS
+
     def stalled_ms(self, now_ms: int) -> int:
         return 0 if self.stalled_since_ms is None else now_ms - self.stalled_since_ms
 

@@ -137,10 +137,14 @@ class Handovers:
         self._observe(lane, now_ms)
         stalled_ms = lane.availability.stalled_ms(now_ms)
         owns_none = all(each.is_former for each in lane.holdings.assignments)
-        if stalled_ms >= STALL_MS and owns_none and lane.work.running and now_ms >= lane.recall_ms:
+        is_stuck = stalled_ms >= STALL_MS and owns_none and now_ms >= lane.recall_ms
+        has_moved = not lane.is_declaring and any(
+            each.keys is None for each in lane.holdings.handovers
+        )
+        if lane.work.running and (is_stuck or (has_moved and lane.availability.has_stalled)):
             lane.recall_ms = now_ms + CHECK_EVERY_MS
             self._runners[lane.definition.type].recall(lane.definition)
-        if is_stopping or stalled_ms >= STALL_MS:
+        if is_stopping or stalled_ms >= STALL_MS or now_ms < lane.recall_ms:
             stays = not is_stopping or self.resumption.may_return
             keeps_waiting = stays and stalled_ms < self._limits.member_ttl_ms
             lane.work.trim_former(keeps_waiting=keeps_waiting)

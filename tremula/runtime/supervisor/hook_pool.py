@@ -76,7 +76,7 @@ class HookPool(Pool):
         for call in (*self._waiting, *unsent):
             if call.request.handler == hook and call.job_id is None:
                 self.stop(call, 0.0)
-        if self.main is not None and hook in self._blocked:
+        if self.main is not None and self.main.loop_step is not None:
             self.main.send(RECALL, hook)
 
     def _watch_loop(self) -> None:

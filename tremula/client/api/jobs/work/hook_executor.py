@@ -13,6 +13,7 @@ debugger. Nothing can be killed there, so:
 from __future__ import annotations
 
 import os
+import time
 from bdb import BdbQuit
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
@@ -63,6 +64,7 @@ class _Attempt:
         request = call.request
         assert request.timeout_ms is not None, "every hook has one"
         self.call = call
+        self.began_at = -inf  # of its async function
         self.timeout_ms = request.timeout_ms
         self.queued = trio.CancelScope()  # around the wait for abandoned attempts
         self.stopping = trio.CancelScope()  # around the wait for an async function
@@ -163,7 +165,11 @@ class HookExecutor:
         self._nursery.start_soon(self._abandon_after_lease, self._unreported[call])
 
     def is_stalled(self, hook: str) -> bool:
-        return any(hook in self._hooks_on[loop] for loop in self._blocked)
+        """A loop that still begins attempts is only busy, although the probe waits behind them."""
+        if not any(hook in self._hooks_on[loop] for loop in self._blocked):
+            return False
+        since = time.monotonic() - BLOCKED_LOOP_S
+        return all(each.began_at < since for each in self._unreported.values())
 
     def recall(self, hook: str) -> None:
         for call, attempt in list(self._unreported.items()):
@@ -299,6 +305,7 @@ async def _await_here(
 ) -> Outcome | None:
     if attempt.unstarted and not attempt.unstarted.set_running_or_notify_cancel():
         return None
+    attempt.began_at = time.monotonic()
     context = attempt.context
     unlimited = Deadline(inf, lambda: 0)
     if loop == "asyncio":
