@@ -100,7 +100,7 @@ class Checkpoints:
         if checkpoint.folds:
             folds = {each.partition: each for each in checkpoint.folds.values()}
             rows = [with_fold(row, folds[row[0]]) if row[0] in folds else row for row in rows]
-        arguments = [lane.placement.group, self._member, rows, checkpoint.effects]
+        arguments: list[object] = [lane.placement.group, self._member, rows, checkpoint.effects]
         notes = [] if work.definition.keys is None else self._key_notes(lane, checkpoint)
         if debts := _debts(lane, checkpoint, self._port.monotonic_ms()):
             arguments += [checkpoint.chains, notes, checkpoint.orders or None, debts]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.features.handlers.suspicions import SilentNodes
-from hooks.execution.membership.resumption import Resumption
 from hooks.execution.membership.session import MemberSession
+from pubsub.group_state import handovers
 from simulation.node.workloads.liveness.workload import RARER_POLLS
 from tests.simulation.mutants.mutant import Mutant, edit
 from tremula.client.connection.dispatcher import Dispatcher
@@ -50,7 +50,7 @@ LIVENESS_MUTANTS = [
         STALLS, pinned=lasting("dead_node"),
     ),
     Mutant(
-        edit("a_worker_waits_for_its_own_lease", Resumption.earlier, "if is_own", "if False"),
+        edit("a_worker_waits_for_its_own_lease", handovers.replaces, "own and", "False and"),
         STALLS, pinned=lasting("paused_node"),
     ),
 ]  # fmt: skip

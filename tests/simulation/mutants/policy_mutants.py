@@ -71,7 +71,7 @@ POLICY_MUTANTS += [
     Mutant(edit(name, function, old, new), by, pinned=WORKERS)
     for name, function, old, new, by in (
         ("a_lost_worker_is_not_awaited", WorkerSession._fence,
-         "until_ms + ", "", "in_workers: .* overlapped"),
+         "self._granted_ms, self._survivors_until_ms", "0, 0", "in_workers: .* overlapped"),
         ("a_worker_overrates_its_lease", HookSession.take_events,
          "lease_ms / 1000", "lease_ms", "in_workers: .* overlapped"),
         ("a_session_ends_before_its_attempts", HookSession.run,
