@@ -21,6 +21,7 @@ class Availability:
     def __init__(self) -> None:
         self.stalled_since_ms: int | None = None
         self._failed_after_ms = STALL_MS
+        self._busy_ms = STALL_MS
         self._is_silent = False
         self._return_delay_ms = 0
         self._returns_ms: int | None = None  # set while it is not serving
@@ -38,10 +39,12 @@ class Availability:
         self._is_silent = is_silent
         if now_ms - self._troubled_ms >= CALM_MS and self._returns_ms is None:
             self._failed_after_ms = STALL_MS
+            self._busy_ms = STALL_MS
             self._return_delay_ms = 0
         if not is_stalled:
             if self.stalled_ms(now_ms) >= STALL_MS:
                 self._troubled_ms = now_ms
+                self._busy_ms = min(self._failed_after_ms, BUSY_MS_MAX)  # from the second stall on
                 # The function itself may stall its member. With `overlap`, it could never commit.
                 self._failed_after_ms = max(self._failed_after_ms, 2 * self.stalled_ms(now_ms))
             self.stalled_since_ms = None
@@ -51,7 +54,7 @@ class Availability:
     def status(self, stored: int | None, now_ms: int, *, is_needed: bool) -> Status:
         """Return the status to declare. It `is_needed` if no other member is serving."""
         stalled_ms = self.stalled_ms(now_ms)
-        if stalled_ms >= (STALL_MS if self._is_silent else min(self._failed_after_ms, BUSY_MS_MAX)):
+        if stalled_ms >= (STALL_MS if self._is_silent else self._busy_ms):
             self._returns_ms = now_ms + (self._return_delay_ms if self._is_silent else 0)
             self._troubled_ms = now_ms
             return Status.FAILED if stalled_ms >= self._failed_after_ms else Status.ASIDE

@@ -16,7 +16,7 @@ def statuses(timeline: str) -> str:
 
 def test_a_member_whose_hook_always_blocks_briefly_is_merely_busy() -> None:
     """It steps aside again only for a longer stall, and returns when that ends."""
-    assert statuses("bb.bb.bb.bbbbbb.") == ".F...........FF."
+    assert statuses("bb.bb.bb.bbbbbb.") == ".F..A........FF."
 
 
 def test_a_member_that_keeps_falling_silent_returns_later_each_time() -> None:

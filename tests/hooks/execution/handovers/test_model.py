@@ -32,7 +32,7 @@ BUGS = {
         "open.values()",
         "open.values() if item.delivery",
     ),
-    "a_former_owner_drops_its_snoozes": (handover.keep_started, "elif free and", "elif False and"),
+    "a_former_owner_drops_its_snoozes": (handover.keep_started, "and free and", "and False and"),
     "completions_of_others_are_ignored": (
         handover.follow_others,
         "fromkeys(completed)",
