@@ -44,9 +44,7 @@ IS_SHARED_SQL: Final = (
     " AND h.partition = p.partition AND h.member != p.owner)"
 )
 """Whether a former owner holds keys of the row `p` of group_partitions."""
-_SESSION: Final = re.compile(
-    r"\.([0-9a-f]{20})-([0-9]{1,10})$"
-)  # an identity, and a session number
+_SESSION: Final = re.compile(r"\.([0-9a-f]{20})-([0-9]{1,10})$")  # an identity and a number
 
 
 class Status(IntEnum):
