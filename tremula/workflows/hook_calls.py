@@ -17,6 +17,7 @@ from tremula.limits.events import REPLY_MS_MAX
 from tremula.protocol import CALL
 from tremula.runtime.api import exceptions
 from tremula.runtime.calls.hook_results import decode_result, target_of
+from tremula.runtime.calls.payloads import encode_for_hook
 from tremula.values import zoned_json
 from tremula.workflows import fingerprints
 from tremula.workflows.calls import JournaledCall
@@ -70,14 +71,17 @@ class HookCall(JournaledCall):
             raise ValueError("the timeout must be from 1 ms to 7 days")
         topic = options.get("topic")
         self._result_type: Any = Any
+        body, content_type = payload, options.get("content_type")
         if not isinstance(hook, str):
-            hook, topic, self._result_type = target_of(hook, topic)
+            function = hook
+            hook, topic, self._result_type = target_of(function, topic)
+            if content_type is None:
+                body, content_type = encode_for_hook(function, payload)
         key = options.get("key")
         if not isinstance(key, str | None):
             raise TypeError(f"the key must be a string, got {key!r}")
-        content_type = options.get("content_type")
         event = publish(
-            "", payload, key=key, content_type=content_type, headers=options.get("headers")
+            "", body, key=key, content_type=content_type, headers=options.get("headers")
         )
         self._effect = Effect(CALL, (topic, *event.arguments[1:], hook, timeout_ms or REPLY_MS_MAX))
         super().__init__(journal, name, "call", fingerprints.of_values([key, payload]))

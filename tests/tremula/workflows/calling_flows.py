@@ -182,3 +182,13 @@ async def two_timeouts(run: Run, takes_s: float) -> bool:
         async with asyncio.timeout(TIMEOUT_S):
             return bool(await asyncio.wait_for(run.call("raced", mark, takes_s, key=run.id), 60))
     return False
+
+
+@hook("echoed", partitions=1)
+def echo(context: HookContext, value: int | str) -> str:
+    return repr(value)
+
+
+@workflow("q")
+def echoes(run: BlockingRun, value: Any) -> str:
+    return run.call("echo", echo, value)

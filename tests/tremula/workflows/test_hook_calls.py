@@ -164,3 +164,12 @@ async def test_a_discarded_result_is_reported(cluster: Cluster, client: TrioClie
         handle = await client.start_workflow(calling_flows.two_timeouts, takes_ms / 1000, id=name)
         is_lost = not await handle.wait(timeout=LONG) and await client.get(name) is not None
         assert is_lost == ("may discard" in repr(await handle.timeline()))
+
+
+@simulated
+async def test_a_payload_keeps_its_type(cluster: Cluster, client: TrioClient) -> None:
+    """A string stays one although it looks like a number, and what does not fit is never sent."""
+    handle = await client.start_workflow(calling_flows.echoes, "12")
+    assert await handle.wait(timeout=LONG) == "'12'"
+    await fails(await client.start_workflow(calling_flows.echoes, [12]), "list")
+    assert len(cluster.events("hooks.group.called")) == 1
