@@ -50,7 +50,7 @@ CLUSTER_IDS = {
     "format-12": "da47c7994519c54f59f120b5e689dddd",
     "format-13": "cd7e801615c8104e76a1c218221392ef",
     "format-14": "ccfb34f638d8ceda573b90f93fa018e6",
-    "format-15": "0e86408c611a9e7c5e59bb8a579f0160",
+    "format-15": "9ba39ae852cca329abd173e0813d777f",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
