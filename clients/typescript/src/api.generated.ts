@@ -13,8 +13,8 @@ export type Attempt = { revision: Integer; events: Integer; revisions: Array<Int
 export type BackupStatus = { age_ms: Integer | null; interval_ms: Integer | null };
 /** The number and size of all selected keys or events, and their largest groups. */
 export type Breakdown = { count: Integer; bytes: Integer; largest: Array<UsageGroup> };
-/** How a call has ended. A node knows that only for recent calls. */
-export type CallSummary = { status: "call_expired" | "call_failed" | "declined" | "invalid_payload" | "returned"; text: string | null };
+/** How a call has ended. It is `unknown` for an old call, or without the grants. */
+export type CallSummary = { status: "call_expired" | "call_failed" | "declined" | "invalid_payload" | "returned" | "unknown"; text: string | null };
 export type Called = { result: unknown; result_encoding?: "base64" | "utf-8" };
 /** The workflow run that has made a call. It needs `jobs.read`. */
 export type CallingRun = { queue: string; name: string; id: Integer };
@@ -340,7 +340,7 @@ export interface Routes {
   "GET /locks/{name}": { input: { path: { name: string }; query?: { limit?: Integer; level?: "linearizable" | "local"; after?: Integer } }; output: Contenders };
   "POST /locks/{name}": { input: { path: { name: string }; body?: { ttl?: string | null; ttl_ms?: Integer | null; wait?: Integer | null; limit?: Integer | null; election?: boolean | null; value?: unknown | null; value_encoding?: "base64" | "utf-8" | null } }; output: LockHolder };
   "DELETE /locks/{name}": { input: { path: { name: string }; query: { lease: string } }; output: Released };
-  "GET /map": { input: { query?: { handler?: string } }; output: ApplicationMap };
+  "GET /map": { input: { query?: { handler?: string; workflows?: boolean } }; output: ApplicationMap };
   "GET /members": { input: { query?: { level?: "linearizable" | "local" } }; output: Array<{ name: string; uid: string; address: string; role: string }> };
   "GET /members/health": { input: {  }; output: MemberHealth };
   "GET /members/{name}/ok-to-stop": { input: { path: { name: string } }; output: MemberHealth };
