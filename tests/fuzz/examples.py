@@ -252,7 +252,7 @@ EXAMPLES: dict[str, list[Any]] = {
         "w",
         [{"name": "own", "pattern": "unused.b", "timeout": "1s"}],
         False,
-        [b"secret", 1, [["own", 1, 1, False]]],
+        [b"secret", 1, [["own", 1, 1, 1, "ended"]]],
     ],
     "hooks.report": [1, [["heartbeat", 1]]],
     "hooks.info": [Id.HOOK],
