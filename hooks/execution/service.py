@@ -353,7 +353,7 @@ class HookService:
                     self._on_demand.refresh(lane)
                 self._attempts.stop(lanes.refresh(lane))
             if lane.holdings.handovers:
-                lanes.handovers.give_up_unstarted(lane, now_ms, self._stopping)
+                lanes.handovers.release_unstarted(lane, now_ms, self._stopping)
         if not self._stopping:
             for lane in turn:
                 if (due_ms := lanes.reconcile(lane, nursery, self._attempts.stop)) is not None:

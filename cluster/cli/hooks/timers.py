@@ -19,7 +19,7 @@ from tremula.client.api.results import Timer
 from tremula.errors import TremulaError
 from tremula.events.calls import STUCK_TIMER_STATES
 
-_CANCELS_AT_ONCE: Final = 64  # enough to share commits, and too few to delay other clients
+_CONCURRENT_CANCELS: Final = 64  # enough to share commits, and too few to delay other clients
 
 Key = Annotated[str | None, typer.Option(help="Only the timers of this key.")]
 Topic = Annotated[str | None, typer.Option(help="Only the timers with this topic.")]
@@ -115,7 +115,7 @@ async def _cancel_page(client: Client, timers: list[Timer]) -> int:
             errors.append(error)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(_CANCELS_AT_ONCE):
+        for _ in range(_CONCURRENT_CANCELS):
             nursery.start_soon(cancel_remaining)
     if errors:
         raise errors[0]

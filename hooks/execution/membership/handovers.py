@@ -132,7 +132,7 @@ class Handovers:
         status = lane.availability.status(lane.holdings.status, now_ms, is_needed=is_needed)
         return max(status, Status.ASIDE) if is_stopping or not lane.is_wanted else status
 
-    def give_up_unstarted(self, lane: Lane, now_ms: int, is_stopping: bool) -> None:
+    def release_unstarted(self, lane: Lane, now_ms: int, is_stopping: bool) -> None:
         """Leave those events of former partitions to their owners that cannot run here."""
         self._observe(lane, now_ms)
         stalled_ms = lane.availability.stalled_ms(now_ms)

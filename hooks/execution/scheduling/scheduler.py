@@ -27,7 +27,7 @@ from tremula.limits.events import INTEGER_MAX
 
 Blocked = Callable[[Item], bool]
 _CANCEL_POLL_MS: Final = 2_000  # for a call or timer, which may be cancelled while its event waits
-_TIMERS_AT_ONCE: Final = 2_048  # the event loop runs before the rest
+_TIMERS_PER_TURN: Final = 2_048  # the event loop runs before the rest
 _MAY_JOIN_BATCH: Final = frozenset((KeyState.READY, KeyState.BATCH, KeyState.CONFLICT))
 
 
@@ -254,7 +254,7 @@ class Scheduler:
         due: dict[KeyQueue, None] = {}
         while (timer_ms := self._timers.first_rank()) is not None and timer_ms <= now_ms:
             due[self._timers.pop()] = None
-            if len(due) >= _TIMERS_AT_ONCE:
+            if len(due) >= _TIMERS_PER_TURN:
                 break
         delayed = []
         for key in due:

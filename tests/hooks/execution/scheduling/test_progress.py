@@ -245,7 +245,7 @@ def test_a_batch_is_chosen_among_few_keys() -> None:
 
 def test_many_waits_end_in_several_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest stay due, so the event loop is not blocked."""
-    monkeypatch.setattr("hooks.execution.scheduling.scheduler._TIMERS_AT_ONCE", 2)
+    monkeypatch.setattr("hooks.execution.scheduling.scheduler._TIMERS_PER_TURN", 2)
     work = one_partition()
     read(work, (1, "a"), (2, "b"), (3, "c"))
     for items in take_all(work):
