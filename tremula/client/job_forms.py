@@ -6,7 +6,7 @@ matching kind of client, and `JobInThread` gives a sync function a job with bloc
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
@@ -30,16 +30,28 @@ def real_clock() -> trio.abc.Clock:
 class WorkerClients:
     """Clients with the worker's credentials, opened on first use. Implements `Clients`."""
 
-    def __init__(
-        self, settings: ConnectionSettings | None, trio_client: Callable[[], object]
-    ) -> None:
+    def __init__(self, settings: ConnectionSettings | None, trio_client: Callable[[], Any]) -> None:
         self._settings = settings
         self._trio_client = trio_client
         # Threads may race to add one, and all use the first. A fork could inherit a held lock.
         self._blocking: list[Any] = []
+        self._move: Sequence[Any] = ()
+        self._trio_move: Sequence[Any] = ()  # the last one that the trio client has followed
+
+    def follow(self, move: Sequence[Any]) -> None:
+        """Leave a node that the worker has left, or an idle client would wait for it again."""
+        if move != self._move:
+            self._move = move
+            for client in self._blocking:
+                client._lifetime.affinity.replace(*move)
 
     def of_async(self, origin: Origin) -> Any:
-        return self._trio_client()
+        client = self._trio_client()
+        if self._trio_move != self._move:  # only its own event loop may close its link
+            self._trio_move = self._move
+            client.dispatcher.connector.affinity.replace(*self._move)
+            client.dispatcher.follow()
+        return client
 
     def of_asyncio(self, origin: Origin) -> Any:
         from tremula.client.asyncio import AsyncioClient  # slow to import

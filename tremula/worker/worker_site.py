@@ -7,6 +7,7 @@ first. A *starter* is the hook that `@workflow(on=...)` adds, to start a run for
 
 from collections.abc import Sequence
 from functools import cache, partial
+from typing import Any
 
 import trio
 
@@ -74,6 +75,9 @@ class _WorkerSite(Site):
             trio_client = cache(partial(self._open_trio_client, queue))
             self._clients[queue] = WorkerClients(self._program.connection_of(queue), trio_client)
         return self._clients[queue]
+
+    def follow(self, move: Sequence[Any]) -> None:
+        self.clients(None).follow(move)
 
     def finish(self, context: HookContext, outcome: Outcome) -> Outcome:
         if context.delivery.logs_failure(context.attempt):

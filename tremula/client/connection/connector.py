@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from tremula.client.connection.options import ClientOptions
 from tremula.client.connection.token_source import TokenSource
@@ -50,6 +50,12 @@ class Affinity:
 
     def __init__(self) -> None:
         self.endpoint: Endpoint | None = None
+
+    def replace(self, left: Sequence[Any], reached: Sequence[Any]) -> None:
+        """Follow another client with the same endpoints, if that one has left this node."""
+        if self.endpoint == tuple(left):
+            host, port = reached
+            self.endpoint = host, port
 
 
 class Connector:

@@ -111,6 +111,10 @@ class Lifetime:
             return connections.portal
 
     @property
+    def affinity(self) -> Affinity:
+        return self._connections().affinity
+
+    @property
     def has_portal(self) -> bool:
         """Whether `close` has a portal to wait for."""
         return self._connections().portal is not None

@@ -89,6 +89,7 @@ class AttemptRequest(NamedTuple):
     values: Mapping[str, bytes | None] | None = None
     runs_once: bool = False  # a job with one attempt: send ONCE when it begins
     is_leased: bool = True  # after a stop, another node may run it
+    move: Sequence[Any] | None = None  # the endpoints that its worker has last left and reached
 
 
 class Board(ctypes.Structure):

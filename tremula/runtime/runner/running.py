@@ -85,6 +85,8 @@ class Running:
         deliveries = tuple(map(Delivery.from_wire, current.deliveries))
         newest = deliveries[-1]
         cluster_id, ancestors = request.cluster
+        if request.move:
+            site.follow(request.move)
         self.span = site.start_span(request, newest.event)
         traceparent = request.traceparent if self.span is None else self.span.traceparent
         self.context = context_class(newest, None if request.settings else request.queue)(

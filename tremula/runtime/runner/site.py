@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tremula.events.event import Event
 from tremula.runtime.api.context import Clients, HookContext, JobChannel, Log
@@ -42,6 +42,10 @@ class Site(ABC):
 
     @abstractmethod
     def clients(self, queue: str | None) -> Clients | None: ...
+
+    def follow(self, move: Sequence[Any]) -> None:
+        """Let the hooks' clients leave a node that their worker has left."""
+        return None
 
     @abstractmethod
     def finish(self, context: HookContext, outcome: Outcome) -> Outcome:

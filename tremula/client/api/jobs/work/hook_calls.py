@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
+from tremula.client.connection.connector import Endpoint
 from tremula.runtime.calls.hazard_reporter import HazardReporter
 from tremula.runtime.calls.logs import log
 from tremula.runtime.calls.outcomes import Failed, FailureKind, Outcome, Postponed, outcome_to_wire
@@ -160,6 +161,14 @@ class HookCalls:
         self.ended: deque[tuple[float, Started, Any]] = deque(maxlen=OUTCOMES_KEPT_MAX)
         self._waits: OrderedDict[tuple[str, int], _Wait] = OrderedDict()  # by hook and revision
         self._idle = trio.Event()
+        self._endpoint: Endpoint | None = None
+        self.move: tuple[Endpoint, Endpoint] | None = None  # see `AttemptRequest`
+
+    def note_endpoint(self, endpoint: Endpoint | None) -> None:
+        """Record where a new session is attached."""
+        if self._endpoint and endpoint and endpoint != self._endpoint:
+            self.move = self._endpoint, endpoint
+        self._endpoint = endpoint
 
     def start(self, session: Session, attempt_id: int, request: AttemptRequest) -> None:
         call = HookCall(self, session, attempt_id, request)

@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from math import ceil, inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgpack
 import trio
@@ -55,6 +55,13 @@ QUIT_DELAY_MS: Final = 5_000  # time to stop the program after its debugger
 _abandoned: set[_Attempt] = set()  # of all executors, each of which has its own thread
 if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(after_in_child=_abandoned.clear)
+
+
+class FollowingClients(Clients, Protocol):
+    """The clients of a worker's hooks."""
+
+    def follow(self, move: Sequence[Any]) -> None:
+        """Leave the node that the worker has left."""
 
 
 class _Attempt:
@@ -138,7 +145,11 @@ class HookExecutor:
     can_start = True
 
     def __init__(
-        self, handlers: Sequence[Handler], loops: HookLoops, clients: Clients, nursery: trio.Nursery
+        self,
+        handlers: Sequence[Handler],
+        loops: HookLoops,
+        clients: FollowingClients,
+        nursery: trio.Nursery,
     ) -> None:
         self._functions = {(each.queue, each.names): each.function for each in handlers}
         self._dispatch = Dispatch((each.names, each.in_group) for each in handlers)
@@ -154,6 +165,8 @@ class HookExecutor:
 
     def start(self, call: SupervisedCall) -> None:
         call.on_begin()
+        if call.request.move:
+            self._clients.follow(call.request.move)
         self._unreported[call] = _Attempt(call, self._clients)
         self._nursery.start_soon(self._run, self._unreported[call])
 

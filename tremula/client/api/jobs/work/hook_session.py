@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from tremula.client.api.jobs.work.hook_calls import HookCall, HookCalls
+from tremula.client.connection.connector import Affinity
 from tremula.client.connection.dispatcher import Dispatcher
 from tremula.client.connection.link import Link
 from tremula.errors import (
@@ -83,6 +84,7 @@ class HookSession:
         self._on_attach = on_attach
         self._hooks = hooks
         self._is_resumed = is_resumed
+        self._affinity = Affinity()  # of its client, once it runs
         self._stream_id = 0
         self._opened_at = -inf
         self._heartbeat_s = inf
@@ -94,6 +96,7 @@ class HookSession:
 
     async def run(self, dispatcher: Dispatcher) -> None:
         """Return when the session is over. Its attempts go on only if another can adopt them."""
+        self._affinity = dispatcher.connector.affinity
         dispatcher.subscribe(self)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_heartbeats)
@@ -139,6 +142,7 @@ class HookSession:
         """Send `hooks.attach` with the hooks' declarations, once there is a connection."""
         if not (self.is_over or link.session.closed):
             self.link = link
+            self._calls.note_endpoint(self._affinity.endpoint)
             self._opened_at = trio.current_time()
             hooks = self._hooks
             if not link.node_info.get("accepts_runs_on"):  # older nodes refuse an unknown key
@@ -230,7 +234,8 @@ class HookSession:
         """Start an attempt, unless the session is over. Hot path."""
         self.check_lease()
         if not self.is_over:
-            self._calls.start(self, attempt_id, request._replace(route=(None, request.handler)))
+            request = request._replace(route=(None, request.handler), move=self._calls.move)
+            self._calls.start(self, attempt_id, request)
 
     def check_lease(self) -> None:
         if trio.current_time() >= self.lease_until:
