@@ -9,7 +9,7 @@ from cluster.features.support.diagnosis import state_findings
 from simulation.testing import Cluster, SimulatedCluster
 from tests.harness.paths import ROOT
 from tests.hooks.workers.teams import SHOP, Teams, simulated
-from tremula import Effect, HookContext, cancel_timer, hook, publish_later
+from tremula import Effect, HookContext, cancel_timer, hook, publish_later, send
 from tremula.runtime.api.delivery import Delivery
 from tremula.runtime.calls.outcomes import Failed, Outcome, Succeeded
 from tremula.runtime.runner.protocol import AttemptRequest
@@ -156,14 +156,14 @@ def test_the_repeating_timer_of_the_guide_survives_an_outage() -> None:
     """Its service is down for a minute, and the timer is listed as fired meanwhile."""
     down_until = 0.0
 
-    def send() -> None:
+    def mail() -> None:
         if trio.current_time() < down_until:
             raise OSError("down")
 
     page = (ROOT / "docs/guides/timers.md").read_text()
     block = page.split("```python")[2].partition("```")[0]
-    source = block.replace("...", "send()").replace('"1d"', '"5s"')
-    guide: dict[str, Any] = {**globals(), "send": send}
+    source = block.replace("...", "mail()").replace('"1d"', '"5s"')
+    guide: dict[str, Any] = {**globals(), "send": send, "mail": mail}
     exec(source, guide)
 
     async def scenario(cluster: Cluster) -> None:
