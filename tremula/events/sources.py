@@ -24,7 +24,7 @@ def of_job(queue: str, name: str) -> str:
 
 
 def of_group(name: str) -> str:
-    return GROUP + name
+    return f"{GROUP}{name}"  # apply has not validated the name yet
 
 
 def name_in(source: str) -> str:
