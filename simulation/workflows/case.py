@@ -50,7 +50,7 @@ class Activity(NamedTuple):
 class Case:
     """The record of one run. It outlives the run's workers, and so sees all attempts."""
 
-    def __init__(self, seed: int, runtime: str, *, has_calls: bool = True) -> None:
+    def __init__(self, seed: int, runtime: str, *, has_calls: bool = False) -> None:
         self.id = f"{runtime}-{seed}"
         self.runtime = runtime
         self.program = generate(seed, runtime, has_calls=has_calls)

@@ -26,7 +26,9 @@ class AsyncioWorkflows(Workflows):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
-        self.cases = [Case(seed, "asyncio") for seed in random.sample(range(1_000_000), RUNS)]
+        self.cases = [
+            Case(seed, "asyncio", has_calls=True) for seed in random.sample(range(1_000_000), RUNS)
+        ]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         program, _, child = workflows_for({case.id: case for case in self.cases})
