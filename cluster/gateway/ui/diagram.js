@@ -6,7 +6,8 @@ import { count, rate } from "./text.js";
 
 const NAME_LENGTH_MAX = 28;
 const CHARACTER_WIDTH = 7.6; // of the monospace font
-const BOX_WIDTH_MIN = 128;
+const CAPITAL_WIDTH = 9.5; // in the name of a kind
+const STATUS_WIDTH = 70; // always reserved, so that a failure moves no box
 const PADDING = 10;
 const RETURN_OFFSET = 16; // separates an edge that points left from those that point right
 const LABELLED_KINDS = { hook: ["call", "timer"], workflow: ["start"] }; // of edges, by their target
@@ -29,8 +30,10 @@ export function diagram(graph, selected, link) {
   );
 }
 
-const widthOf = ({ name }) =>
-  Math.max(BOX_WIDTH_MIN, Math.ceil(shorten(name).length * CHARACTER_WIDTH) + 2 * PADDING);
+function widthOf({ kind, name }) {
+  const heading = kind.length * CAPITAL_WIDTH + STATUS_WIDTH;
+  return Math.ceil(Math.max(heading, shorten(name).length * CHARACTER_WIDTH)) + 2 * PADDING;
+}
 
 /** Cut the middle, because related names differ at either end. */
 function shorten(name) {

@@ -221,16 +221,22 @@ def test_a_map_of_50_hooks_is_readable(dashboard: Dashboard) -> None:
             ].map((edge) => ({ ...edge, count: 1, rate: 1 }));
         });
         const ids = new Set(edges.flatMap((edge) => [edge.source, edge.target]));
-        const nodes = [...ids].map((id) => ({ id, name: id, kind: "hook", rate: 1, lag: 0 }));
+        const kinds = ["hook", "queue", "workflow"];
+        const nodes = [...ids].map((id, index) => (
+            { id, name: id, kind: kinds[index % 3], rate: 1, lag: 0, dead_letters: 888_000 }
+        ));
         const svg = diagram({ nodes, edges }, null, () => "#");
         render(document.querySelector("main"), h("div", { class: "map" }, svg));
         return [...document.querySelectorAll(".map a")].map((box) => ({
             ...box.getBoundingClientRect().toJSON(),
             overflow: box.getBBox().width - box.querySelector("rect").getBBox().width,
+            space: box.querySelector(".status").getBoundingClientRect().left
+                - box.querySelector(".kind").getBoundingClientRect().right,
         }));
     })()""")
     assert len(boxes) == 50 + 23 + 3
     assert all(box["overflow"] == 0 and box["height"] >= 60 for box in boxes)
+    assert min(box["space"] for box in boxes) > 0, "between the kind and the status"
     for one, other in combinations(boxes, 2):
         gap_x = max(one["left"], other["left"]) - min(one["right"], other["right"])
         gap_y = max(one["top"], other["top"]) - min(one["bottom"], other["bottom"])
