@@ -3,16 +3,7 @@
 import os
 from dataclasses import dataclass
 
-from tremula import (
-    Decline,
-    Effect,
-    HookContext,
-    HookGroup,
-    Index,
-    WithEffects,
-    cancel_timer,
-    publish_later,
-)
+from tremula import Decline, Effect, HookContext, HookGroup, Index, WithEffects, cancel_timer, send
 
 HOLD = os.environ.get("SEAT_HOLD", "10m")
 SEATS_PER_GUEST = 4
@@ -42,7 +33,7 @@ def reserve(context: HookContext, guest: str) -> Effect:
         context.store.increment(f"interest/{row_of(seat)}", ttl="1h")
     elif booking.value["guest"] != guest or context.store.get(f"tickets/{seat}", Ticket):
         raise Decline("the seat is taken")
-    return publish_later("seats.release", b"", key=seat, delay=HOLD, name="hold")
+    return send(release, key=seat, delay=HOLD, name="hold")
 
 
 @seats.hook("seats.pay")

@@ -11,7 +11,18 @@ import time
 import urllib.request
 from typing import Any
 
-from tremula import Effect, HookContext, TremulaError, hook, job, open_client, put, respond, submit
+from tremula import (
+    Effect,
+    HookContext,
+    JobContext,
+    Store,
+    TremulaError,
+    hook,
+    job,
+    open_client,
+    respond,
+    submit,
+)
 
 API = os.environ.get("TELEGRAM_API", "https://api.telegram.org")
 TOKEN = os.environ.get("TELEGRAM_TOKEN", "")
@@ -19,54 +30,53 @@ TOKEN = os.environ.get("TELEGRAM_TOKEN", "")
 TRANSIENT_ERRORS = (OSError, http.client.HTTPException, ValueError, KeyError, TypeError)
 
 
-def obey(context: HookContext, command: str, text: str, name: str) -> tuple[str, list[Effect]]:
-    """Return the reply to a command and its effects. `name` is used for a new note."""
+def notes(store: Store) -> list[tuple[str, str]]:
+    """Return the name and the text of each note."""
+    return [
+        (key.removeprefix("notes/"), value.decode(errors="replace"))
+        for key, value in store.range(prefix="notes/", type=bytes).items()
+    ]
+
+
+def obey(store: Store, command: str, text: str, name: str) -> str:
+    """Run a command, and return the reply. `name` is used for a new note."""
     if command == "remember" and text:
-        return "I will remember that.", [put(f"notes/{name}", text)]
+        store.put(f"notes/{name}", text)
+        return "I will remember that."
     if command == "recall" and text:
-        entries = context.client.every_key("notes/")
-        notes = [(entry.value or b"").decode(errors="replace") for entry in entries]
-        found = [note for note in notes if text.lower() in note.lower()]
-        return "\n".join(found)[:2000] or "I know nothing about that.", []  # Discord's limit
-    return "Say /remember TEXT or /recall WORD.", []
+        found = [note for _, note in notes(store) if text.lower() in note.lower()]
+        return "\n".join(found)[:2000] or "I know nothing about that."  # Discord's limit
+    return "Say /remember TEXT or /recall WORD."
 
 
 @hook("discord.command", start="earliest")  # including earlier events
-def discord(context: HookContext) -> list[Effect]:
+def discord(context: HookContext, interaction: dict[str, Any]) -> Effect:
     """Reply to a Discord command. Discord waits for at most three seconds."""
-    interaction = context.content()
     command = interaction["data"]
     text = " ".join(str(option["value"]) for option in command.get("options", []))
-    reply, effects = obey(context, command["name"], text, f"discord-{interaction['id']}")
-    return [*effects, respond(context.event, reply)]
+    reply = obey(context.store, command["name"], text, f"discord-{interaction['id']}")
+    return respond(context.event, reply)
 
 
 @hook("telegram.update", start="earliest")
-def hear(context: HookContext) -> list[Effect]:
+def hear(context: HookContext, update: dict[str, Any]) -> Effect | None:
     """Handle a Telegram message. The note and the reply are committed atomically, once."""
-    message = context.content().get("message", {})
+    message = update.get("message", {})
     command, text = [*message.get("text", "").split(maxsplit=1), "", ""][:2]
     if not command.startswith("/"):
-        return []
+        return None
     chat = message["chat"]["id"]
-    if context.client.get(f"people/{chat}") is None:  # anyone can message a bot
-        return [tell(chat, f"Who are you? cluster kv put people/{chat} NAME")]
+    if context.store.get(f"people/{chat}", bytes) is None:  # anyone can message a bot
+        return submit(say, chat, f"Who are you? cluster kv put people/{chat} NAME")
     command = command[1:].partition("@")[0]  # in groups it is /recall@name_of_the_bot
     name = f"telegram-{chat}-{message['message_id']}"
-    reply, effects = obey(context, command, text, name)
-    return [*effects, tell(chat, reply)]
-
-
-def tell(chat: int, text: str) -> Effect:
-    """Build a job that sends a message to a Telegram chat."""
-    return submit("telegram", "say", {"chat_id": chat, "text": text})
+    return submit(say, chat, obey(context.store, command, text, name))
 
 
 @job("telegram")
-def say(context: HookContext) -> None:
+def say(job: JobContext, chat_id: int, text: str) -> None:
     """Send a message. If Telegram is unavailable, the job is retried."""
-    message = context.content()
-    telegram("sendMessage", chat_id=message["chat_id"], text=message["text"][:4096])  # API limit
+    telegram("sendMessage", chat_id=chat_id, text=text[:4096])  # API limit
 
 
 def telegram(method: str, **arguments: object) -> Any:

@@ -1,6 +1,6 @@
 """Hooks that process notes. A note is a key under notes/ with a text value.
 
-Returned effects are applied exactly once, together with the completion of the event. A note
+Writes and effects are applied exactly once, together with the completion of the event. A note
 can come from the chat bot, `cluster kv put` or HTTP. Writers need not know about these hooks.
 """
 
@@ -8,23 +8,29 @@ import re
 import subprocess
 from pathlib import Path
 
-from tremula import Effect, HookContext, hook, job, put, submit
+from chat import notes, say
+
+from tremula import Change, Effect, HookContext, JobContext, Store, hook, job, submit
 
 IS_NOTE = 'event.key.startsWith("notes/")'
 WRITTEN = "hooks.kv.write_committed"
 REPOSITORY = Path(__file__).with_name(".tremula") / "notes"
 
 
-@hook(WRITTEN, filter=IS_NOTE)
-def link(context: HookContext) -> list[Effect]:
+@hook(keys="notes/")
+def link(context: HookContext, change: Change[bytes]) -> None:
     """Link notes that share a #tag."""
-    name, text = written(context)
+    if change.new is None:
+        return
+    store, name = context.store, change.key.removeprefix("notes/")
+    text = change.new.decode(errors="replace")
     tags = tags_of(text)
-    found = [put(f"tags/{tag[1:]}/{name}", text) for tag in sorted(tags)]
-    related = [other for other, note in notes(context) if other != name and tags & tags_of(note)]
+    for tag in sorted(tags):
+        store.put(f"tags/{tag[1:]}/{name}", text)
+    related = [other for other, note in notes(store) if other != name and tags & tags_of(note)]
     for other in related[:20]:
-        found += [put(f"related/{name}/{other}", ""), put(f"related/{other}/{name}", "")]
-    return found
+        store.put(f"related/{name}/{other}", "")
+        store.put(f"related/{other}/{name}", "")
 
 
 @hook("hooks.kv.*", filter=IS_NOTE, order_by="handler", debounce="2s", timeout="30s")
@@ -34,61 +40,42 @@ def commit(context: HookContext) -> None:
     git("init", "--quiet")
     for file in REPOSITORY.glob("*.txt"):
         file.unlink()
-    for name, text in notes(context):
-        (REPOSITORY / file_name(name)).write_text(f"{text}\n")
+    for note in context.client.every_key("notes/"):  # not the store: a conflict would repeat git
+        text = (note.value or b"").decode(errors="replace")
+        (REPOSITORY / file_name(note.key.removeprefix("notes/"))).write_text(f"{text}\n")
     git("add", "--all")
     if git("status", "--porcelain"):
         git("commit", "--quiet", "--message", f"{context.coalesced + 1} edits")
 
 
 @hook(WRITTEN, filter=f'{IS_NOTE} && data.value.contains("#important")')
-def announce(context: HookContext) -> list[Effect]:
+def announce(context: HookContext, text: str) -> list[Effect]:
     """Notify all known chats."""
-    return tell_all(context, written(context)[1])
+    return tell_all(context.store, text)
 
 
 @hook(WRITTEN, filter=f'{IS_NOTE} && data.value.endsWith("?")')
-def ask(context: HookContext) -> Effect:
+def ask(context: HookContext, question: str) -> Effect:
     """Start a chain of jobs for a question. Each job submits the next."""
-    name, text = written(context)
-    return submit("questions", "find", {"name": name, "question": text})
+    return submit(find, str(context.key).removeprefix("notes/"), question)
 
 
 @job("questions")
-def find(context: HookContext) -> Effect:
+def find(job: JobContext, name: str, question: str) -> Effect:
     """Find the notes that contain a long word from the question."""
-    asked = context.content()
-    words = {word for word in split(asked["question"]) if len(word) > 4}
+    words = {word for word in split(question) if len(word) > 4}
     known = [
-        text for _, text in notes(context) if not text.endswith("?") and words & set(split(text))
+        text for _, text in notes(job.store) if not text.endswith("?") and words & set(split(text))
     ]
-    return submit("questions", "answer", {**asked, "known": known})
+    return submit(answer, name, question, known)
 
 
 @job("questions")
-def answer(context: HookContext) -> list[Effect]:
+def answer(job: JobContext, name: str, question: str, known: list[str]) -> list[Effect]:
     """Write the answer. A slow or unreliable language model could be called here."""
-    asked = context.content()
-    text = "; ".join(asked["known"]) or "nobody has written that down yet"
-    return [
-        put(f"answers/{asked['name']}", text),
-        *tell_all(context, f"{asked['question']} {text}"),
-    ]
-
-
-def written(context: HookContext) -> tuple[str, str]:
-    """Return the name and text of the note that was written."""
-    text = context.event.value or b""  # not `content()`, which would parse a note such as "42"
-    return str(context.key).removeprefix("notes/"), text.decode(errors="replace")
-
-
-def notes(context: HookContext) -> list[tuple[str, str]]:
-    """Read all current notes."""
-    entries = context.client.every_key("notes/")
-    return [
-        (entry.key.removeprefix("notes/"), (entry.value or b"").decode(errors="replace"))
-        for entry in entries
-    ]
+    text = "; ".join(known) or "nobody has written that down yet"
+    job.store.put(f"answers/{name}", text)
+    return tell_all(job.store, f"{question} {text}")
 
 
 def tags_of(text: str) -> set[str]:
@@ -107,11 +94,10 @@ def split(text: str) -> list[str]:
     return re.findall(r"\w+", text.lower())
 
 
-def tell_all(context: HookContext, text: str) -> list[Effect]:
+def tell_all(store: Store, text: str) -> list[Effect]:
     """Build a message job for each chat under people/. See chat.py."""
-    people = context.client.every_key("people/")
-    chats = [int(person.key.removeprefix("people/")) for person in people]
-    return [submit("telegram", "say", {"chat_id": chat, "text": text}) for chat in chats]
+    chats = [int(key.removeprefix("people/")) for key in store.range(prefix="people/")]
+    return [submit(say, chat, text) for chat in chats]
 
 
 def git(*arguments: str) -> str:

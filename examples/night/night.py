@@ -6,16 +6,17 @@ import os
 import smtplib
 from email.message import EmailMessage
 from pathlib import Path
+from typing import Any
 
-from tremula import AsyncHookContext, GiveUp, HookContext, hook, job
+from tremula import AsyncJobContext, GiveUp, HookContext, Schedule, hook, job
 
 FOLDER = Path(__file__).with_name("exports")  # must be shared: any node may run the job
 HOST, PORT = os.environ.get("SMTP", "127.0.0.1:7402").split(":")
 COLUMNS = ("id", "item", "price")
 
 
-@job("night", timeout="1h")
-async def export(context: AsyncHookContext) -> dict[str, object]:
+@job("night", timeout="1h", schedule=Schedule("30 2 * * *", zone="Europe/Riga"))
+async def export(job: AsyncJobContext) -> dict[str, object]:
     """Write the export. Exceptions are retried, because errors such as a full disk can pass."""
     if not FOLDER.is_dir():
         raise GiveUp(f"there is no folder {FOLDER}")  # a retry would not help
@@ -24,7 +25,7 @@ async def export(context: AsyncHookContext) -> dict[str, object]:
     with part.open("w", newline="") as file:
         table = csv.DictWriter(file, COLUMNS, restval="", extrasaction="ignore")
         table.writeheader()
-        async for entry in context.client.every_key("orders/"):
+        async for entry in job.client.every_key("orders/"):
             number = entry.key.removeprefix("orders/")
             try:
                 table.writerow({"id": number, **json.loads(entry.value or b"")})
@@ -36,13 +37,14 @@ async def export(context: AsyncHookContext) -> dict[str, object]:
 
 
 @hook("hooks.job.dead", filter='data.queue == "night"')
-def tell(context: HookContext) -> None:
+def tell(context: HookContext, failed: dict[str, Any]) -> None:
     """Send an email. Its id stays the same if the node crashes and it is sent again."""
-    failed = context.content()
     mail = EmailMessage()
     mail["From"], mail["To"] = "night@example.com", "ops@example.com"
     mail["Subject"] = f"{failed['name']} failed"
     mail["Message-ID"] = f"<{context.event_id}@example.com>"
-    mail.set_content(f"{failed['error']}\n\nMended? cluster dlq redrive {failed['queue']} --all\n")
+    mail.set_content(
+        f"{failed['error']}\n\nOnce it is fixed: cluster job retry night --state dead\n"
+    )
     with smtplib.SMTP(HOST, int(PORT), timeout=3) as server:
         server.send_message(mail)

@@ -212,7 +212,7 @@ async def test_kubernetes(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_orders(tmp_path: Path) -> None:
-    """A valid order reaches the warehouse. An unpaid order is dead-lettered, fixed and redriven."""
+    """A valid order reaches the warehouse. An unpaid order is dead-lettered, fixed and retried."""
     orders = Application("orders", tmp_path)
     async with orders.running():
         await orders.run_documented("python3 shop.py 1")
@@ -220,7 +220,7 @@ async def test_orders(tmp_path: Path) -> None:
         await orders.shows("warehouse: {'order': 1, 'items': ['tea']}")
         await orders.wait_for_output("cluster dlq list payments", "the card of order 2 has expired")
         await orders.run_documented("cluster kv put cards/2 valid")
-        await orders.run_documented("cluster dlq redrive payments --all")
+        await orders.run_documented("cluster job retry payments --state dead --yes")
         assert "usage:" in await orders.do("python3 shop.py two 2>&1 || true")
         await orders.shows("warehouse: {'order': 2, 'items': ['tea']}")
         assert (await orders.run_documented("cluster kv list orders/")).count("packed") == 2
@@ -239,25 +239,26 @@ async def test_orders(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_nightly_export(tmp_path: Path) -> None:
-    """The export runs. Without its folder it fails and sends a mail; the redriven job then
+    """The export runs. Without its folder it fails and sends a mail; the retried job then
     succeeds."""
     night = Application("night", tmp_path)
     file = night.folder / "exports" / "orders.csv"
     async with night.running(ended_by=signal.SIGTERM):
         await night.run_documented("""cluster kv put orders/1 '{"item": "tea", "price": 4}'""")
-        await night.run_documented("cluster schedule next export")
-        await night.run_documented("cluster schedule run export")
+        await night.wait_for_output("cluster schedule list", "night:export")
+        await night.run_documented("cluster schedule next night:export")
+        await night.run_documented("cluster schedule run night:export")
         await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
         await night.run_documented("mv exports elsewhere")
-        await night.run_documented("cluster schedule run export")
+        await night.run_documented("cluster schedule run night:export")
         await night.shows("Subject: export failed")
         await night.shows("there is no folder")
         await night.run_documented("mv elsewhere exports")
         file.unlink()
-        await night.run_documented("cluster dlq redrive night --all")
+        await night.run_documented("cluster job retry night --state dead --yes")
         await night.wait_for_output("cluster job list night", "completed")
         await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
-        await night.do("cluster kv put orders/2 tea && cluster schedule run export")
+        await night.do("cluster kv put orders/2 tea && cluster schedule run night:export")
         await night.shows("orders/2 is no order")
 
 

@@ -6,14 +6,14 @@ This example caches in files: the page `pages/about` is cached as `cache/about`.
 import os
 from pathlib import Path
 
-from tremula import HookContext, hook
+from tremula import Change, HookContext, hook
 
 CACHE = Path(os.environ.get("TREMULA_EXAMPLES", "."), "cache")
 
 
-@hook("hooks.kv.*", scope="node", filter='event.key.startsWith("pages/")', max_attempts=6)
-def forget_page(context: HookContext) -> None:
+@hook(keys="pages/", scope="node")
+def forget_page(context: HookContext, change: Change[bytes]) -> None:
     """Delete the cached file. This is idempotent, so a redelivery after a crash is harmless."""
-    name = str(context.key).removeprefix("pages/").replace("/", "%2F")
+    name = change.key.removeprefix("pages/").replace("/", "%2F")
     (CACHE / name).unlink(missing_ok=True)
-    context.log.info("page forgotten", key=context.key)
+    context.log.info("page forgotten", key=change.key)

@@ -7,7 +7,7 @@ import json
 import os
 from pathlib import Path
 
-from tremula import HookContext, hook
+from tremula import AsyncHookContext, hook
 
 FILE = Path(os.environ.get("TREMULA_EXAMPLES", "."), "orders.json")
 
@@ -20,7 +20,7 @@ FILE = Path(os.environ.get("TREMULA_EXAMPLES", "."), "orders.json")
     debounce_max="5s",
     timeout="20s",
 )
-async def export_orders(context: HookContext) -> None:
+async def export_orders(context: AsyncHookContext) -> None:
     """Read and export the current orders. The newest event replaces all earlier ones."""
     orders = {}
     async for row in context.client.every_key("orders/"):
