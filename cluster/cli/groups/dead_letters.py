@@ -191,6 +191,8 @@ async def _redrive(
 
     A write, delete or expiry stays a dead letter if the group has handled a newer change of its
     key, which it would undo.
+
+    For dead jobs, use `cluster job retry`.
     """
     _check_selection(revisions, every, error)
     redriven: list[list[int]] = []

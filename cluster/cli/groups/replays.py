@@ -12,7 +12,6 @@ from cluster.cli.console.outcome import Failure
 from cluster.cli.console.output import cells_of
 from cluster.cli.console.times import parse_time
 from cluster.cli.framework.session import Cli, Wide
-from cluster.cli.groups.dead_letters import GroupArgument
 from cluster.core.system.terminal import count_of
 from tremula.client import Client
 from tremula.client.api.events.event_store import EventFilter
@@ -42,7 +41,7 @@ ReplayWait = Annotated[bool, typer.Option("--wait", help="Wait until the replay 
 
 async def _replay(
     cli: Cli,
-    group: GroupArgument,
+    group: Annotated[str, typer.Argument(help="Name of a consumer group.")],
     start: Annotated[
         str, typer.Option("--from", help=f'Start of the range. {POSITION_HELP} Or "earliest".')
     ],
@@ -57,7 +56,11 @@ async def _replay(
     rate: ReplayRate = None,
     wait: ReplayWait = False,
 ) -> None:
-    """Deliver past events to a group again, marked as replayed. Its position is unchanged."""
+    """Deliver past events to a group again, marked as replayed. Its position is unchanged.
+
+    For a handler, use `cluster hook replay`. For events that have failed, use
+    `cluster dlq redrive`.
+    """
     if pattern is not None and (problem := validate_pattern(pattern)):
         raise typer.BadParameter(problem)
     given = {"pattern": pattern, "key": key, "rate_per_s": rate}

@@ -226,7 +226,11 @@ async def _replay(
     key: ReplayKey = None,
     wait: ReplayWait = False,
 ) -> None:
-    """Deliver past events to a handler again, marked as replayed. Its position is unchanged."""
+    """Deliver past events to a handler again, marked as replayed. Its position is unchanged.
+
+    For events that have failed, use `cluster dlq redrive`. For a hook on keys, use
+    `cluster hook resync`.
+    """
     given = {"key": key, "rate_per_s": rate}
     options = {option: value for option, value in given.items() if value is not None} or None
     replays: list[dict[str, Any]] = []

@@ -23,14 +23,10 @@ RETRY_S: Final = 0.1
 LIST_LEASES_DEFAULT: Final = 1_000
 COLUMNS: Final = ("id", "ttl", "remaining", "keys", "owner")
 
-TtlOption = Annotated[
-    int | None,
-    duration_option(
-        "--ttl",
-        show_default=format_duration(TTL_MS_DEFAULT),
-        help="How long the lease lasts without a renewal; at least 500ms.",
-    ),
-]
+TTL_HELP: Final = "How long the lease lasts without a renewal; at least 500ms."
+TTL_DEFAULT: Final = format_duration(TTL_MS_DEFAULT)
+
+TtlOption = Annotated[int | None, duration_option("--ttl", show_default=TTL_DEFAULT, help=TTL_HELP)]
 LeaseId = Annotated[
     int, typer.Argument(parser=parse_lease_id, metavar="ID", help="The lease id, in hexadecimal.")
 ]
@@ -40,9 +36,11 @@ async def _grant(
     cli: Cli,
     ttl: Annotated[
         int | None,
-        typer.Argument(parser=parse_duration, metavar="[TTL]", help="The same as --ttl."),
+        typer.Argument(
+            parser=parse_duration, metavar="TTL", show_default=TTL_DEFAULT, help=TTL_HELP
+        ),
     ] = None,
-    ttl_ms: TtlOption = None,
+    ttl_ms: Annotated[int | None, duration_option("--ttl", help=TTL_HELP, hidden=True)] = None,
     lease_id: Annotated[
         int | None,
         typer.Option("--id", parser=parse_lease_id, metavar="ID", help="Use this hexadecimal id."),
