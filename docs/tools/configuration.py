@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from cluster.core.config.reference import FILE_KEYS
+from docs.tools.tables import table
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
 from hooks.configuration.keys import KEYS
-from hooks.configuration.tables import ConfigKey, describe_range, keys_of
+from hooks.configuration.tables import ConfigKey, describe_range, keys_of, other_names
 from tremula.limits.events import INTEGER_MAX
 from tremula.net.address import Address
 from tremula.values.units import format_duration
@@ -20,8 +21,7 @@ from tremula.values.units import format_duration
 _INTRODUCTION: Final = """\
 A node reads one TOML file. `cluster config check FILE` reports all of its problems at once.
 
-- **Durations** are strings such as `"500ms"`, `"5s"` or `"1h30m"`. Where a key has a second name
-  with `_ms`, that name takes whole milliseconds.
+- **Durations** are strings such as `"500ms"`, `"5s"` or `"1h30m"`.
 - **Relative paths** start at the directory of the file that contains them.
 - **Environment variables** override single keys: `TREMULA__RAFT__HEARTBEAT=100ms`. Write strings
   without quotes, and other values as TOML. A key of a nested section is
@@ -30,6 +30,7 @@ A node reads one TOML file. `cluster config check FILE` reports all of its probl
 - **`runtime`, `loop`, `isolation` and `preload`**, before all sections, are the defaults for
   those keys in `[hooks]`.
 - **Ranges** of handler keys are those under the default `[limits.hooks]`.
+- **A key that is not listed here** may be an [older form](older-forms.md).
 """
 _TUNING_INTRODUCTION: Final = """\
 ## Internal tuning
@@ -43,6 +44,18 @@ _TUNING: Final = tomllib.loads(Path(__file__).with_name("internal.toml").read_te
 def render_reference() -> str:
     """Return the reference for all keys as Markdown, without a title."""
     return "\n".join([_INTRODUCTION, *_render_sections(FILE_KEYS, ""), *_render_tuning()])
+
+
+def render_older_keys() -> str:
+    """Return a table of the names that the reference leaves out."""
+    rows = [(f"`{older}`", f"`{name}`") for name, older in sorted(set(_renamed(FILE_KEYS)))]
+    return table(("Older form", "Recommended form"), rows)
+
+
+def _renamed(keys: Mapping[str, ConfigKey]) -> Iterator[tuple[str, str]]:
+    yield from other_names(keys).items()
+    for key in keys.values():
+        yield from _renamed(key.parser.keys or {})
 
 
 def _render_tuning() -> Iterator[str]:
@@ -73,25 +86,24 @@ def _render_sections(keys: Mapping[str, ConfigKey], prefix: str) -> Iterator[str
 
 
 def _render_table(keys: Mapping[str, ConfigKey]) -> str:
-    durations = {key: name for name, key in without_unit(keys).items()}
+    durations = without_unit(keys).values()
+    recommended = {older: name for name, older in other_names(keys).items()}
     lines = ["| Key | Type | Default | Description |", "|---|---|---|---|"]
     for name, key in keys.items():
-        names, kind = f"`{name}`", key.parser.type
-        if name in durations:
-            names, kind = f"`{durations[name]}`, `{name}`", "duration"
+        kind = "duration" if name in durations else key.parser.type
         default = _render_default(key.default, "duration" in kind)
         minimum, maximum = key.parser.bounds or (0, None)
         maximum = None if maximum == INTEGER_MAX else maximum
-        if key.spelling and key.spelling.name != name:
-            names = f"`{key.spelling.name}`, `{name}`"
-            if key.spelling.offset and maximum:
-                minimum += key.spelling.offset
-                maximum += key.spelling.offset
-                default = f"`{int(str(key.default)) + key.spelling.offset}`"
+        if key.spelling and key.spelling.offset and maximum:
+            minimum += key.spelling.offset
+            maximum += key.spelling.offset
+            default = f"`{int(str(key.default)) + key.spelling.offset}`"
         if minimum or maximum:
             show = format_duration if name in durations else str
             kind += f" {describe_range(minimum, maximum, show)}"
-        lines.append(f"| {names} | {kind} | {default} | {key.description} |")
+        lines.append(
+            f"| `{recommended.get(name, name)}` | {kind} | {default} | {key.description} |"
+        )
     return "\n".join(lines) + "\n"
 
 

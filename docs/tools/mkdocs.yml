@@ -26,6 +26,7 @@ nav:
   - tutorial.md
   - Concepts:
       - concepts/overview.md
+      - concepts/choosing.md
       - concepts/guarantees.md
       - concepts/glossary.md
       - reference/measurements.md
@@ -101,6 +102,7 @@ nav:
           - reference/imports.md
           - reference/etcd.md
           - reference/from-etcd-or-consul.md
+          - reference/older-forms.md
       - Rules for hooks:
           - reference/hook-semantics.md
           - reference/hook-operation.md

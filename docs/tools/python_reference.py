@@ -5,7 +5,8 @@ import inspect
 import pkgutil
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from copy import deepcopy
 from dataclasses import dataclass, is_dataclass
 from functools import cache
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import is_typeddict
 from docs.tools import python_source
 from docs.tools.python_source import Definition, FunctionNode
 from docs.tools.request_reference import render_markdown
-from docs.tools.tables import code_list, escape, table
+from docs.tools.tables import escape, table
 
 _CONTENTS = tomllib.loads(Path(__file__).with_name("python_pages.toml").read_text())
 PAGES = _CONTENTS["pages"]
@@ -67,8 +68,8 @@ def undescribed() -> Iterator[str]:
     for item in items():
         if not item.definition.description.strip():
             yield f"{item.name} ({item.definition.location})"
-        for name, member in item.members.items():
-            if not member.description and not _is_ms_variant(item, name):
+        for name, member in _recommended(item).items():
+            if not member.description:
                 yield f"{item.name}.{name} ({member.location})"
 
 
@@ -98,7 +99,7 @@ def _class(item: Item) -> Iterator[str]:
     yield from _describe(item.name, item.definition, is_blocking=item.is_blocking)
     yield from _attributes(item)
     if item is not read_item(_CLIENT):  # its methods are on the pages of their tasks
-        for name, member in item.members.items():
+        for name, member in _recommended(item).items():
             if member.signatures:
                 yield from _method(item, name)
 
@@ -108,35 +109,53 @@ def _method(item: Item, name: str) -> Iterator[str]:
     yield from _describe(name, item.members[name], is_blocking=item.is_blocking)
 
 
-def _is_ms_variant(item: Item, name: str) -> bool:
-    """Whether an attribute is like `timeout_ms`, and shares the description of `timeout`."""
-    has_sibling = name.endswith("_ms") and name.removesuffix("_ms") in item.members
-    return has_sibling and not item.members[name].description
+def _older(owner: str, names: Collection[str]) -> set[str]:
+    """Return the older forms among the members of a class, or the parameters of a function."""
+    return {*_CONTENTS["older"].get(owner, "").split(), *(f"{name}_ms" for name in names)}
+
+
+def _is_older_overload(node: FunctionNode) -> bool:
+    keywords = zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True)
+    return any(not default and each.arg in _older(node.name, ()) for each, default in keywords)
+
+
+def _recommended(item: Item) -> dict[str, Definition]:
+    older = _older(item.name, item.members)
+    return {name: member for name, member in item.members.items() if name not in older}
 
 
 def _attributes(item: Item) -> Iterator[str]:
+    names = [name for name, member in _recommended(item).items() if not member.signatures]
+    if groups := _CONTENTS["groups"].get(item.name):
+        if sorted(" ".join(groups.values()).split()) != sorted(names):
+            raise ValueError(f"python_pages.toml must list each option of {item.name} in one group")
+        for title, group in groups.items():
+            yield f"### {title}"
+            yield _attribute_table(item, group.split())
+    elif names:
+        yield _attribute_table(item, names)
+
+
+def _attribute_table(item: Item, names: list[str]) -> str:
     rows = []
-    for name, member in item.members.items():
-        if member.signatures or _is_ms_variant(item, name):
-            continue
-        names = [name]
-        if f"{name}_ms" in item.members and _is_ms_variant(item, f"{name}_ms"):
-            names.append(f"{name}_ms")
+    for name in names:
+        member = item.members[name]
         text = _link_pages(member.description[:1].upper() + member.description[1:].rstrip("."))
         if is_dataclass(item.value) and member.default and "field(" not in member.default:
             text += f". Default: `{member.default}`"
         # Not as code, where MkDocs would show the backslash of an escaped `|`.
         annotation = member.annotation.replace("[", r"\[")
         rows.append(
-            (code_list(names), re.sub(r"\w+", lambda m: _link_type(m[0]), annotation), f"{text}.")
+            (f"`{name}`", re.sub(r"\w+", lambda m: _link_type(m[0]), annotation), f"{text}.")
         )
-    if rows:
-        heading = "Option" if is_typeddict(item.value) else "Attribute"
-        yield table((heading, "Type", "Description"), rows)
+    heading = "Option" if is_typeddict(item.value) else "Attribute"
+    return table((heading, "Type", "Description"), rows)
 
 
 def _describe(name: str, definition: Definition, *, is_blocking: bool) -> Iterator[str]:
-    code = "\n".join(_signature(name, node, is_blocking) for node in definition.signatures)
+    nodes = [node for node in definition.signatures if not _is_older_overload(node)]
+    code = "\n".join(_signature(name, node, is_blocking) for node in nodes)
+    code = code.replace("HookKeywords", "HookOptions")  # without their older spellings
     if code:
         yield f"```py\n{code}\n```"
     description = definition.description
@@ -163,11 +182,23 @@ def _signature(name: str, node: FunctionNode, is_blocking: bool) -> str:
         result = result.replace("Async", "")
     else:
         result = result.replace("[Client]", "[TrioClient]")  # its public name
-    parameters = list(_parameters(node.args))
+    parameters = list(_parameters(_without_older(node)))
     line = f"{name}({', '.join(parameters)}){result}"
     if len(line) <= _LINE_LENGTH_MAX:
         return line
     return "\n".join([f"{name}(", *(f"    {each}," for each in parameters), f"){result}"])
+
+
+def _without_older(node: FunctionNode) -> ast.arguments:
+    """Remove the older parameters. Those that follow one can then be passed only by keyword."""
+    arguments = deepcopy(node.args)
+    older = _older(node.name, [each.arg for each in (*arguments.args, *arguments.kwonlyargs)])
+    keywords = list(zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True))
+    while any(each.arg in older for each in arguments.args):
+        keywords.insert(0, (arguments.args.pop(), arguments.defaults.pop()))
+    arguments.kwonlyargs = [each for each, _ in keywords if each.arg not in older]
+    arguments.kw_defaults = [default for each, default in keywords if each.arg not in older]
+    return arguments
 
 
 def _parameters(arguments: ast.arguments) -> Iterator[str]:

@@ -343,12 +343,12 @@ def test_the_inbox_books_a_payment_once(tmp_path: Path) -> None:
     book_payment = runpy.run_path(str(tmp_path / "recipe.py"), names)["book_payment"]
 
     @hook("payments.received")
-    def twice(context: HookContext) -> None:
-        book_payment(context)
-        book_payment(context)
+    def twice(context: HookContext, cents: int) -> None:
+        book_payment(context, cents)
+        book_payment(context, cents)
 
     with FakeCluster() as cluster:
-        cluster.client.publish("payments.received", {"cents": 5})
+        cluster.client.publish("payments.received", 5)
         cluster.run_hooks(twice)
     with engine.connect() as connection:
         assert connection.execute(table.select()).all() == [(1, 5)]

@@ -13,7 +13,7 @@ from cluster.core.config import ConfigError, NodeConfig, load
 from cluster.core.config.gateway import Settings, settings_of
 from cluster.core.config.models import SECTIONS
 from cluster.core.config.reference import key_paths
-from docs.tools.configuration import render_reference
+from docs.tools.configuration import render_older_keys, render_reference
 from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.toml_files import key_lines, line_of
@@ -55,11 +55,12 @@ def test_shipped_configurations_are_valid(name: str) -> None:
 
 def test_the_reference_lists_every_key() -> None:
     """Each key has a row with its type, default and description, or a section of its own."""
-    reference = render_reference()
+    reference = render_reference() + render_older_keys()
     for path in key_paths():
         name = path.rpartition(".")[2]
         assert f"`{name}`" in reference or f"[{path}" in reference, path
-    assert '| `heartbeat`, `heartbeat_ms` | duration from 5ms to 10s | `"50ms"` | ' in reference
+    assert '| `heartbeat` | duration from 5ms to 10s | `"50ms"` | ' in reference
+    assert "| `heartbeat_ms` | `heartbeat` |" in reference
     assert "| `data_dir` | path | required | " in reference
 
 
