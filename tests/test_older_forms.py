@@ -8,7 +8,7 @@ PAGE = ROOT / "docs/reference/older-forms.md"
 CHECKED = """
     docs/tutorial.md docs/concepts/*.md docs/guides/*.md docs/runbooks/*.md docs/examples/*.py
     docs/reference/cli.md examples/*/*.md examples/*/*.py examples/*/*.toml examples/shop/shop/*.py
-    configs/**/*.md configs/**/*.py configs/**/*.toml clients/*/README.md
+    configs/**/*.md configs/**/*.py configs/**/*.toml clients/*/README.md README.md
 """
 # A rule that transforms a write has no other form.
 NEEDED = {("docs/guides/veto.md", "return put(...)")}
