@@ -3,9 +3,9 @@
 An event is stored as the msgpack array `[topic, key, data, meta]`:
 - `topic`: the integer code of a system topic (see below), or a user topic as a string.
 - `key`: a string or nil.
-- `data`: an array whose layout depends on the topic (see `SYSTEM_TOPICS`). New fields are only ever
-  appended. A user event has `[payload bytes, content type | nil, headers map | nil]`, followed by
-  the schema version if one was given.
+- `data`: an array whose layout depends on the topic. New fields are only ever appended. The classes
+  below name the positions: `event.data[WriteData.EXPIRES_MS]`. See also key_changes.py. Any other
+  topic stores its fields in the order of catalogue.py, which also says what they mean.
 - `meta`: nil or `[actor, correlation id, causation id, hops, traceparent, source]`, without
   trailing nils. An integer id is the revision of an event in this cluster. See also sources.py.
 
@@ -69,100 +69,52 @@ LOCK_LOST: Final = 102
 # start at 20 for hooks.system.*, 30 for hooks.hook.*, 40 for hooks.group.*, 50 for hooks.job.*, 60
 # for hooks.audit.*, 90 for hooks.veto.* and 100 for hooks.lock.*.
 SYSTEM_TOPICS: Final[dict[int, str]] = {
-    # [value | nil, create_revision, version, previous_revision (0 for a new key), expires_ms | nil]
-    # If a capture rule keeps part or all of the value out of the log, these follow:
-    # [mode, size of the value, its SHA-256 in hexadecimal | nil]
     KV_WRITE_COMMITTED: "hooks.kv.write_committed",
-    # [previous_revision, version]
     KV_DELETE_COMMITTED: "hooks.kv.delete_committed",
-    # [previous_revision, version, expires_ms]
     KV_TTL_EXPIRED: "hooks.kv.ttl_expired",
-    # [new_leader, previous_leader | nil, term, voters, learners]
     CLUSTER_LEADER_ELECTED: "hooks.cluster.leader_elected",
-    # [voters, learners, affected_node, added_voter | added_learner | removed | promoted]
     CLUSTER_MEMBERSHIP_CHANGED: "hooks.cluster.membership_changed",
-    # [node, address, role]
     CLUSTER_NODE_ADDED: "hooks.cluster.node_added",
-    # [node]
     CLUSTER_NODE_REMOVED: "hooks.cluster.node_removed",
-    # [first remaining revision, [group that had not read the removed events, ...]]
     SYSTEM_RETENTION_CAPPED: "hooks.system.retention_capped",
-    # [node, index, term, size_bytes]
     SYSTEM_SNAPSHOT_CREATED: "hooks.system.snapshot_created",
-    # [node, index, term, size_bytes, source node | nil]
     SYSTEM_SNAPSHOT_INSTALLED: "hooks.system.snapshot_installed",
-    # [node, damage, source node]
     SYSTEM_STATE_REPAIRED: "hooks.system.state_repaired",
-    # [node, previous state, current state, reason]
     SYSTEM_HEALTH_CHANGED: "hooks.system.health_changed",
-    # [node, software version, uid of the data directory]
     SYSTEM_NODE_STARTED: "hooks.system.node_started",
-    # [node, reason]
     SYSTEM_NODE_STOPPED: "hooks.system.node_stopped",
-    # [node, accepted, [change, ...], [problem, ...]]
     SYSTEM_CONFIG_RELOADED: "hooks.system.config_reloaded",
-    # [name, value, actor | nil]
     SYSTEM_SETTINGS_CHANGED: "hooks.system.settings_changed",
-    # [handler, version, node, registered | changed | back]
     HOOK_REGISTERED: "hooks.hook.registered",
-    # [handler, revision, topic, key | nil, attempts, error, node | nil, dead_letter | skipped]
     HOOK_FAILED: "hooks.hook.failed",
-    # [handler, reason | nil]
     HOOK_DISABLED: "hooks.hook.disabled",
-    # [handler]
     HOOK_ENABLED: "hooks.hook.enabled",
-    # [handler, node | nil]
     HOOK_REMOVED: "hooks.hook.removed",
-    # [handler, node, problem]
     HOOK_LOAD_FAILED: "hooks.hook.load_failed",
-    # [handler, revision, topic, key | nil, attempts, events, node | nil, duration_ms]
     HOOK_EXECUTED: "hooks.hook.executed",
-    # [group, revision of the replayed event]
     GROUP_EVENT_REPLAYED: "hooks.group.event_replayed",
-    # [group, revision, topic, data, redrives, wall_ms, meta | nil]: a copy of the event, possibly
-    # edited, because the log may no longer have the original. True follows if it is a timer.
     GROUP_EVENT_REDRIVEN: "hooks.group.event_redriven",
-    # [group, revision, reason, value | nil, old revision, old value | nil, failures]
     GROUP_KEY_CHANGED: "hooks.group.key_changed",
-    # [group, topic, data, timeout_ms]
     GROUP_CALLED: "hooks.group.called",
-    # [group, topic, data, name]
     GROUP_TIMER_FIRED: "hooks.group.timer_fired",
     GROUP_RESET: "hooks.group.reset",
-    # [queue, id, name]: the id is this event's revision
     JOB_SUBMITTED: "hooks.job.submitted",
-    # [queue, id, name, attempt], also for the next two
     JOB_COMPLETED: "hooks.job.completed",
-    # ... followed by the error
     JOB_DEAD: "hooks.job.dead",
     JOB_CANCELLED: "hooks.job.cancelled",
-    # [queue, id, name]: the job's worker must stop
     JOB_CANCELLING: "hooks.job.cancelling",
-    # [queue, id, name, previous queue]
     JOB_MOVED: "hooks.job.moved",
-    # [executing node | nil, request, name of its target | nil]; the actor is the caller
     AUDIT_CHANGED: "hooks.audit.changed",
-    # [node, principal | nil, grant | nil, requests since the last such event]
     AUDIT_REFUSED: "hooks.audit.refused",
-    # [node, handler | nil, commands finished since the last such event, number that failed]
     AUDIT_COMMANDS_RAN: "hooks.audit.commands_ran",
-    # [handler, time of the first failure, time when it will be disabled, error]
     WEBHOOK_DISABLING: "hooks.webhook.disabling",
-    # [handler, the first revision that it has not read]
     WEBHOOK_ABANDONED: "hooks.webhook.abandoned",
-    # [handler, from_revision, to_revision]
     WEBHOOK_GAP: "hooks.webhook.gap",
-    # [rule, operation, target, reason, enforce | warn, occurrences since the last such event]
     VETO_REFUSED: "hooks.veto.refused",
-    # [rule, set | removed | enabled | disabled, node whose configuration caused it | nil]
     VETO_CHANGED: "hooks.veto.changed",
-    # [request, its target | nil, reason]; the actor is the caller that overrode the rules
     VETO_OVERRIDDEN: "hooks.veto.overridden",
-    # [lock | semaphore | election, name, token, holder's key, its actor | nil, value | nil], also
-    # for the next two; the event's key is the name
     LOCK_ACQUIRED: "hooks.lock.acquired",
     LOCK_RELEASED: "hooks.lock.released",
-    # ... followed by the reason
     LOCK_LOST: "hooks.lock.lost",
 }
 
@@ -177,6 +129,174 @@ _SOURCE_LENGTH_MAX: Final = 1_024  # characters, which suffice for the names of 
 
 Identifier = int | str
 Meta = Sequence[Any]  # as described above
+
+
+# The positions are plain integers, so that reading a field needs no call and no copy. An optional
+# field may be absent: read it with `optional_field`.
+class PublishedData:
+    """A user event, a trigger, or a job as its worker receives it."""
+
+    PAYLOAD, CONTENT_TYPE, HEADERS = range(3)  # the last two may be nil
+    SCHEMA_VERSION = 3  # optional; only in an event
+    BEGUN = 3  # optional; only in the job of a workflow: the result of `workflow.begin`
+
+
+class WriteData:
+    """hooks.kv.write_committed. The previous revision of a new key is 0."""
+
+    VALUE, CREATE_REVISION, VERSION, PREVIOUS_REVISION, EXPIRES_MS = range(5)
+    CAPTURE = 5  # optional: a `CaptureData`, if the value is cut short or nil
+
+
+class CaptureData:
+    """Why the log lacks part or all of a written value. The hash is hexadecimal or nil."""
+
+    MODE, SIZE_BYTES, SHA256 = range(3)
+
+
+class DeleteData:
+    """hooks.kv.delete_committed."""
+
+    PREVIOUS_REVISION, VERSION = range(2)
+    LEASE = 2  # optional
+
+
+class ExpiryData:
+    """hooks.kv.ttl_expired."""
+
+    PREVIOUS_REVISION, VERSION, EXPIRES_MS = range(3)
+    LEASE = 3  # optional
+
+
+class ElectionData:
+    """hooks.cluster.leader_elected."""
+
+    NEW_LEADER, PREVIOUS_LEADER, TERM, VOTERS, LEARNERS = range(5)
+
+
+class MembershipData:
+    """hooks.cluster.membership_changed."""
+
+    VOTERS, LEARNERS, AFFECTED_NODE, CHANGE_TYPE = range(4)
+
+
+class RetentionCapData:
+    """hooks.system.retention_capped."""
+
+    FIRST_REVISION, GROUPS = range(2)
+
+
+class SettingData:
+    """hooks.system.settings_changed."""
+
+    NAME, VALUE, ACTOR = range(3)
+
+
+class HandlerData:
+    """The start of hooks.webhook.*, and of hooks.hook.* except a trigger."""
+
+    HANDLER = 0
+
+
+class RegisteredData(HandlerData):
+    """hooks.hook.registered."""
+
+    VERSION, NODE, CHANGE = range(1, 4)
+
+
+class FailedData(HandlerData):
+    """hooks.hook.failed."""
+
+    REVISION, TOPIC, KEY, ATTEMPTS, ERROR, NODE, VERDICT = range(1, 8)
+
+
+class ExecutedData(HandlerData):
+    """hooks.hook.executed."""
+
+    REVISION, TOPIC, KEY, ATTEMPTS, EVENTS, NODE, DURATION_MS = range(1, 8)
+
+
+class DisabledData(HandlerData):
+    """hooks.hook.disabled."""
+
+    REASON = 1
+
+
+class DisablingData(HandlerData):
+    """hooks.webhook.disabling."""
+
+    SINCE_MS, UNTIL_MS, ERROR = range(1, 4)
+
+
+class GroupData:
+    """The start of hooks.group.*."""
+
+    GROUP = 0
+
+
+class ReplayData(GroupData):
+    """hooks.group.event_replayed, and the start of a redrive and of a key change."""
+
+    REVISION = 1  # of the original
+
+
+class RedriveData(ReplayData):
+    """hooks.group.event_redriven: a copy, possibly edited, as the log may lose the original."""
+
+    TOPIC, DATA, REDRIVES, WALL_MS, META = range(2, 7)
+    IS_TIMER = 7  # optional
+
+
+class CarrierData(GroupData):
+    """hooks.group.called and hooks.group.timer_fired, which carry a `PublishedData`."""
+
+    TOPIC, DATA = range(1, 3)
+    TIMEOUT_MS = 3  # only in a call
+    NAME = 3  # only in a timer
+
+
+class JobData:
+    """hooks.job.*."""
+
+    QUEUE, ID, NAME = range(3)
+    PREVIOUS_QUEUE = 3  # only if it has moved
+    ATTEMPT = 3  # only if it has ended
+    ERROR = 4  # only if it is dead
+
+
+class AuditData:
+    """hooks.audit.changed."""
+
+    NODE, REQUEST, NAME = range(3)
+
+
+class RefusalData:
+    """hooks.veto.refused."""
+
+    RULE, OPERATION, ABOUT, REASON, MODE, TIMES = range(6)
+
+
+class OverrideData:
+    """hooks.veto.overridden."""
+
+    REQUEST, ABOUT, REASON = range(3)
+
+
+class LockData:
+    """hooks.lock.*. The event's key is the name."""
+
+    KIND, NAME, TOKEN, HOLDER_KEY, HOLDER, VALUE = range(6)
+    REASON = 6  # only if it is lost
+
+
+def optional_field(data: Sequence[Any], position: int) -> Any:
+    """Return a field of an event's data, or None if the data ends before it."""
+    return data[position] if position < len(data) else None
+
+
+def with_field(data: Sequence[Any], position: int, value: object) -> tuple[Any, ...]:
+    """Return an event's data with one field replaced. It keeps the fields of newer releases."""
+    return (*data[:position], value, *data[position + 1 :])
 
 
 class Event(NamedTuple):
@@ -208,35 +328,41 @@ class Event(NamedTuple):
     @property
     def payload(self) -> bytes:
         """The published bytes. System events have named fields instead."""
-        return bytes(self._published(0))
+        return bytes(self._published(PublishedData.PAYLOAD))
 
     @property
     def content_type(self) -> str | None:
         """The content type given by the publisher."""
-        return cast(str | None, self._published(1))
+        return cast(str | None, self._published(PublishedData.CONTENT_TYPE))
 
     @property
     def headers(self) -> dict[str, str]:
         """The headers given by the publisher."""
-        return self._published(2) or {}
+        return self._published(PublishedData.HEADERS) or {}
 
     @property
     def schema_version(self) -> str | None:
         """The schema version given by the publisher."""
-        return cast(str | None, self._published(3))
+        return cast(str | None, self._published(PublishedData.SCHEMA_VERSION))
 
     @property
     def value(self) -> bytes | None:
         """The value written to the key, or None if there is none or it was not captured in full."""
-        is_whole = self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED] and not any(self.data[5:])
-        return self.data[0] if is_whole else None
+        is_write = self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED]
+        is_whole = is_write and not any(self.data[WriteData.CAPTURE :])
+        return self.data[WriteData.VALUE] if is_whole else None
 
     @property
     def is_erased(self) -> bool:
         """True if an administrator has erased the written value or the published payload."""
         if self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED]:
-            return any(captured and captured[0] == ERASED for captured in self.data[5:6])
-        return len(self.data) > 1 and self.data[1] == ERASED_TYPE and self.data[0] == b""
+            capture = optional_field(self.data, WriteData.CAPTURE)
+            return bool(capture and capture[CaptureData.MODE] == ERASED)
+        return (
+            len(self.data) > PublishedData.CONTENT_TYPE
+            and self.data[PublishedData.CONTENT_TYPE] == ERASED_TYPE
+            and self.data[PublishedData.PAYLOAD] == b""
+        )
 
     def _published(self, position: int) -> Any:
         if self.is_system:
